@@ -2,7 +2,7 @@
 
     python benchmarks/async_saves.py            # about 2 minutes, 1 rank
 
-One island of the quickstart's model, whose steps are stretched to the length that they have on a real machine
+One island of the debug model, whose steps are stretched to the length that they have on a real machine
 (``debug.pace_step_seconds``). It saves for a block of steps, does not for the next, and so on; each pair of blocks gives two
 ratios: of inner steps, as ``inner`` events have them, and of wall time, with what the training thread does for a save
 between two steps. It copies the state, and waits if the save before is not done.
@@ -22,7 +22,7 @@ from pathlib import Path
 import psutil
 from paired import interval, machine, require_counts
 
-CONFIG = Path(__file__).parents[1] / "train_configs" / "quickstart.toml"
+CONFIG = Path(__file__).parents[1] / "benchmarks" / "debugmodel.toml"
 TARGET = 1.05
 RANK = {
     "RANK": "0",

@@ -3,7 +3,7 @@
     python benchmarks/chaos.py                              # all arms, about 100 minutes
     python benchmarks/chaos.py --arms hub:10 --minutes 3    # one of them, shorter
 
-Islands of the quickstart with two layers, inner steps of 1 s, H = 10. An arm is a way to train and a number of faults, whose
+Islands of the debug model with two layers, inner steps of 1 s, H = 10. An arm is a way to train and a number of faults, whose
 moments, kinds and islands are drawn from the seed: an island is killed, frozen, or sent home by its walltime; the hub or
 Lighthouse is killed; the wire to a hub is cut. Each lasts 2 to 15 s.
 
@@ -52,7 +52,7 @@ from torchtitan_diloco.observe.goodput import measure
 from torchtitan_diloco.observe.reading import Event, EventTail
 
 REPO = Path(__file__).resolve().parents[1]
-CONFIG = REPO / "train_configs" / "quickstart.toml"
+CONFIG = REPO / "benchmarks" / "debugmodel.toml"
 ISLANDS, PACE_S, SYNC_EVERY = 3, 1.0, 10
 POINTS, GAP_S = 5.0, 6.0
 """Targets: goodput below what the faults left; a gap, the heartbeat window of 5 s and 1 s more."""

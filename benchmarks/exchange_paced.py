@@ -128,7 +128,7 @@ def build(job: Job) -> Any:
         "semi_sync.codec.wire": given.wire,
     }
     words = [word for key, value in overrides.items() for word in (f"--{key}", value)]
-    config = trainer_config(load_config(str(REPO / "train_configs" / "quickstart.toml"), words))
+    config = trainer_config(load_config(str(REPO / "benchmarks" / "debugmodel.toml"), words))
     trainer = config.build()
     cpu.adapt_model(trainer.model_parts)
     return trainer

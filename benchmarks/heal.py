@@ -2,7 +2,7 @@
 
     python benchmarks/heal.py                 # gloo and hub, 7 minutes
 
-Two islands of the quickstart with 12.5 million parameters, so that anchor and momentum are 100 MB; inner steps of 1 s (of
+Two islands of the debug model with 12.5 million parameters, so that anchor and momentum are 100 MB; inner steps of 1 s (of
 which they compute for a third, as all share two cores), H = 10, overlap 3. Island 1's trainer is killed and started again by
 `run`, four times, and held each time until the other island has come to another place in its window; the last time it is just
 too late for the slot at the end. Measured: seconds from the `start` event to the merge of the first slot in which its delta

@@ -41,7 +41,7 @@ TARGET = 0.98
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--config", default=str(REPO / "train_configs" / "quickstart.toml"), help="TOML file")
+    parser.add_argument("--config", default=str(REPO / "benchmarks" / "debugmodel.toml"), help="TOML file")
     parser.add_argument("--transport", choices=("memory", "gloo"), default="memory", help="of our trainer")
     parser.add_argument("--ranks", type=int, default=1, help="processes of each trainer")
     parser.add_argument("--control", action="store_true", help="TorchTitan on both sides: what the noise is")

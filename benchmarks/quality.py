@@ -1,4 +1,4 @@
-"""What wire codecs do to the loss: the quickstart on two islands, every codec with the same seeds and the same batches.
+"""What wire codecs do to the loss: the debug model on two islands, every codec with the same seeds and the same batches.
 
     python benchmarks/quality.py                              # about 15 minutes on two quiet cores
     python benchmarks/quality.py --arms fp32 int4 --seeds 1
@@ -93,7 +93,7 @@ def train(folder: Path, arm: str, seed: int, arguments: argparse.Namespace) -> f
     """The loss that an arm ends with."""
     name = f"{list(ARMS).index(arm)}-{seed}"
     command = [
-        *(sys.executable, "-m", "torchtitan_diloco", "run", str(REPO / "train_configs" / "quickstart.toml")),
+        *(sys.executable, "-m", "torchtitan_diloco", "run", str(REPO / "benchmarks" / "debugmodel.toml")),
         *("--islands", "2", "--ranks", "1", "--job.name", name, "--debug.seed", str(seed)),
         *("--training.steps", str(arguments.steps), "--training.local_batch_size", str(arguments.batch)),
         *("--model.n_layers", str(arguments.layers), "--metrics.log_freq", "1", "--checkpoint.enable=false"),

@@ -37,7 +37,7 @@ from paired import machine
 from torchtitan_diloco.observe.reading import EventTail, read_state
 
 REPO = Path(__file__).parents[1]
-CONFIG = REPO / "train_configs" / "quickstart.toml"
+CONFIG = REPO / "benchmarks" / "debugmodel.toml"
 CORPUS = Path("outputs/data/kjv-bpe2048-128")  # as that file says
 PARAMETERS = 6_163_712
 SYNC_EVERY = 20

@@ -15,9 +15,9 @@ def benchmark(monkeypatch):
     return inner_overhead
 
 
-def test_its_defaults_measure_the_quickstart_in_under_three_minutes(benchmark):
+def test_its_defaults_measure_the_debug_model_in_under_three_minutes(benchmark):
     arguments = benchmark.parse([])
-    assert Path(arguments.config).name == "quickstart.toml" and Path(arguments.config).exists()
+    assert Path(arguments.config).name == "debugmodel.toml" and Path(arguments.config).exists()
     assert (arguments.transport, arguments.ranks) == ("memory", 1)
     assert arguments.seconds <= 120
 

@@ -17,9 +17,9 @@ def benchmark(monkeypatch):
     return quality
 
 
-def test_every_arm_is_a_setting_of_the_quickstart(benchmark):
+def test_every_arm_is_a_setting_of_the_debug_model(benchmark):
     for settings in benchmark.ARMS.values():
-        load_config(REPO / "train_configs" / "quickstart.toml", settings)
+        load_config(REPO / "benchmarks" / "debugmodel.toml", settings)
 
 
 def test_a_missing_loss_is_no_result(benchmark):
