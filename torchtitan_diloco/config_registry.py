@@ -1,6 +1,6 @@
 """For TorchTitan's own entry point: ``torchrun ... -m torchtitan.train --module torchtitan_diloco --config quickstart``.
 
-One function per shipped TOML file, under its name. TorchTitan's flags (``--training.steps 50``, ``--island.id 1``) then
+One function per recipe without [[islands]] tables. TorchTitan's flags (``--training.steps 50``, ``--island.id 1``) then
 apply on top, with the names that TorchTitan 0.3 gives them, which are not always those of the TOML.
 """
 
@@ -18,7 +18,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 CONFIGS = Path(assets.__file__).parent / "configs"
-"""Files of train_configs/ for one command on one cluster, which links here lead to, so that an installed package has them."""
+"""Links to the files in train_configs/, so that an installed package includes them."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -58,7 +58,7 @@ def _shipped(name: str) -> FlaggedConfig:
 
 
 def quickstart() -> FlaggedConfig:
-    """A 6-million-parameter Llama 3 on the bundled text."""
+    """A small Llama 3 on the bundled text."""
     return _shipped("quickstart")
 
 

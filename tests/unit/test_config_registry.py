@@ -15,8 +15,9 @@ def parse(tmp_path, monkeypatch):
     return lambda *flags: ConfigManager().parse_args(["--module", "torchtitan_diloco", *flags])
 
 
-def test_the_registry_holds_every_linked_file():
-    shipped = {path.stem for path in config_registry.CONFIGS.glob("*.toml")}
+def test_the_registry_holds_every_recipe_without_island_tables():
+    recipes = config_registry.CONFIGS.glob("*.toml")
+    shipped = {path.stem for path in recipes if not load_config(path).config.islands}
     assert shipped == {"quickstart", "llama3_8b"}
     assert all(callable(getattr(config_registry, name)) for name in shipped)
 

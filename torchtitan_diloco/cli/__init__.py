@@ -5,26 +5,28 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.cli.output import dispensable_output, to_nowhere
 from torchtitan_diloco.cli.stop import stop_requests
 from torchtitan_diloco.errors import Resumable, UserError
 
 COMMANDS = {
-    "run": "start a Lighthouse and several islands on this machine and train",
-    "lighthouse": "run the Lighthouse that islands of a run meet at",
-    "syncer": "run the hub that islands of a run dial when they cannot reach one another",
-    "amend": "change settings of a run while it goes on, on all of its islands from the same slot on",
-    "validate": "check configuration files and print them resolved, with the origin of each value",
-    "preflight": "try out what an island dials and what has to reach it, before it takes GPUs",
-    "slurm": "submit an island as a chain of Slurm jobs, look after it, and list the known sites",
-    "chaos": "run islands on this machine, have faults befall them, and say what that has cost",
-    "export": "take the common parameters of a run out, for TorchTitan or Hugging Face",
-    "data": "prepare, verify and inspect corpora, and audit what a run did with them",
+    "init": "write a starting TOML file from a bundled recipe",
+    "run": "train with several islands on this machine",
+    "lighthouse": "start the Lighthouse, which tracks membership for the gloo transport",
+    "syncer": "start the hub, which merges updates for islands that cannot reach each other",
+    "amend": "change settings of a live run on all islands",
+    "validate": "check configuration files and print each value with its origin",
+    "preflight": "check network, storage and GPUs before starting a job",
+    "slurm": "submit and manage an island's Slurm jobs, and list the known sites",
+    "chaos": "inject faults into a local run and report goodput",
+    "export": "export a run's global parameters for TorchTitan or Hugging Face",
+    "data": "prepare, verify and inspect corpora, and audit the samples a run consumed",
 }
-"""Command -> what it does. Only the chosen command's module is imported."""
+"""Help line of each command. Only the chosen command's module is imported."""
 
 DRAINING = frozenset({"run", "chaos"})
-"""Commands that look at `stop.stop_requests` themselves, and go on when nobody reads their output any more."""
+"""Commands that handle stop signals themselves and keep running when their output is closed."""
 
 EXIT_DONE, EXIT_FAILED, EXIT_USAGE, EXIT_RESUMABLE, EXIT_INTERRUPTED = 0, 1, 2, 75, 130
 
@@ -33,7 +35,10 @@ def usage() -> str:
     """The text of ``--help``."""
     width = max(map(len, COMMANDS))
     listed = "\n".join(f"  {name:<{width}}  {does}" for name, does in COMMANDS.items())
-    return f"usage: torchtitan-diloco COMMAND ...\n\n{listed}\n\ntorchtitan-diloco COMMAND --help says more."
+    return (
+        f"usage: torchtitan-diloco COMMAND ...\n       torchtitan-diloco --version\n\n{listed}\n\n"
+        "Run torchtitan-diloco COMMAND --help for a command's options."
+    )
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
@@ -50,6 +55,9 @@ def dispatch(argv: list[str]) -> int:
     if argv and argv[0] in ("-h", "--help"):
         print(usage())
         return EXIT_DONE
+    if argv and argv[0] == "--version":
+        print(f"torchtitan-diloco {__version__}")
+        return EXIT_DONE
     if not argv or argv[0] not in COMMANDS:
         wrong = f'there is no command "{argv[0]}"' if argv else "a command is missing"
         print(f"error: {wrong}\n{usage()}", file=sys.stderr)
@@ -64,7 +72,7 @@ def dispatch(argv: list[str]) -> int:
             sys.stdout.flush()
         return code
     except BrokenPipeError:
-        # The reader has gone (`... | head`); what is buffered would make the interpreter complain at its end.
+        # The pipe is closed (`... | head`). Discard buffered output, or the flush at exit would fail too.
         to_nowhere(sys.stdout)
         return EXIT_FAILED
 

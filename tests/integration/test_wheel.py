@@ -1,0 +1,55 @@
+"""A wheel installed outside the checkout works from an empty folder."""
+
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.helpers.real_run import REPO, RunFolder, offline
+
+STEPS = 40
+
+
+@pytest.mark.timeout(600)
+def test_init_then_run_trains_two_islands_from_an_installed_wheel(tmp_path: Path) -> None:
+    source, wheels, site, work = (tmp_path / name for name in ("source", "wheels", "site", "work"))
+    work.mkdir()
+    environment = {**offline(), "PYTHONPATH": str(site), "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+
+    def call(*command: str | Path) -> str:
+        done = subprocess.run(command, cwd=work, env=environment, capture_output=True, text=True, timeout=400)
+        assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+        return done.stdout
+
+    # Build from a copy, because setuptools writes into the source tree. The build must resolve the symlinks itself.
+    for name in ("torchtitan_diloco", "train_configs", "slurm"):
+        shutil.copytree(
+            REPO / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__")
+        )
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(REPO / name, source)
+    pip = (sys.executable, "-m", "pip")
+    call(*pip, "wheel", "--no-deps", "--no-index", "--no-build-isolation", "--wheel-dir", wheels, source)
+    shutil.rmtree(source)
+    (wheel,) = wheels.iterdir()
+    call(*pip, "install", "--no-deps", "--no-index", "--target", site, wheel)
+
+    # An editable install of the checkout must neither shadow the wheel nor supply modules that it lacks.
+    imported = call(sys.executable, "-c", "import torchtitan_diloco; print(torchtitan_diloco.__file__)")
+    assert Path(imported.strip()).is_relative_to(site)
+    modules = [path.relative_to(REPO) for path in (REPO / "torchtitan_diloco").rglob("*.py")]
+    assert [module for module in modules if not (site / module).is_file()] == []
+
+    program = site / "bin" / "torchtitan-diloco"
+    assert call(program, "--version").split() == [program.name, wheel.name.split("-")[1]]
+    _, *arguments = shlex.split(call(program, "init").splitlines()[-1])
+    call(program, *arguments, "--training.steps", str(STEPS))
+
+    run = RunFolder(work / "outputs" / "quickstart")
+    for island in (0, 1):
+        assert (run.state(island)["state"], run.state(island)["step"]) == ("done", STEPS)
+        assert run.events(island, "round")[-1]["participants"] == [0, 1]
+    assert run.digests(0) and run.digests(0) == run.digests(1)

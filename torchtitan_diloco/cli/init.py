@@ -1,0 +1,78 @@
+"""``torchtitan-diloco init``: write a starting TOML file from a bundled recipe."""
+
+import shlex
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+import tyro
+
+from torchtitan_diloco import assets
+from torchtitan_diloco.errors import UserError
+
+RECIPES = Path(assets.__file__).parent / "configs"
+"""Links to the files in train_configs/. The first line of each is a comment with the command that runs it."""
+
+DEFAULT_RECIPE = "quickstart"
+
+
+@dataclass(kw_only=True, slots=True)
+class InitOptions:
+    """Write a starting TOML file from a bundled recipe, and print the command that runs it."""
+
+    recipe: Annotated[tyro.conf.Positional[str | None], tyro.conf.arg(metavar="RECIPE")] = None
+    """Recipe to copy; quickstart if omitted."""
+    output: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
+    """File to create; RECIPE.toml if omitted. An existing file is never overwritten."""
+    list: tyro.conf.FlagCreatePairsOff[bool] = False
+    """List the recipes and exit."""
+
+
+def recipes() -> dict[str, str]:
+    """Return the TOML text of each bundled recipe, by name."""
+    return {path.stem: path.read_text(encoding="utf-8") for path in sorted(RECIPES.glob("*.toml"))}
+
+
+def main(argv: list[str]) -> int:
+    """Run the command and return 0.
+
+    Raises:
+        UserError: The recipe is unknown, or the output file exists or cannot be written.
+    """
+    options = tyro.cli(InitOptions, prog="torchtitan-diloco init", args=argv)
+    known = recipes()
+    if options.list:
+        if options.recipe is not None or options.output is not None:
+            raise UserError("--list writes no file; use it without RECIPE and --output")
+        width = max(map(len, known))
+        for name, text in known.items():
+            print(f"{name:<{width}}  {tomllib.loads(text)['job']['description']}")
+        return 0
+
+    name = DEFAULT_RECIPE if options.recipe is None else options.recipe.removesuffix(".toml")
+    if name not in known:
+        raise UserError(f'RECIPE: unknown recipe "{name}"; choose one of {", ".join(known)}')
+    output = options.output or Path(f"{name}.toml")
+    if not str(output).isprintable():  # The path goes into a TOML comment.
+        raise UserError(f"--output: {str(output)!r} contains an unprintable character; choose another name")
+    text = known[name].replace(f"train_configs/{name}.toml", shlex.quote(str(output)))
+    _create(output, text)
+    command = text.partition("\n")[0].removeprefix("# ")
+    print(f"Wrote {output}. Review its settings, then run:\n\n  {command}")
+    return 0
+
+
+def _create(path: Path, text: str) -> None:
+    """Write a new file, and leave no partial file behind if that fails."""
+    try:
+        path.touch(exist_ok=False)
+        try:
+            path.write_text(text, encoding="utf-8")
+        except OSError:
+            path.unlink()
+            raise
+    except FileExistsError:
+        raise UserError(f"{path} already exists; choose another file with --output") from None
+    except OSError as error:
+        raise UserError(f"cannot write {path}: {error.strerror}; choose another file with --output") from None
