@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# Make or reuse .venv, install the package with its dev extra if pyproject.toml has changed, and run the tests.
-# Without arguments: every tier but the slow tests. With arguments: one pytest run with them, such as -m slow.
+# Install the package into .venv if needed, then run tests.
+#   test.sh                 the default tier
+#   test.sh --full          all tests
+#   test.sh [--full] ARGS   one pytest run with ARGS, such as a folder; --full includes its slow tests
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -8,14 +10,22 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 install_package .installed-dev ".[dev]"
 
 # One thread per process: the tests start several ranks on few cores.
-export OMP_NUM_THREADS="${OMP_NUM_THREADS:-1}"
-# Some images forbid Python to keep bytecode; each of the hundreds of processes would compile the package anew.
+export OMP_NUM_THREADS="${OMP_NUM_THREADS:-1}" PYTHONHASHSEED="${PYTHONHASHSEED:-0}"
+# Without cached bytecode, each of the hundreds of processes would compile the package again.
 unset PYTHONDONTWRITEBYTECODE
 
-if [ "$#" -gt 0 ]; then
-    exec .venv/bin/python -m pytest "$@"
+pytest=(.venv/bin/python -m pytest)
+if [ "${1:-}" = --full ]; then
+    shift
+else
+    pytest+=(-m "not slow")
 fi
-# Two files at a time, since most wait for a network, a pace or a clock; the seeds of `exhaustive` are worth more to share.
-.venv/bin/python -m pytest tests/unit -m "not slow" -n 2 --dist loadfile
-.venv/bin/python -m pytest tests/exhaustive -m "not slow" -n 2 --dist worksteal
-.venv/bin/python -m pytest tests/integration tests/slurm -m "not slow" -n 2 --dist loadfile
+if [ "$#" -gt 0 ]; then
+    exec "${pytest[@]}" "$@"
+fi
+
+# The tests of one file share fixtures, so each file stays in one worker.
+status=0
+"${pytest[@]}" tests/unit tests/exhaustive -n 2 --dist loadfile || status=$?
+"${pytest[@]}" tests/integration tests/slurm -n 2 --dist loadfile || status=$?
+exit "$status"

@@ -1,6 +1,7 @@
-"""Tiers by folder, one time limit per test, and an environment that keeps tests on the loopback and on one thread."""
+"""Assign tiers and timeouts by folder, fix all seeds, and keep tests on loopback and on one thread."""
 
 import os
+import random
 
 # Before torch is imported anywhere: gloo would otherwise resolve the host name, and each rank would take all cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -8,36 +9,62 @@ os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
 os.environ.setdefault("RUST_LOG", "warn")
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
 os.environ.setdefault("HF_DATASETS_OFFLINE", "1")
+if os.environ.get("DILOCO_SEED") == "random":  # drawn once; worker processes inherit it
+    os.environ["DILOCO_SEED"] = str(random.SystemRandom().randrange(2**31))
 
+import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-# How long an example takes says nothing where other work shares the processors; each test has its time limit.
-settings.register_profile("unhurried", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("unhurried")
+from tests.helpers.seeds import SEED
+
+# No deadline per example: other work shares the CPUs, and each test has its own timeout.
+settings.register_profile(
+    "project",
+    deadline=None,
+    database=None,
+    derandomize="DILOCO_SEED" not in os.environ,
+    print_blob=True,
+    suppress_health_check=[HealthCheck.too_slow],
+)
+settings.load_profile("project")
 
 if "XDG_CACHE_HOME" not in os.environ:
-    # What is remembered of corpora that were checked stays out of the home folder.
+    # Keep corpus stamps out of the home folder.
     CACHE = tempfile.TemporaryDirectory(prefix="tests-cache-")
     os.environ["XDG_CACHE_HOME"] = CACHE.name
 
-TIERS = {"unit": 60, "exhaustive": 300, "integration": 300, "slurm": 300}
-"""Folder below tests/, which is also the marker, and the seconds a test of it may take unless it says otherwise."""
+TIMEOUTS_S = {"unit": 180, "exhaustive": 600, "integration": 600, "slurm": 600}
+"""Folder below tests/ (also a marker) -> default timeout. It catches hangs and says nothing about speed."""
+
+FULL_TIER = ("integration", "slurm")
+"""Tests in these folders are marked `slow` unless they are marked `smoke`."""
 
 
+def pytest_report_header() -> str:
+    return f"DILOCO_SEED={SEED}"
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     root = Path(__file__).parent
     for item in items:
-        tier = item.path.relative_to(root).parts[0]
-        if tier not in TIERS:
-            raise pytest.UsageError(f"{item.path}: tests live in one of {sorted(TIERS)} below tests/")
-        item.add_marker(tier)
-        if (
-            item.get_closest_marker("xdist_group") is None
-        ):  # a file's tests share its runs: one process does them all
-            item.add_marker(pytest.mark.xdist_group(str(item.path.relative_to(root))))
+        folder = item.path.relative_to(root).parts[0]
+        if folder not in TIMEOUTS_S:
+            raise pytest.UsageError(f"{item.path}: tests live in one of {sorted(TIMEOUTS_S)} below tests/")
+        item.add_marker(folder)
+        if folder in FULL_TIER and item.get_closest_marker("smoke") is None:
+            item.add_marker("slow")
         if item.get_closest_marker("timeout") is None:
-            item.add_marker(pytest.mark.timeout(TIERS[tier]))
+            item.add_marker(pytest.mark.timeout(TIMEOUTS_S[folder]))
+
+
+@pytest.fixture(autouse=True)
+def seed_global_generators() -> None:
+    """Make unseeded draws independent of the tests that ran earlier in this process."""
+    random.seed(SEED)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.manual_seed(SEED)

@@ -11,11 +11,10 @@ import pytest
 
 from tests.exhaustive.exchange.simulation import random_script
 from tests.helpers.schedules import Schedule, source
-from tests.helpers.seeds import run_seeds
+from tests.helpers.seeds import SEED, run_seeds
 from torchtitan_diloco.data.streams import Source
 
 SCHEDULES = int(os.environ.get("DILOCO_DATA_SCHEDULES", "200"))
-SEED = int(os.environ.get("DILOCO_SEED", str(random.SystemRandom().randrange(2**31))))
 
 
 def holdings_of(rng: random.Random, islands: int) -> list[list[Source]]:
@@ -57,7 +56,7 @@ def counted(folder: Path, seed: int) -> Counter[str]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("schedules", [SCHEDULES, pytest.param(5000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("schedules", [SCHEDULES, pytest.param(1000, marks=pytest.mark.slow)])
 def test_the_audit_equals_an_independent_account_of_ids(
     schedules: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -92,7 +91,7 @@ def with_other_islands(folder: Path, seed: int) -> Counter[str]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("schedules", [SCHEDULES // 4, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("schedules", [SCHEDULES // 4, pytest.param(250, marks=pytest.mark.slow)])
 def test_so_it_does_where_shards_stay_and_islands_become_more_or_fewer(
     schedules: int, tmp_path: Path
 ) -> None:

@@ -17,7 +17,7 @@ import pytest
 
 from tests.helpers.events import events
 from tests.helpers.jobs import STREAMING, Cluster, Killed, asked_when, one_world
-from tests.helpers.seeds import replayed_by
+from tests.helpers.seeds import SEED, replayed_by
 from torchtitan_diloco.checkpoint.seal import last_checkpoint
 from torchtitan_diloco.data.run_audit import audit_run
 from torchtitan_diloco.island.drain import Phase
@@ -27,7 +27,6 @@ from torchtitan_diloco.trainer import DiLoCoTrainer
 PHASES: tuple[Phase, ...] = get_args(Phase)
 INTERVAL = 3
 Stops = list[tuple[Phase, int]]
-SEED = int(os.environ.get("DILOCO_SEED", str(random.SystemRandom().randrange(2**31))))
 STOPS = int(os.environ.get("DILOCO_STOPS", "7"))
 
 

@@ -1,7 +1,10 @@
 """An authority of one's own and a hub's certificate, made by the very commands of docs/hub.md."""
 
+import shutil
 import subprocess
 from pathlib import Path
+
+import pytest
 
 DOCS = Path(__file__).parents[2] / "docs" / "hub.md"
 HOST = "hub.example.org"
@@ -18,6 +21,8 @@ def commands(first_line: str) -> str:
 
 def make_certificates(folder: Path, host: str = HOST) -> tuple[str, str, str]:
     """(authority, certificate, key), PEM files. host: the name, or where it is one the IP address, in the certificate."""
+    if shutil.which("openssl") is None:
+        pytest.skip("openssl is not installed")
     folder.mkdir(parents=True, exist_ok=True)
     script = commands(f"NAME=DNS:{HOST}")
     kind = "IP" if host[0].isdigit() or ":" in host else "DNS"

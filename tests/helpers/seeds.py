@@ -1,6 +1,7 @@
 """Many seeds on two processes: whatever goes wrong, in whichever way, the seed is in the error."""
 
 import multiprocessing
+import os
 import signal
 import traceback
 from collections import Counter
@@ -11,6 +12,9 @@ from multiprocessing.context import SpawnProcess
 from typing import Any
 
 import pytest
+
+SEED = int(os.environ.get("DILOCO_SEED", "0"))
+"""First seed of all randomized tests. DILOCO_SEED=random draws a new one (see conftest.py)."""
 
 One = Callable[[int], Counter[str] | None]
 """Does a seed; may count what it saw."""

@@ -5,18 +5,16 @@ Fifty of them: DILOCO_STOPS=50 python -m pytest -s -m slow tests/integration/tes
 
 import json
 import os
-import random
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.helpers.seeds import replayed_by
+from tests.helpers.seeds import SEED, replayed_by
 
 REPO = Path(__file__).parents[2]
 STOPS = int(os.environ.get("DILOCO_STOPS", "20"))
-SEED = int(os.environ.get("DILOCO_SEED", str(random.SystemRandom().randrange(2**31))))
 
 
 @pytest.mark.parametrize(

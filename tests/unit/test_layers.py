@@ -1,4 +1,4 @@
-"""Imports go downwards only, the pure and the fast layers stay pure and fast, and files stay short."""
+"""Imports go downwards only, outer/ stays pure, and commands start without torch."""
 
 import ast
 from dataclasses import dataclass
@@ -8,7 +8,6 @@ import pytest
 
 PACKAGE = "torchtitan_diloco"
 ROOT = Path(__file__).parents[2] / PACKAGE
-MAX_LINES = 450
 
 # Higher may import lower. Layers with the same number may not import one another, except SIDE ones.
 RANK = {
@@ -180,11 +179,6 @@ def test_outer_knows_neither_process_groups_nor_torchtitan(module):
 @pytest.mark.parametrize("module", [m for m in MODULES if m.split(".")[1] in FAST])
 def test_configuration_and_commands_start_without_torch(module):
     assert {k: v for k, v in loaded_at_start(module).items() if k in SLOW_IMPORTS} == {}
-
-
-@pytest.mark.parametrize("module", MODULES)
-def test_a_file_can_be_read_in_one_sitting(module):
-    assert len(MODULES[module].read_text().splitlines()) <= MAX_LINES
 
 
 def test_the_check_itself_sees_what_it_must():

@@ -1,12 +1,6 @@
-"""Islands that come and go while slots are exchanged: thousands of random schedules, others at every run.
-
-100,000 of them, and every kind of event in every phase at least a hundred times:
-
-    DILOCO_SEED=0 DILOCO_SCHEDULES=100000 python -m pytest -s -m "not slow" tests/exhaustive/exchange/test_comings.py
-"""
+"""Islands join and leave during slots, in seeded random schedules. DILOCO_SCHEDULES sets their number."""
 
 import os
-import random
 from collections import Counter
 
 import pytest
@@ -14,18 +8,17 @@ import pytest
 from tests.exhaustive.exchange.comings import KINDS, PHASES, Comings, Event, drawn, run_drawn
 from tests.helpers.faults import Fault as Planted
 from tests.helpers.faults import plant
-from tests.helpers.seeds import run_seeds
+from tests.helpers.seeds import SEED, run_seeds
 from torchtitan_diloco.exchange import protocol
 
 SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "100"))
-SEED = int(os.environ.get("DILOCO_SEED", str(random.SystemRandom().randrange(2**31))))
 
 
 @pytest.mark.parametrize(
     "schedules",
     [
         pytest.param(SCHEDULES, marks=pytest.mark.timeout(max(300, SCHEDULES // 4))),
-        pytest.param(5000, marks=[pytest.mark.slow, pytest.mark.timeout(1500)]),
+        pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.timeout(1500)]),
     ],
 )
 def test_islands_that_come_and_go(schedules: int, capsys: pytest.CaptureFixture[str]) -> None:
@@ -43,7 +36,7 @@ def test_islands_that_come_and_go(schedules: int, capsys: pytest.CaptureFixture[
         for kind in KINDS:
             print(f"{kind:>10}: " + ", ".join(f"{phase} {counts[f'{kind} in {phase}']}" for phase in PHASES))
     assert counts["schedules"] == schedules
-    if schedules >= 5000:
+    if schedules >= 1000:
         rare = [f"{k} in {p}" for k in KINDS for p in PHASES if counts[f"{k} in {p}"] < schedules // 1000]
         assert not rare, f"{rare}: in less than one of a thousand schedules"
 

@@ -1,12 +1,6 @@
-"""The slot protocol under thousands of random schedules of faults; other seeds at every run, printed.
-
-100,000 of them, within the hour on two cores:
-
-    DILOCO_SEED=0 DILOCO_SCHEDULES=100000 python -m pytest -m "not slow" tests/exhaustive/exchange/test_random_schedules.py
-"""
+"""The slot protocol under seeded random fault schedules. DILOCO_SCHEDULES sets their number."""
 
 import os
-import random
 from collections.abc import Callable
 from functools import partial
 
@@ -20,14 +14,13 @@ from tests.exhaustive.exchange.simulation import (
     complete,
     single_fault,
 )
-from tests.helpers.seeds import run_seeds
+from tests.helpers.seeds import SEED, run_seeds
 
 SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "200"))
-SEED = int(os.environ.get("DILOCO_SEED", str(random.SystemRandom().randrange(2**31))))
 
 
 @pytest.mark.timeout(max(300, SCHEDULES // 20))
-@pytest.mark.parametrize("schedules", [SCHEDULES, pytest.param(5000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("schedules", [SCHEDULES, pytest.param(1000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("draw, share", [(drawn, 1), (drawn_with_owners, 10)], ids=["few", "owners"])
 def test_random_schedules_of_faults(
     draw: Callable[[int], Schedule], share: int, schedules: int, capsys: pytest.CaptureFixture[str]

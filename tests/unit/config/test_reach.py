@@ -4,7 +4,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -109,7 +108,6 @@ def test_the_trainer_refuses_before_it_imports_anything_slow(tmp_path: Path, sta
         "print('torch' in sys.modules)"
     )
     arguments = ["--job.name", "trial", "--lighthouse.address", "http://127.0.0.1:9"]
-    began = time.monotonic()
     done = subprocess.run(
         [sys.executable, "-c", program, str(QUICKSTART), *arguments, "--lighthouse.patience_s", "0.6"],
         cwd=tmp_path, env={**os.environ, "RANK": "0"}, capture_output=True, text=True, timeout=60, check=True,
@@ -118,4 +116,3 @@ def test_the_trainer_refuses_before_it_imports_anything_slow(tmp_path: Path, sta
     lines = done.stdout.splitlines()
     assert lines[-1] == "False"
     assert [line.partition(" (")[0] for line in lines[:-1]] == (refused if state == "running" else [])
-    assert time.monotonic() - began < 30

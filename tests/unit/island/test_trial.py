@@ -1,7 +1,7 @@
 """What is done to inner steps to try a run out."""
 
-import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -10,13 +10,13 @@ from torchtitan_diloco.island.trial import Trial, poison
 from torchtitan_diloco.observe.injection import INJECT
 
 
-def test_a_step_lasts_at_least_as_long_as_its_pace() -> None:
-    began = time.monotonic()
-    Trial(0.05, None).after_step(began, [])
-    assert time.monotonic() - began >= 0.05
-    late = time.monotonic()
-    Trial(0.05, None).after_step(late - 1.0, [])
-    assert time.monotonic() - late < 0.04, "one that took longer waits no more"
+def test_a_step_lasts_at_least_as_long_as_its_pace(monkeypatch: pytest.MonkeyPatch) -> None:
+    sleeps: list[float] = []
+    clock = SimpleNamespace(monotonic=lambda: 10.0, sleep=sleeps.append)
+    monkeypatch.setattr(f"{Trial.__module__}.time", clock)
+    Trial(2.0, None).after_step(9.5, [])
+    Trial(2.0, None).after_step(7.0, [])  # already longer than the pace
+    assert sleeps == [1.5]
 
 
 def test_one_value_of_each_parameter_becomes_nan_and_only_once(tmp_path: Path) -> None:

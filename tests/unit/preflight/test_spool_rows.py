@@ -1,6 +1,7 @@
 """What a preflight says of a spool's folder, and how probes share their time."""
 
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -53,12 +54,13 @@ def test_a_probe_that_hangs_or_refuses_is_a_row_and_holds_up_nobody() -> None:
     def refuse(until: float) -> list[Row]:
         raise UserError("transport.ca_file: it is no certificate; give one")
 
-    hang = Probe("a", "out", "x", "open it", lambda until: time.sleep(30) or [])
+    released = threading.Event()
+    hang = Probe("a", "out", "x", "open it", lambda until: released.wait() and [])
     refused = Probe("b", "out", "y", "its own", refuse)
     fine = Probe("c", "in", "z", "", lambda until: [Row("c", "in", "z", "ok", "fine")])
     began = time.monotonic()
     rows = look([hang, refused, fine], began + 1.0)
-    assert time.monotonic() - began < 3
+    released.set()
     assert [(r.name, r.outcome, r.seen, r.remedy) for r in rows] == [
         ("a", "fail", "no answer within 1 s", "open it"),
         ("b", "fail", "transport.ca_file: it is no certificate", "give one"),

@@ -83,7 +83,7 @@ def test_a_slot_sums_up_its_steps(undisturbed):
         size = learner.weights.nbytes
         for e in rounds:
             assert (e["participants"], e["weights"], e["tokens"]) == ([0, 1], [0.5, 0.5], 2 * 4 * ROWS)
-            assert e["bytes_sent"] == 4 * size and e["exchange_s"] <= e["stall_s"] < 10
+            assert e["bytes_sent"] == 4 * size and e["exchange_s"] <= e["stall_s"]
         assert events(learner, "heal") == [] and [e["slot"] for e in events(learner, "join")] == [0]
     assert [e["digest"] for e in events(undisturbed[0], "round")] == [
         e["digest"] for e in events(undisturbed[1], "round")

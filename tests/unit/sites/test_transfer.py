@@ -11,6 +11,8 @@ from torchtitan_diloco.cli import data
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.sites import transfer
 
+pytestmark = pytest.mark.skipif(shutil.which("rsync") is None, reason="rsync is not installed")
+
 SSH = """#!/bin/bash
 # As ssh: options, the host, and what is to run there.
 while [[ $1 == -* ]]; do shift 2; done

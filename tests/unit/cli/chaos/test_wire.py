@@ -56,10 +56,10 @@ def test_a_slow_wire_carries_what_it_may() -> None:
         await reader.readexactly(SLOW // 2)
         assert time.monotonic() - began >= 0.49, "half a second's worth; both ways carry at once"
         wire.is_slow = False
-        began = time.monotonic()
+        throttled_until = dict(wire._free)
         writer.write(bytes(20 * SLOW))
         await reader.readexactly(20 * SLOW)
-        assert time.monotonic() - began < 10, "no longer at twenty seconds' worth"
+        assert wire._free == throttled_until, "these bytes were not throttled"
 
     through_a_wire(use)
 

@@ -1,0 +1,27 @@
+"""Real runs to the last step through a hub, over HTTP and over a spool."""
+
+import pytest
+
+from tests.helpers.real_run import local_run, traces_of_ours, write_config
+
+pytestmark = pytest.mark.smoke
+
+STREAMING = (
+    *("--semi_sync.fragments", "2", "--semi_sync.overlap", "1", "--semi_sync.codec.wire", "int8"),
+    *("--model.n_layers", "1", "--lighthouse.heartbeat_timeout_s", "60"),
+)
+
+
+@pytest.mark.parametrize("kind", ["hub", "spool"])
+def test_two_islands_train_every_step_and_end_with_the_same_model(kind, tmp_path, corpus):
+    spool = str(tmp_path / "spool")
+    folders = ("--transport.dir", spool, "--syncer.spools", spool) if kind == "spool" else ()
+    with local_run(
+        tmp_path, write_config(tmp_path, corpus), "--transport.kind", kind, *folders, *STREAMING
+    ) as run:
+        assert run.end(400) == 0, run.output + run.errors
+        assert run.processes() == []
+    assert run.digests(0) == run.digests(1) and len(run.digests(0)) >= 7
+    for island in (0, 1):
+        assert [e["step"] for e in run.events(island, "inner")] == list(range(1, 21))
+    assert traces_of_ours(run.logs()) == []
