@@ -262,7 +262,7 @@ class FarJob(Job):
         self.worker, self.terms, self.state = worker, terms, state
 
     def run(self) -> None:
-        """Raises Lost or Fenced."""
+        """Raises Lost, Fenced, or UserError if the worker is too old to apply an amendment."""
         worker, fragment, slot, made = self.worker, self.fragment, self.slot, secrets.token_hex(16)
         held = self.state.states[fragment]
         reply = worker.do(
@@ -270,6 +270,7 @@ class FarJob(Job):
             slot=slot,
             fragment=fragment,
             terms=self.terms.to_json(),
+            amendments=[amendment.to_json() for amendment in self.state.amendments],
             made=made,
             anchor=key_of(held.anchor),
             momentum="" if held.momentum is None else key_of(held.momentum),
@@ -277,6 +278,15 @@ class FarJob(Job):
             contributions=[(c.island, c.steps, c.tokens, key_of(c.payload)) for c in self.contributions],
         )
         self.contributions = []
+        original, amended = (
+            self.state.optimizer.at(slot),
+            self.state.optimizer.at(slot, self.state.amendments),
+        )
+        if "amendments" not in reply and (original.lr, original.momentum) != (amended.lr, amended.momentum):
+            raise UserError(
+                f"syncer.worker_urls: the worker {worker.url} ignores amended semi_sync.outer settings; install the "
+                "hub's version of torchtitan-diloco there, then restart the worker and the hub"
+            )
 
         def result(name: str, numel: int, dtype: torch.dtype = torch.float32, digest: str = "") -> Far:
             return far(worker.handle(f"{made}.{name}"), numel, dtype, digest)

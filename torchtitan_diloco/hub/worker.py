@@ -35,7 +35,7 @@ from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.merge import Contribution
 from torchtitan_diloco.outer.merger import Merger
 from torchtitan_diloco.outer.policy import Member
-from torchtitan_diloco.outer.state import FragmentState
+from torchtitan_diloco.outer.state import FragmentState, amendments_of
 
 logger = logging.getLogger(__name__)
 
@@ -258,7 +258,10 @@ class WorkerService:
             self._merger, self._settings = self._terms.merger(), data["terms"]
         merger, state, fragment, slot = self._merger, self._terms.blank(), data["fragment"], data["slot"]
         momentum = held.tensors[data["momentum"]] if data["momentum"] else None
-        state.states[fragment] = FragmentState(held.tensors[data["anchor"]], momentum, 0, "")
+        amendments = amendments_of(data)  # those of all fragments
+        state.states[fragment] = FragmentState(
+            held.tensors[data["anchor"]], momentum, 0, "", amendments=amendments
+        )
         merger.restore({name: held.residuals[key] for name, key in data["residuals"].items()})
         # What is merged takes no more chunks: its memory may become that of the merged delta.
         contributions = [
@@ -281,6 +284,7 @@ class WorkerService:
         return {
             "weights": list(job.weights), "nbytes": payload.nbytes, "momentum": advance.momentum is not None,
             "digest": advance.digest, "merged": advance.merged, "finite": advance.finite,
+            "amendments": len(amendments),
             "residuals": {name: kept.numel() for name, kept in residuals.items()},
         }  # fmt: skip
 
