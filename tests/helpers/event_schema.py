@@ -67,6 +67,7 @@ KINDS: dict[str, dict[str, Check]] = {
     "error": {"kind": TEXT, "message": TEXT},
     "end": {"tokens": POSITIVE},
 }
+OPTIONAL: dict[str, dict[str, Check]] = {"round": {"empty": FLAG}}
 STATE = {
     "state": lambda v: v in ("running", "done", "resume", "fatal"),
     "reason": lambda v: isinstance(v, str),
@@ -87,7 +88,8 @@ def problems(events: Iterable[dict[str, Any]]) -> list[str]:
         if kind not in KINDS:
             found.append(f"unknown kind {kind!r}")
         else:
-            found += [f"{kind}: {problem}" for problem in _fields(event, COMMON | KINDS[kind])]
+            optional = {name: check for name, check in OPTIONAL.get(kind, {}).items() if name in event}
+            found += [f"{kind}: {problem}" for problem in _fields(event, COMMON | KINDS[kind] | optional)]
     return found
 
 

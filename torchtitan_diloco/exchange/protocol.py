@@ -262,7 +262,10 @@ class SlotProtocol:
             return [*left, *self._finish(Outcome(offer.slot, "behind", reason=reason))]
         if message.status == "failed":
             if offer.phase is Phase.HEADERS:
-                return self._fail(offer, f"given up by island {sender.island}")
+                # This answer can overtake the last header of an empty slot.
+                heard = self.headers.get((offer.slot, message.epoch), {}).values()
+                empty = not offer.header.steps and not any(each.header.steps for each in heard)
+                return self._fail(offer, IDLE if empty else f"given up by island {sender.island}")
             return self._void(offer, f"given up by island {sender.island}")
         if offer.epoch is None or message.epoch != offer.epoch.id:
             return []
@@ -333,7 +336,7 @@ class SlotProtocol:
             return self._finish(Outcome(offer.slot, "behind", reason="others hold a longer history"))
         if not roll.contributors:
             finite = any(heard[m].header.finite for m in offer.epoch.members)
-            return self._fail(offer, IDLE if finite else "no delta is finite")
+            return self._fail(offer, IDLE if finite and not roll.skipped else "no delta is finite")
         offer.roll = roll
         offer.phase = Phase.BULK
         return [first_bulk(offer, self.me.island, self.merge)]

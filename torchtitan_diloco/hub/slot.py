@@ -106,7 +106,7 @@ class Open:
         if not can_be_weighed([current[i] for i in contributors], weight):
             if contributors:
                 reason = "the contributors have no tokens to be weighed by"
-            elif any(h.finite for h in current.values()):
+            elif self.roll and not self.roll.skipped and any(h.finite for h in current.values()):
                 reason = IDLE
             else:
                 reason = "no delta is finite" if current else "no island holds the run's anchor"

@@ -46,6 +46,7 @@ def status_of(hub: Hub) -> dict[str, Any]:
                 "tokens": record.tokens,
                 "reason": record.reason,
             }
+            | ({"empty": True} if record.empty else {})
             for _, record in sorted(hub.records.items())[-LAST:]
         ],
         "fragments": [

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from torchtitan_diloco.outer.amendments import Changes
 
 IDLE = "no island has made a step since it last applied the fragment"
-"""Why a slot fails where nothing is wrong, as at the end of a run whose deltas travel while it trains."""
+"""Why a slot is not committed where nothing is wrong, as at the end of a run whose deltas travel while it trains."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +30,11 @@ class Settlement:
     present: tuple[int, ...] = ()
     reason: str = ""
     asked: Mapping[str, Changes] = field(default_factory=dict)
+
+    @property
+    def empty(self) -> bool:
+        """Whether there was nothing to merge. The protocol ends such a slot as "failed", but it is not reported as one."""
+        return self.status == "failed" and self.reason == IDLE
 
     @property
     def advanced(self) -> dict[str, int]:

@@ -20,6 +20,7 @@ from torchtitan_diloco.outer.values import whole
 from torchtitan_diloco.semi_sync.flight import Flight, Standing, trace_round
 from torchtitan_diloco.semi_sync.method import register_semi_sync
 from torchtitan_diloco.semi_sync.participant import POLL_S, Participant
+from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.semi_sync.waiting import report
 
 logger = logging.getLogger(__name__)
@@ -71,7 +72,9 @@ class DiLoCo(Participant):
         self.withdrawn = False
         step = self._exchange(step, at_once)
         while self.data.idle and step < self.clock.last_step and not self.withdrawn:
-            step = self._exchange(max(step, self.clock.due(self.next_slot)), at_once=True)
+            due = max(step, self.clock.due(self.next_slot))
+            log_skipped_steps(self.setup, step, due, "no data shard is assigned to it until a slot commits")
+            step = self._exchange(due, at_once=True)
             if self.transport:
                 self.transport.progress(self.clock.progress(step))
         self.data.weigh(self.amending.weights(self.next_slot))

@@ -7,7 +7,6 @@ import torch
 
 from torchtitan_diloco.exchange.messages import Outcome
 from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.outer.outcome import IDLE
 from torchtitan_diloco.outer.state import FragmentState
 
 logger = logging.getLogger(__name__)
@@ -64,7 +63,9 @@ def trace_round(
         stall_s=stall_s,
         committed=committed,
         digest=state.digest,
+        **({"empty": True} if outcome.empty else {}),
     )
-    if not committed:
-        level = logging.INFO if outcome.reason == IDLE else logging.WARNING
-        logger.log(level, "slot %d %s: %s", outcome.slot, outcome.status, outcome.reason)
+    if outcome.empty:
+        logger.info("slot %d has nothing to merge: %s", outcome.slot, outcome.reason)
+    elif not committed:
+        logger.warning("slot %d %s: %s", outcome.slot, outcome.status, outcome.reason)

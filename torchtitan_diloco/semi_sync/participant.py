@@ -32,6 +32,7 @@ from torchtitan_diloco.semi_sync.forks import keeping
 from torchtitan_diloco.semi_sync.fragments import dump, partition
 from torchtitan_diloco.semi_sync.method import SemiSync, Setup
 from torchtitan_diloco.semi_sync.share import DataShare
+from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.semi_sync.waiting import in_background, wait_for
 from torchtitan_diloco.semi_sync.wire import Wire
 
@@ -231,6 +232,8 @@ class Participant(SemiSync):
                 stands,
                 step,
             )
+        else:
+            log_skipped_steps(self.setup, step, stands, "it fell behind and loaded the run's current state")
         return stands
 
     def _taken(
@@ -284,7 +287,9 @@ class Participant(SemiSync):
         if before is None:
             return step  # how long a step takes is seen at the second
         self.late = False
-        return int(self.group.tell(self._beside_others(step, self.stepped - before)))
+        target = int(self.group.tell(self._beside_others(step, self.stepped - before)))
+        log_skipped_steps(self.setup, step, target, "it joined while the other islands were training")
+        return target
 
     def _beside_others(self, step: int, pace_s: float) -> int:
         """On the gateway: where to go on, given the seconds that a step takes."""

@@ -24,6 +24,7 @@ from torchtitan_diloco.outer.shares import expand, share_of, stream
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.assembly import Assembly
 from torchtitan_diloco.semi_sync.method import Discarded, SemiSync, Setup, register_semi_sync
+from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 
 logger = logging.getLogger(__name__)
 
@@ -82,11 +83,20 @@ class GradientSync(SemiSync):
         if finished:
             self.assembly.help_others_finish()
             return step
-        self.assembly.align()
+        self._align()
         self.aligned = True
         setup.trace.step = self.account.step
         setup.trace.event("join", slot=self.account.slot)
         return self.account.step
+
+    def _align(self) -> None:
+        """Wait for the quorum of the next step, and heal if this island is behind."""
+        assert self.assembly is not None
+        step = self.account.step
+        self.assembly.align()
+        log_skipped_steps(
+            self.setup, step, self.account.step, "it loaded the state of an island that is ahead"
+        )
 
     def _settle(self, healed: bool) -> None:
         """The islands that are here are equal: share out the data, and begin to write down what becomes of it."""
@@ -131,7 +141,7 @@ class GradientSync(SemiSync):
             began = time.monotonic()
             try:
                 if not self.aligned:
-                    self.assembly.align()
+                    self._align()
             except Resumable as stopped:
                 if not self.setup.drain.is_set():
                     self.setup.drain.request(str(stopped))
