@@ -39,6 +39,10 @@ class SyncerOptions:
     worker: bool = False
     """Be a worker of a hub on another host, whose syncer.worker_urls has this one's address."""
 
+    resume_together: bool = False
+    """Resume a stored run only when its islands have joined, by the rule for a new run (semi_sync.found). Use it when all
+    islands start at the same time, as under `run`. By default each island resumes as soon as it joins."""
+
 
 def main(argv: Sequence[str]) -> int:
     """The sub-command; returns the exit code. Raises UserError for wrong usage, Resumable when another hub took over."""
@@ -46,7 +50,12 @@ def main(argv: Sequence[str]) -> int:
     options = tyro.cli(SyncerOptions, args=own, prog="torchtitan-diloco syncer")
     config = load_config(options.file, overrides).config
     log_to_stderr()
-    (serve_as_worker if options.worker else serve)(config, options.port_file)
+    if not options.worker:
+        serve(config, options.port_file, options.resume_together)
+    elif options.resume_together:
+        raise UserError("--resume-together does not apply to --worker; pass it to the hub instead")
+    else:
+        serve_as_worker(config, options.port_file)
     return 0
 
 
@@ -79,7 +88,7 @@ def warn_of_readers(host: str, cert: str, url: str) -> None:
         logging.warning("without syncer.cert, tokens and weights can be read on the way to %s", url)
 
 
-def serve(config: RunConfig, port_file: Path | None) -> None:
+def serve(config: RunConfig, port_file: Path | None, resume_together: bool = False) -> None:
     with quick_imports():
         from torchtitan_diloco.hub.access import Access
         from torchtitan_diloco.hub.rules import HOUR_S, WINDOWS, Rules
@@ -95,6 +104,7 @@ def serve(config: RunConfig, port_file: Path | None) -> None:
         config.syncer.hang_timeout_s,
         HOUR_S if wait_s is None else wait_s,
         WINDOWS if wait_s is None else 0.0,
+        resume_together,
     )
     tokens, cert = config.syncer.tokens, config.syncer.cert
     run_id = os.environ.get(RUN_ID, config.job.name)

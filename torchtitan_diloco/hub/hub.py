@@ -52,6 +52,8 @@ class Hub:
         self._arrivals = Arrivals(self.workshop)
         self._withdrawn: set[tuple[int, Member]] = set()
         self._recovery = Recovery(now, rules.wait_s, rules.lease_s + RETURN_S)
+        self._gathering = False  # a stored run waits for its islands, see ``Rules.resume_together``
+        self._start_step = 0  # run progress at which the initial members begin
         found = self.store.load()
         if found is not None:
             self._merger = self.workshop.merger(found.terms)
@@ -59,6 +61,10 @@ class Hub:
             self.terms, self.state = found.terms, found.state
             self.records = {record.slot: record for record in found.records}
             self._recovery.begin(found)
+            if rules.resume_together:
+                self._gathering = True
+                for island in found.members:  # none of them is still training
+                    self._recovery.back(island)
 
     # ---- coming and going ------------------------------------------------------------------------------------------
 
@@ -169,27 +175,55 @@ class Hub:
         assert self.terms is not None
         first = self.seats.founder(self.terms.islands, self.terms.found)
         if first is None:
-            here = self.seats.of(Phase.JOINING)
-            why = f"{self.terms.islands} islands; islands present: {', '.join(str(s.member.island) for s in here)}"
-            return {"status": "wait", "why": why, "founders": len(here)}
+            return self._wait_for_islands()
         if first is not seat:
-            return {"status": "wait", "why": f"island {first.member.island} to bring the run's state"}
+            return self._wait_for_upload(f"island {first.member.island} to bring the run's state")
         return self._adopt(seat)
+
+    def _wait_for_islands(self) -> dict[str, Any]:
+        assert self.terms is not None
+        here = self.seats.of(Phase.JOINING)
+        why = (
+            f"{self.terms.islands} islands; islands present: {', '.join(str(s.member.island) for s in here)}"
+        )
+        return {"status": "wait", "why": why, "founders": len(here)}
+
+    def _wait_for_upload(self, why: str) -> dict[str, Any]:
+        """The waiting island restarts its timeout whenever ``uploaded`` grows."""
+        return {"status": "wait", "why": why, "uploaded": self._arrivals.received}
+
+    def _start_together(self) -> None:
+        """Make the joining islands initial members: the next slot waits for each of them, and none skips a step."""
+        assert self.state is not None
+        seats = self.seats.of(Phase.JOINING)
+        for seat in seats:
+            seat.founder, seat.first = True, self.state.slot
+        current = [seat.step for seat in seats if seat.state["slot"] == self.state.slot]
+        self._start_step = max(current, default=0) or self.step
+        self._gathering = False
+
+    def _is_starting(self, seat: Seat) -> bool:
+        """Whether the island is an initial member whose first slot has not ended."""
+        return seat.founder and self.state is not None and self.state.slot <= seat.first
 
     def _resume(self, seat: Seat) -> dict[str, Any]:
         """Nobody trains by the hub's state yet, which may be that of an earlier day than some island's."""
-        assert self.state is not None
+        assert self.state is not None and self.terms is not None
         mine = self.state.describe()
         joining = [] if is_over(mine, self._clock) else self.seats.of(Phase.JOINING)
         holders = [each.member.island for each in joining if later(each.state, mine)]
         if seat.member.island in holders:
             return self._adopt(seat)
         if holders:
-            return {"status": "wait", "why": f"islands {holders} to bring the later state that they hold"}
+            return self._wait_for_upload(f"islands {holders} to bring the later state that they hold")
+        if self._gathering and joining and self.seats.founder(self.terms.islands, self.terms.found) is None:
+            return self._wait_for_islands()
         if awaited := self._recovery.awaits(self.state, seat.member.island):
             return {"status": "wait", "why": f"islands {awaited}, which may hold later state"}
         # What was committed and nobody has taken can be made again.
         self.records = {s: r for s, r in self.records.items() if s < self.state.slot}
+        if self._gathering:
+            self._start_together()
         return self._offer_state(seat)
 
     def _overtake(self, seat: Seat) -> dict[str, Any]:
@@ -210,13 +244,13 @@ class Hub:
         if missing := self._arrivals.adopt(seat.member, state, seat.state, founding):
             return {"status": "upload", "missing": missing}
         if founding:
-            for founder in self.seats.of(Phase.JOINING):
-                founder.founder, founder.first = True, state.slot
             self._merger = self.workshop.merger(self.terms)
         for i, (held, old) in enumerate(zip(state.states, before, strict=True)):
             if held.lineage != old:  # what the hub's encoding had lost on the way there, nobody knows
                 self._merger.reset(i)
         self.state = state
+        if founding:
+            self._start_together()
         self._save()
         return self._resume(seat)
 
@@ -252,7 +286,9 @@ class Hub:
             "key": self.shelf.put(self.state, member),
             "state": self.state.describe(),
             "tensors": sorted(self.state.tensors()),
-            "step": self.step,
+            "step": self._start_step
+            if seat.phase is Phase.JOINING and self._is_starting(seat)
+            else self.step,
             "present": self._members(),
         }
 
@@ -272,12 +308,13 @@ class Hub:
     def _step_for(self, seat: Seat) -> int:
         """Where a joiner starts: beside the others, who would else wait for it, but before its first slot."""
         if seat.founder:
-            return self.step
+            return self._start_step if self._is_starting(seat) else self.step
         now = max((each.expected(self.now()) for each in self.seats.members.values()), default=0)
         return max(self.step, min(now, self._clock.due(seat.first) - 1))
 
     def _members(self) -> list[int]:
-        return sorted(self.seats.members.keys() | self._recovery.returning)
+        starting = {seat.member.island for seat in self.seats.of(Phase.JOINING) if self._is_starting(seat)}
+        return sorted(self.seats.members.keys() | self._recovery.returning | starting)
 
     def _drop(self, seat: Seat) -> None:
         self._arrivals.drop(seat.member)

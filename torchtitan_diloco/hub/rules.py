@@ -13,12 +13,14 @@ class Rules:
     """Seconds: lease_s, hang_s as in ``Seats``. wait_s: from a slot's first header until it goes on without the others'.
 
     windows: but not before this many windows of the slowest of them, by the pace that it has shown; 0 = whatever that is.
+    resume_together: all islands are starting now, so a stored run waits for them as a new run does.
     """
 
     lease_s: float = 5.0
     hang_s: float = 600.0
     wait_s: float = HOUR_S
     windows: float = 0.0
+    resume_together: bool = False
 
     def patience_s(self, window_s: float) -> float:
         """For how long a slot waits for islands of which the slowest takes so long from one slot to the next."""

@@ -28,6 +28,7 @@ class Kind:
     """A sort of server. command: its sub-command and options, but for address and port file. bind: the option for them.
 
     setting: the key that gives islands its address. saves: whether it has a state to save when it ends.
+    first_options: added at the first start, but not at a restart while the islands train.
     """
 
     name: str
@@ -35,6 +36,7 @@ class Kind:
     bind: str
     setting: str
     saves: bool = False
+    first_options: Sequence[str] = ()
 
 
 def lighthouse(*, join_timeout_s: float, heartbeat_timeout_s: float) -> Kind:
@@ -53,7 +55,12 @@ def hub(folder: Path) -> Kind:
         word for key in ("cert", "key", "tokens", "worker_urls") for word in (f"--syncer.{key}", "")
     ]
     return Kind(
-        "hub", ["syncer", str(folder / CONFIG), *open_to_all], "--syncer.bind", "transport.urls", True
+        "hub",
+        ["syncer", str(folder / CONFIG), *open_to_all],
+        "--syncer.bind",
+        "transport.urls",
+        True,
+        ["--resume-together"],
     )
 
 
@@ -68,7 +75,7 @@ class LocalServer:
         self._now = now
         self._start_again_at: float | None = None
         self._port = 0
-        self._child = self._start()
+        self._child = self._start(kind.first_options)
         self._port = self._wait_for_port()
 
     @property
@@ -122,14 +129,14 @@ class LocalServer:
     def _port_file(self) -> Path:
         return self._folder / f".{self._kind.name.lower()}-port.{os.getpid()}"
 
-    def _start(self) -> Child:
+    def _start(self, options: Sequence[str] = ()) -> Child:
         mark = (_MARK, str(self._folder))
         environment = {k: v for k, v in os.environ.items() if not k.startswith("TORCHFT_")}
         environment |= {"PYTHONUNBUFFERED": "1", LAUNCHER_PID: str(os.getpid()), mark[0]: mark[1]}
         environment[self._run_id[0]] = self._run_id[1]
         return Child(
             [
-                *(sys.executable, "-m", "torchtitan_diloco", *self._kind.command),
+                *(sys.executable, "-m", "torchtitan_diloco", *self._kind.command, *options),
                 *(self._kind.bind, f"127.0.0.1:{self._port}", "--port-file", str(self._port_file)),
             ],
             environment=environment,
