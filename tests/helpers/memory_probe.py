@@ -5,6 +5,7 @@ with a peer in another process, and writes the peak of each moment, in bytes abo
 step (parameters, gradients and Adam's moments are there, nothing of the outer loop is), as JSON.
 """
 
+import gc
 import json
 import multiprocessing
 import sys
@@ -104,6 +105,7 @@ def peer(
     has_joined: set before it makes its first inner step, so before a slot has its delta.
     """
     torch.set_num_threads(1)
+    gc.disable()  # as in TorchTitan's trainer
     _, method, step = make(1, megabytes, address, Path(folder), settings)
     step()  # gradients and moments are there
     peaks = Peaks()
@@ -119,6 +121,7 @@ def peer(
 
 def measure(megabytes: int, settings: dict) -> dict[str, int]:
     torch.set_num_threads(1)
+    gc.disable()  # as in TorchTitan's trainer
     server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=300, quorum_tick_ms=20)
     address = f"http://127.0.0.1:{server.address().rsplit(':', 1)[1]}"
     context = multiprocessing.get_context("spawn")

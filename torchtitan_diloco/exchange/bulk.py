@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torchtitan_diloco.exchange.attempt import Bulk
 from torchtitan_diloco.exchange.groups import make_group_class
 from torchtitan_diloco.exchange.pace import TokenBucket
+from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.listening import bind
 from torchtitan_diloco.outer import buffers
@@ -77,6 +78,8 @@ def _watched(move: Callable[[], None], groups: list[Any]) -> None:
         try:
             move()
             moved.set_result(None)
+        except RuntimeError as error:
+            moved.set_exception(drop_tracebacks(error))
         except BaseException as error:  # noqa: BLE001 - raised below
             moved.set_exception(error)
 
@@ -139,7 +142,8 @@ class GlooBulk:
             groups = self._begin(me, bulk, store)
             self._under_way[bulk.attempt] = groups
             parts = self._send(groups, me, bulk)
-        except RuntimeError:
+        except RuntimeError as error:
+            drop_tracebacks(error)
             # Who sends to this island on a stream that is whole is not to wait for it.
             _end(self._under_way[bulk.attempt])
             raise
@@ -181,7 +185,7 @@ class GlooBulk:
                     f"{prefix}/{stream}", f"island_{me.island}", bulk.members.index(me), len(bulk.members)
                 )
             except RuntimeError as error:
-                errors.append(error)
+                errors.append(drop_tracebacks(error))
 
         # Not a pool: the end of the program would wait for its threads, and a frozen peer for the whole time-out.
         threads = [

@@ -30,7 +30,7 @@ from torchtitan_diloco.exchange.chunks import Chunks, Unreachable
 from torchtitan_diloco.exchange.hedge import LINES
 from torchtitan_diloco.exchange.messages import Message, from_json, to_json
 from torchtitan_diloco.hub.bulk import chunk_of
-from torchtitan_diloco.hub.dial import CHECKSUM, as_header
+from torchtitan_diloco.hub.dial import CHECKSUM, AcyclicClient, as_header
 from torchtitan_diloco.hub.refusal import Refusal
 from torchtitan_diloco.hub.upload import Upload
 from torchtitan_diloco.listening import bind, url_of
@@ -77,6 +77,9 @@ class ControlServer:
         # When a state on the shelf was last asked for, or a piece of it sent.
         self._read: dict[str, float] = {}
         self.step = 0  # of run progress
+        self.last_served = float(
+            "-inf"
+        )  # time.monotonic() of the latest chunk of state that a peer requested
         sock = bind(host, port)
         self.port: int = sock.getsockname()[1]
         self.url = url_of(host, self.port)
@@ -123,6 +126,8 @@ class ControlServer:
         self._server.should_exit = True
         self._thread.join(timeout=5)
         self._sock.close()
+        with self._lock:
+            self._shelf = {}  # the server is part of a reference cycle
 
     def _refused(self, request: Request) -> Response | None:
         if request.headers.get(RUN_HEADER) != as_header(self._run_id):
@@ -199,6 +204,7 @@ class ControlServer:
         tensor = state.tensors().get(name) if state else None
         if tensor is None:
             return JSONResponse({"error": f"{name} of slot {key} is no longer held"}, status_code=410)
+        self.last_served = time.monotonic()
         try:
             return chunk_of(request, tensor.view(torch.uint8))
         except Refusal as refusal:
@@ -265,7 +271,7 @@ def peer_client(run_id: str, timeout_s: float, **options: Any) -> httpx.Client:
 
     So nobody looks at the authorities that httpx would load else, 30 ms for each client.
     """
-    return httpx.Client(
+    return AcyclicClient(
         timeout=timeout_s, trust_env=False, verify=False, headers={RUN_HEADER: as_header(run_id)}, **options
     )
 
@@ -327,8 +333,13 @@ class PeerClient:
         """Where in run progress the peer stands."""
         return int(self._get("/step").json()["step"])
 
-    def fetch(self, key: str, name: str, into: Upload) -> None:
-        """What is missing of a tensor of a published state. Raises Unreachable; what has come stays."""
+    def fetch(
+        self, key: str, name: str, into: Upload, moved: Callable[[int], None] = lambda size: None
+    ) -> None:
+        """What is missing of a tensor of a published state. Raises Unreachable; what has come stays.
+
+        moved: see ``Chunks.fetch``.
+        """
         path = f"/state/{key}/{name}"
 
         def request(start: int, room: memoryview) -> str | None:
@@ -345,4 +356,4 @@ class PeerClient:
             finally:
                 self._lines.put(line)
 
-        self._chunks.fetch(path, into, request, lambda size: None)
+        self._chunks.fetch(path, into, request, moved)

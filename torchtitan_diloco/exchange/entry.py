@@ -17,8 +17,10 @@ import httpx
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.chunks import Unreachable
 from torchtitan_diloco.exchange.control import PEER_TIMEOUT_S, PeerClient
+from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.membership import CONNECT_S, GONE, Membership, Peer, other_start
 from torchtitan_diloco.exchange.taking import StateTaker
+from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, Waiting
 from torchtitan_diloco.outer.amendments import amended, differences
 from torchtitan_diloco.outer.founding import awaited, may_found
@@ -56,6 +58,8 @@ class Entry:
     Whoever comes later takes the state of the furthest member and becomes "ready".
 
     adopted: called with the state and the step taken from another island. note: called with what is waited for.
+    last_served: returns the ``time.monotonic()`` at which this island last sent a chunk of its state. The timeout counts
+    from the last chunk sent or received.
     """
 
     def __init__(
@@ -66,6 +70,7 @@ class Entry:
         stop: threading.Event,
         adopted: Callable[[OuterState, int], None],
         note: Callable[[Waiting | None], None],
+        last_served: Callable[[], float] = lambda: float("-inf"),
     ) -> None:
         self._hello = hello
         self._membership = membership
@@ -73,24 +78,41 @@ class Entry:
         self._stop = stop
         self._adopted = adopted
         self._note = note
-        self._deadline = 0.0
+        self._last_received = float("-inf")
+        self._deadline = Deadline(patience_s, lambda: max(self._last_received, last_served()))
         self._taker = StateTaker()
         self._founding = False
         self._overdue = False  # the run is founded by fewer islands than it is to have
 
     def join(self, state: OuterState) -> Joined:
         """Raises UserError naming the settings in which this island and another differ."""
-        self._deadline = time.monotonic() + self._patience_s
+        self._deadline.restart()
         self._claim()
         joined: Joined | None = None
         while joined is None:
-            joined = self._found(state) if self._is_founder(state) else self._take(state, whole=True)
+            is_founder = self._is_founder(state)
+            joined = self._found(state) if is_founder else self._take(state, whole=True)
         self._adopted(
             state, joined.step
         )  # from here on it answers for the slots before this state, and for no others
         self._membership.update(phase="ready")
-        self._wait("admission", self._is_admitted)
-        if self._founding:
+        self._deadline.restart()
+        # The founder may still be sending its state to another island. Its own timeout bounds this wait.
+        self._wait(
+            "admission",
+            self._is_admitted,
+            press=lambda peers: (
+                self._membership.lost_since is None and bool(in_phase(self._others(), "founder"))
+            ),
+        )
+        self._deadline.restart()
+        if is_founder:
+            # It is late only if it stalled for so long that the others finished a slot without it.
+            slot = state.slot
+            caught_up = self._catch_up(state, joined)
+            if caught_up.heals or state.slot != slot:
+                joined = caught_up
+        elif self._founding:
             # The others ask again only when they have taken in the view that shows us: the next quorum proves they have.
             seen = self._membership.quorums
             self._wait("admission", lambda peers: self._membership.quorums > seen)
@@ -176,7 +198,7 @@ class Entry:
         self._note(waiting)
         if self._stop.wait(seconds):
             raise Resumable(f"stopped while waiting for {waiting}")
-        if time.monotonic() > self._deadline:
+        if self._deadline.expired:
             raise Resumable(f"waited {self._patience_s:g} s (lighthouse.patience_s) for {waiting}")
 
     def _with_present(self, joined: Joined) -> Joined:
@@ -189,7 +211,7 @@ class Entry:
 
     def heal(self, state: OuterState) -> Joined:
         """Bring ``state`` up to the furthest member's; waits for one to be there."""
-        self._deadline = time.monotonic() + self._patience_s
+        self._deadline.restart()
         while True:
             self._wait("an island with the run's state", lambda peers: bool(self._others()))
             joined = self._take(state, whole=False)
@@ -198,7 +220,7 @@ class Entry:
 
     def serve(self, behind: Callable[[], list[int]]) -> Joined:
         """Be a member that has finished, until nobody is ``behind``."""
-        self._deadline = time.monotonic() + self._patience_s
+        self._deadline.restart()
         logger.info(
             "this island has finished; it waits, at most %g s (lighthouse.patience_s), for islands that have not",
             self._patience_s,
@@ -266,7 +288,7 @@ class Entry:
         if self._membership.seen_as("due") or not may_found(hello.found, hello.num_islands, present, True):
             return False
         logger.warning("founding the run without all of its islands (semi_sync.found = %s)", hello.found)
-        self._deadline = time.monotonic() + self._patience_s
+        self._deadline.restart()
         self._membership.update(phase="due")
         return True
 
@@ -347,7 +369,7 @@ class Entry:
             )
             if self._stop.is_set():
                 raise Resumable(f"stopped while waiting for {what}")
-            if time.monotonic() > self._deadline and not press(peers):
+            if self._deadline.expired and not press(peers):
                 raise Resumable(f"waited {self._patience_s:g} s (lighthouse.patience_s) for {what}; {why}")
 
     # ---- state of others -------------------------------------------------------------------------------------------
@@ -357,16 +379,24 @@ class Entry:
 
     def _take(self, state: OuterState, *, whole: bool) -> Joined | None:
         """Take the state of the furthest member; None when it could not be had this time."""
-        source = max(self._others(), key=lambda p: (p.tokens_total, p.slot, -p.island), default=None)
+        source = max(
+            self._others(),
+            key=lambda p: (p.tokens_total, p.slot, p.phase == "founder", -p.island),
+            default=None,
+        )
         if source is None:
             return None
         self._founding = source.phase == "founder"  # then all begin at its step
+        last_received = self._last_received
         try:
             self._check_settings(source, state)
             return self._copy(state, source, whole)
         except (httpx.HTTPError, Unreachable, ValueError) as error:
+            drop_tracebacks(error)
+            if isinstance(error, ValueError):  # a corrupt state is discarded, so it is no progress
+                self._last_received = last_received
             logger.warning("the state of island %d could not be taken: %s", source.island, error)
-            if self._stop.is_set() or time.monotonic() > self._deadline:
+            if self._stop.is_set() or self._deadline.expired:
                 raise Resumable(f"no state to be had from island {source.island}: {error}") from error
             time.sleep(RETRY_S)
             return None
@@ -389,7 +419,11 @@ class Entry:
         with PeerClient(source.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
             offered = client.state()
             received = self._taker.take(
-                state, offered, partial(client.fetch, offered["key"]), whole, self._hello.clock
+                state,
+                offered,
+                partial(client.fetch, offered["key"], moved=self._received),
+                whole,
+                self._hello.clock,
             )
         self._taker.done()
         self._note(None)
@@ -397,6 +431,12 @@ class Entry:
         self._adopted(state, step)
         heal = Heal(source.island, received, time.monotonic() - began, max(s.version for s in state.states))
         return Joined(step, (heal,) if received else ())
+
+    def _received(self, nbytes: int) -> None:
+        """Record a downloaded chunk. Raises Resumable after a stop request."""
+        self._last_received = time.monotonic()
+        if self._stop.is_set():
+            raise Resumable("stopped while downloading the run's state")
 
     def _check_settings(self, peer: Peer, state: OuterState) -> None:
         theirs, changed = self._settings_of(peer)

@@ -33,6 +33,11 @@ class Front:
             if self._held is not None:
                 self._advance(self._held)
 
+    def close(self) -> None:
+        """Release the state."""
+        with self._lock:
+            self._held, self._settled = None, {}
+
     def _advance(self, held: OuterState) -> None:
         self._settled = {slot: ended for slot, ended in self._settled.items() if slot >= held.slot}
         state = held.copy()

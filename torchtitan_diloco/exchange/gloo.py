@@ -17,6 +17,7 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.attempt import Abandon, Bulk, Effect, Finished, Renew, Send
 from torchtitan_diloco.exchange.bulk import GlooBulk
 from torchtitan_diloco.exchange.control import PEER_TIMEOUT_S, ControlServer, Outbox
+from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.deal import Merge
 from torchtitan_diloco.exchange.entry import Entry
 from torchtitan_diloco.exchange.front import Front
@@ -130,7 +131,13 @@ class GlooTransport(Transport):
         self._pulse.start()
 
         self._entry = Entry(
-            hello, self._members, self._lighthouse.patience_s, self._stop, self._adopted, self._note
+            hello,
+            self._members,
+            self._lighthouse.patience_s,
+            self._stop,
+            self._adopted,
+            self._note,
+            self._last_served,
         )
         if hello.finished:
             self.publish(state)
@@ -142,6 +149,10 @@ class GlooTransport(Transport):
         if self._outranked:
             raise Outranked("the others went on from a history with more tokens")
         return self._entry.heal(state)
+
+    def _last_served(self) -> float:
+        assert self._server is not None
+        return self._server.last_served
 
     def _adopted(self, state: OuterState, step: int) -> None:
         self.progress(step)
@@ -301,6 +312,9 @@ class GlooTransport(Transport):
                 self._perform(effect)
             event = effect = None  # type: ignore[assignment]  # they hold payloads, and the next may take a second
             self._note_waiting()
+        # The transport is part of reference cycles, and the island may join again with a new one.
+        self._protocol.offers.clear()
+        self._outcomes.clear()
 
     def _stood_still(self, seconds: float) -> None:
         self._interrupt(f"this island stood still for {seconds:.1f} s")
@@ -383,9 +397,9 @@ class GlooTransport(Transport):
     def _linger(self) -> None:
         """At the end of the run, stay for an island that has just been lost: it can only finish with this state."""
         assert self._members is not None
-        deadline, began = time.monotonic() + LINGER_S, time.time()
+        deadline, began = Deadline(LINGER_S, self._last_served), time.time()
         said = False
-        while time.monotonic() < deadline and not self._stop.is_set():
+        while not deadline.expired and not self._stop.is_set():
             if not (behind := self._behind(self._known)):
                 return
             if not said:
@@ -439,6 +453,7 @@ class GlooTransport(Transport):
         self._left = True
         self._pulse.stop()
         if self._server is not None:
+            self._front.close()
             self._outbox.close()
             self._server.close()
         self._bulk.close()

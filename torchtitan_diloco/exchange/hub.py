@@ -13,6 +13,7 @@ import torch
 from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.chunks import Unreachable
+from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.deal import Merge
 from torchtitan_diloco.exchange.doubt import Doubt, goodbye
 from torchtitan_diloco.exchange.hub_link import HubLink, Link
@@ -22,6 +23,7 @@ from torchtitan_diloco.exchange.messages import Outcome
 from torchtitan_diloco.exchange.pace import TokenBucket
 from torchtitan_diloco.exchange.parting import Parting
 from torchtitan_diloco.exchange.taking import StateTaker
+from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, Transport, Waiting, register_transport
 from torchtitan_diloco.hub.refusal import Refusal
@@ -72,6 +74,7 @@ class HubTransport(Transport):
         self._waiting: Waiting | None = None
         self._alive = self._heard = time.monotonic()
         self._settling = False  # the hub is back, and waits for islands that may have died meanwhile
+        self._last_progress = float("-inf")  # time.monotonic() of the latest transferred chunk of a state
         self._step = 0
         self._link: Link | None = None
         self._joined = False
@@ -104,7 +107,7 @@ class HubTransport(Transport):
         # How an island reaches the hub is its own affair.
         settings = {key: value for key, value in hello.settings.items() if not key.startswith("transport.")}
         self._terms = Terms(hello.run_id, settings, sizes, state.hand_over)
-        deadline = time.monotonic() + self._patience_s
+        deadline = self._deadline()
         threading.Thread(target=self._beat, daemon=True, name="hub-beat").start()
         self._insist(lambda: self._enter(state, deadline), deadline)
         taken: list[Taken] = []
@@ -130,9 +133,12 @@ class HubTransport(Transport):
         joined = Joined(int(admitted["step"]), heals, taken[-1].joined.present, late=late)
         return replace(joined, heals=(joined.as_one_heal(),)) if heals else joined
 
-    def _enter(self, state: OuterState, deadline: float) -> None:
+    def _deadline(self) -> Deadline:
+        return Deadline(self._patience_s, lambda: self._last_progress)
+
+    def _enter(self, state: OuterState, deadline: Deadline) -> None:
         """Until the hub says that its state is there to be taken, and has this island's, if that is the run's."""
-        began = time.time()
+        began, uploaded = time.time(), float("inf")
         while True:
             reply = self._ask("POST", "/join", self._introduction(state))
             if reply["status"] == "take":
@@ -144,12 +150,16 @@ class HubTransport(Transport):
                     self._put(path, tensors[name].view(torch.uint8), ranges)
                 continue
             self._note(Waiting(str(reply["why"]), began, "the hub says so"))
-            if time.monotonic() > deadline:
+            if reply.get("uploaded", 0) > uploaded:  # by the island that this one waits for
+                self._last_progress = time.monotonic()
+            uploaded = reply.get("uploaded", 0)
+            if deadline.expired:
                 if not self._can_press(reply.get("founders")):
                     raise Resumable(
                         f"waited {self._patience_s:g} s (lighthouse.patience_s) for {reply['why']}"
                     )
-                self._overdue, deadline = True, time.monotonic() + self._patience_s
+                self._overdue = True
+                deadline.restart()
                 continue
             self._pause(ASK_AGAIN_S)
 
@@ -179,7 +189,7 @@ class HubTransport(Transport):
                 if self._sign_of_life()["member"]:
                     return
             logger.warning("joining the hub again")
-            self._enter(self._published, time.monotonic() + self._patience_s)
+            self._enter(self._published, self._deadline())
             if self._joined:
                 self._ask("POST", "/admit", {"slot": self._published.slot})
             self._note(None)
@@ -203,7 +213,11 @@ class HubTransport(Transport):
         if not self.awake():
             raise Unreachable("the hub is told nothing while a rank of this island stands still")
         idle = max(0.0, time.monotonic() - self._alive)
-        answer = self._link.beat({"step": self._step, "slot": self._published.slot, "idle_s": idle})
+        try:
+            answer = self._link.beat({"step": self._step, "slot": self._published.slot, "idle_s": idle})
+        except (Unreachable, Refusal) as error:
+            drop_tracebacks(error)
+            raise
         self._heard, self._settling = time.monotonic(), answer.get("settling") is True
         return answer
 
@@ -245,7 +259,7 @@ class HubTransport(Transport):
     # ---- state -----------------------------------------------------------------------------------------------------
 
     def heal(self, state: OuterState) -> Joined:
-        deadline = time.monotonic() + self._patience_s
+        deadline = self._deadline()
         taken = self._insist(lambda: self._take(state, whole=False), deadline)
         self._insist(lambda: self._ask("POST", "/admit", {"slot": state.slot}), deadline)
         self._state.done()
@@ -259,9 +273,11 @@ class HubTransport(Transport):
         offered = self._ask("GET", "/state")
         places = offered.get("at", {})
         get = lambda name, to: self._get(places.get(name) or f"/state/{offered['key']}/{name}", to)
+        last_progress = self._last_progress
         try:
             received = self._state.take(state, offered, get, whole, self._hello.clock)
         except ValueError as error:
+            self._last_progress = last_progress  # a corrupt state is discarded, so it is no progress
             raise Unreachable(f"the hub's state has come damaged: {error}") from error
         self.publish(state)
         heal = Heal(HUB_SOURCE, received, time.monotonic() - began, max(s.version for s in state.states))
@@ -376,12 +392,14 @@ class HubTransport(Transport):
 
     # ---- requests --------------------------------------------------------------------------------------------------
 
-    def _insist(self, call: Callable[[], T], deadline: float | None) -> T:
+    def _insist(self, call: Callable[[], T], deadline: Deadline | None) -> T:
         """Do it until it works. deadline: for the hub to be reachable; without one, a slot's thread waits for ever.
 
         Raises Resumable, and UserError as ``Refusals``.
         """
         pause, since = RETRY_S, time.time()
+        if deadline is not None:
+            deadline.restart()  # the previous request has succeeded
         while True:
             self._check()
             try:
@@ -394,7 +412,7 @@ class HubTransport(Transport):
                     continue
             except Unreachable as error:
                 why = self._refusals.beside(str(error))
-                if deadline is not None and time.monotonic() > deadline:
+                if deadline is not None and deadline.expired:
                     raise Resumable(
                         f"waited {self._patience_s:g} s (lighthouse.patience_s) for the hub: {error}"
                     ) from error
@@ -437,11 +455,14 @@ class HubTransport(Transport):
         self._link.get(path, into, self._moved(slot, "received"))
 
     def _moved(self, slot: int | None, which: Literal["sent", "received"]) -> Callable[[int], None]:
-        """Counts bytes of a slot; of a state they are signs of life."""
+        """Counts bytes of a slot; of a state they are progress, and a stop request raises Resumable."""
 
         def moved(size: int) -> None:
             if slot is None:
                 self._live()
+                self._last_progress = time.monotonic()
+                if self._stop.is_set():
+                    raise Resumable("stopped while transferring the run's state")
             else:
                 self._traffic.add(slot, **{which: size})
 

@@ -13,6 +13,7 @@ from torchtitan_diloco.config.own import TransportConfig
 from torchtitan_diloco.exchange.chunks import Chunks, Unreachable
 from torchtitan_diloco.exchange.hedge import LINES, Hedge
 from torchtitan_diloco.exchange.pace import TokenBucket
+from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.hub.dial import (
     CHECKSUM,
     EPOCH,
@@ -25,7 +26,7 @@ from torchtitan_diloco.hub.dial import (
     way_to,
 )
 from torchtitan_diloco.hub.direct import FILLED, ROOM, DirectTransport, is_direct
-from torchtitan_diloco.hub.refusal import Refusal
+from torchtitan_diloco.hub.refusal import Kind, Refusal
 from torchtitan_diloco.hub.tls import client_context, distrust
 from torchtitan_diloco.hub.tokens import read_token
 from torchtitan_diloco.hub.upload import Upload
@@ -167,6 +168,7 @@ class HubLink:
         try:
             response = client.request(method, url + path, **arguments)
         except (httpx.TransportError, httpx.InvalidURL, RuntimeError) as error:
+            drop_tracebacks(error)
             if mistake := distrust(error, url, self._ca_file):
                 raise Refusal("untrusted", str(mistake)) from error
             self._leave(at)
@@ -175,21 +177,23 @@ class HubLink:
         if not epoch.isdigit():
             self._leave(at)
             raise Unreachable(f"{url}{path} answers {response.status_code}, and is no hub")
+        # Not the exception itself: in a local variable it would form a reference cycle that holds the chunk.
         refusal = None if response.is_success else self._refusal(url + path, response)
-        if refusal is not None and refusal.kind in ("refused", "forbidden"):
+        if refusal is not None and refusal[0] in ("refused", "forbidden"):
             self._leave(at)
-            raise refusal  # perhaps by another run's hub, whose starts are not to be compared with those of this one's
+            # Perhaps by another run's hub, whose starts are not to be compared with those of this one's.
+            raise Refusal(*refusal)
         if int(epoch) < self._epoch:
             self._leave(at)
             raise Unreachable(f"{url} is an earlier start of the hub, number {epoch}, not {self._epoch}")
         with self._lock:
             self._epoch = max(self._epoch, int(epoch))
         if refusal is not None:
-            raise refusal
+            raise Refusal(*refusal)
         return response
 
     @staticmethod
-    def _refusal(url: str, response: httpx.Response) -> Refusal:
+    def _refusal(url: str, response: httpx.Response) -> tuple[Kind, str]:
         """What the hub answers. Raises Unreachable where it makes sense to ask again."""
         try:
             answer = response.json()
@@ -198,7 +202,7 @@ class HubLink:
             raise Unreachable(f"{url} answers {response.status_code}") from None
         if kind not in ("malformed", "stranger", "refused", "gone", "forbidden", "unseated"):
             raise Unreachable(f"{url}: {reason}")
-        return Refusal(kind, reason)
+        return kind, reason
 
     def _leave(self, at: int) -> None:
         """The next address from now on; once, however many connections have failed at that one."""

@@ -114,6 +114,7 @@ class SpoolLink:
                 if self._brought_as < 0:
                     self._brought_as = self._next()
                 self._brought[what[1]] = self._outbox.part("join", self._member, self._brought_as, values)
+                moved(data.numel())
                 return
             request = self._requests.get(f"slot-{what[1]}")
             if request is None:

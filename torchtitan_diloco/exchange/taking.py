@@ -65,7 +65,8 @@ class StateTaker:
             Moving(sum(upload.nbytes for upload in coming.values()), _here(coming)) if parts else None
         )
         for name, upload in parts:
-            get(name, upload)
+            if not upload.complete:
+                get(name, upload)
         self._moving = None
         try:
             state.restore(description, tensors)

@@ -3,6 +3,7 @@
 import string
 from collections.abc import Mapping, Sequence
 from ssl import SSLContext
+from typing import Any
 from urllib.parse import quote, urlsplit
 from urllib.request import getproxies, proxy_bypass
 
@@ -24,6 +25,24 @@ READ = 120 << 10
 httpcore.HTTP11Connection.READ_NUM_BYTES = READ
 
 
+class AcyclicClient(httpx.Client):
+    """A client whose responses are freed without the garbage collector, which TorchTitan disables.
+
+    In httpx 0.28 a response and its stream refer to each other. That cycle holds both bodies and the request's extensions,
+    which include the target buffer of a download.
+    """
+
+    def send(self, request: httpx.Request, *, stream: bool = False, **options: Any) -> httpx.Response:
+        response = super().send(request, stream=True, **options)
+        if not stream:
+            try:
+                response.read()
+            finally:
+                response.close()
+                response.stream = httpx.ByteStream(b"")
+        return response
+
+
 def make_client(
     urls: Sequence[str],
     headers: Mapping[str, str],
@@ -41,7 +60,7 @@ def make_client(
     )
     direct = {f"all://{host}": None for host in map(host_of, urls) if is_loopback(host)}
     try:
-        return httpx.Client(
+        return AcyclicClient(
             headers=headers,
             verify=trusted,
             mounts=direct,

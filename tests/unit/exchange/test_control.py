@@ -1,6 +1,5 @@
 """The states that an island offers to those who heal: the last, and one that somebody is reading."""
 
-import gc
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -10,6 +9,7 @@ import torch
 from starlette.requests import Request
 from starlette.responses import Response
 
+from tests.helpers.collector import gc_disabled
 from torchtitan_diloco.exchange import chunks, control
 from torchtitan_diloco.exchange.chunks import Unreachable
 from torchtitan_diloco.exchange.control import ControlServer, PeerClient
@@ -66,12 +66,12 @@ def test_peers_of_a_run_of_any_name_know_one_another() -> None:
     server.close()
 
 
+@gc_disabled()
 def test_a_state_that_nobody_reads_goes_with_the_next(server, state):
     server.publish(state)
     old = weakref.ref(state.states[0].anchor)
     commit(state)
     server.publish(state)
-    gc.collect()
     assert old() is None
 
 

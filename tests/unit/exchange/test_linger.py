@@ -25,6 +25,7 @@ def gateway(known: set[int], monkeypatch: pytest.MonkeyPatch) -> GlooTransport:
     monkeypatch.setattr(transport, "_members", SimpleNamespace(peers=[]), raising=False)
     monkeypatch.setattr(transport, "_stop", SimpleNamespace(is_set=lambda: False), raising=False)
     monkeypatch.setattr(transport, "_note", lambda waiting: None, raising=False)
+    monkeypatch.setattr(transport, "_server", SimpleNamespace(last_served=0.0), raising=False)
     transport._known, transport._departed, transport._held = known, set(), (5, 0)
     return transport
 

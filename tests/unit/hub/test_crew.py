@@ -1,10 +1,10 @@
 """How parts are dealt to workers, and what stands for a tensor that is at one."""
 
-import gc
 from collections import deque
 
 import torch
 
+from tests.helpers.collector import gc_disabled
 from torchtitan_diloco.hub.crew import deal
 from torchtitan_diloco.hub.far import FarUpload, Handle, digest_of, far, place_of
 from torchtitan_diloco.hub.parts import fragment_of
@@ -22,6 +22,7 @@ def test_parts_are_dealt_by_bytes_the_largest_first() -> None:
     assert max(shares) <= 4 / 3 * sum(sizes) / 3
 
 
+@gc_disabled()
 def test_a_worker_is_told_to_let_go_once_nothing_refers_to_a_tensor() -> None:
     dropped: deque[str] = deque()
     anchor = far(Handle("a", "http://w/parts/a", dropped), 10, torch.float32, "its digest")
@@ -29,13 +30,12 @@ def test_a_worker_is_told_to_let_go_once_nothing_refers_to_a_tensor() -> None:
     assert place_of(anchor) == "http://w/parts/a" and digest_of(anchor) == "its digest"
     held = {"x": anchor}
     del anchor
-    gc.collect()
     assert not dropped
     held.clear()
-    gc.collect()
     assert list(dropped) == ["a"]
 
 
+@gc_disabled()
 def test_what_was_brought_outlives_its_upload() -> None:
     dropped: deque[str] = deque()
     upload = FarUpload(Handle("u", ":1/parts/u", dropped), 40, "anchor", Member(0, "a"))
@@ -45,10 +45,8 @@ def test_what_was_brought_outlives_its_upload() -> None:
     assert upload.hear({"missing": [], "digest": "d", "refused": ""}) and upload.complete
     anchor = upload.values()
     del upload
-    gc.collect()
     assert not dropped and anchor.shape == (10,) and digest_of(anchor) == "d"
     del anchor
-    gc.collect()
     assert list(dropped) == ["u"]
 
 

@@ -4,11 +4,13 @@ import threading
 
 import torch
 
+from tests.helpers.collector import gc_disabled
 from torchtitan_diloco.outer.buffers import SMALL, Buffers
 
 NUMEL = SMALL  # float32: four times what is worth keeping
 
 
+@gc_disabled()
 def test_memory_comes_back_when_the_last_tensor_that_shares_it_is_gone():
     buffers = Buffers()
     first = buffers.empty(NUMEL).fill_(1.0)
@@ -34,6 +36,7 @@ def test_a_block_serves_any_dtype_of_about_its_size_and_no_much_smaller_one():
     assert buffers.empty(4 * NUMEL).data_ptr() != where
 
 
+@gc_disabled()
 def test_released_memory_is_gone_and_what_is_in_use_stays():
     buffers = Buffers()
     held = buffers.empty(NUMEL).fill_(3.0)

@@ -1,0 +1,46 @@
+"""The chunk size shrinks after failures and recovers after successes."""
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from torchtitan_diloco.exchange.chunks import Chunks, Unreachable
+
+KIB, MIB = 1 << 10, 1 << 20
+
+
+@pytest.fixture
+def chunks() -> Iterator[Chunks]:
+    """One stream, after four failures."""
+
+    def fail(start: int, stop: int) -> None:
+        raise Unreachable("connection reset")
+
+    with closing(Chunks(1, "test")) as chunks:
+        for _ in range(4):
+            with pytest.raises(Unreachable):
+                chunks.each(fail, [(0, MIB)])
+        assert chunks.size == 256 * KIB
+        yield chunks
+
+
+def test_the_size_recovers_within_one_transfer(chunks: Chunks) -> None:
+    sizes: list[int] = []
+    chunks.each(lambda start, stop: sizes.append(stop - start), [(0, 188 * MIB)])
+    assert sizes == [256 * KIB] * 16 + [512 * KIB] * 16 + [MIB] * 16 + [2 * MIB] * 16 + [4 * MIB] * 32
+
+
+def test_a_fixed_body_limit_is_probed_rarely(chunks: Chunks) -> None:
+    sent: list[int] = []
+    refused: list[int] = []
+
+    def send(start: int, stop: int) -> None:
+        if stop - start > 256 * KIB:
+            refused.append(len(sent))
+            raise Unreachable("413")
+        sent.append(start)
+
+    chunks.each(send, [(0, 128 * MIB)])
+    assert sent == list(range(0, 128 * MIB, 256 * KIB))
+    assert refused == [16, 48, 112, 240, 496]
