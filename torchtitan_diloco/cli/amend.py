@@ -12,6 +12,7 @@ import tyro
 
 from torchtitan_diloco.cli.local.folder import CONFIG
 from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.config.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.config.fields import get
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.problems import COMMAND_LINE
@@ -91,7 +92,10 @@ def read(run: Path, overrides: Sequence[str], weights: str | None) -> tuple[Path
                 f"{MOMENTUM}: cannot change from {before:g} to {changes[MOMENTUM]:g} in a run, since it keeps no momentum "
                 "with one of them; give a number above 0, or begin another run"
             )
-    return (run if run.is_dir() else run_folder(config)), changes
+    if run.is_dir():
+        return run, changes
+    require_expanded(config, [DUMP_FOLDER])
+    return run_folder(config), changes
 
 
 def require_amendable(config: RunConfig, changes: dict[str, Any], can: str) -> None:

@@ -13,6 +13,7 @@ from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.cli.preflight import island_of
 from torchtitan_diloco.cli.run import require_ranks
 from torchtitan_diloco.cli.validate import shown
+from torchtitan_diloco.config.expansion import SLURM_PATHS, require_expanded, unexpanded
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.paths import absent_paths
 from torchtitan_diloco.config.reach import nowhere_to_meet
@@ -24,7 +25,7 @@ from torchtitan_diloco.sites.network import broken_transport, kind_at, sites_of
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job, job_name
-from torchtitan_diloco.slurm.script import script_of
+from torchtitan_diloco.slurm.script import script_of, script_paths
 
 DRAIN = "USR2"
 """Signal to a job's script: save, leave, and let no later job of the island start."""
@@ -115,7 +116,8 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
         raise UserError("island.id: `slurm submit` takes --island N instead")
     if options.chain < 1:
         raise UserError(f"--chain {options.chain}: give a number above 0")
-    run = load_config(options.file, overrides).with_model().config
+    resolved = load_config(options.file, overrides).with_model()
+    run = resolved.config
     several = run.semi_sync.method != "none" and run.semi_sync.num_islands > 1
     if options.island is None and several and not run.islands:
         last = run.semi_sync.num_islands - 1
@@ -127,12 +129,13 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     if broken := list(broken_transport(config, sites_of(run, options.file) | {config.island.id: profile})):
         raise UserError("\n".join(broken))
     job = Job.of_island(config, profile)
+    require_expanded(config, script_paths(job))
     require_ranks(config, job.nodes * job.ranks)
     if config.slurm.requeue and options.chain > 1:
         raise UserError(
             f"--chain {options.chain}: with slurm.requeue one job does it all; leave one of them out"
         )
-    for absent in absent_paths(config):
+    for absent in (*absent_paths(config), *unexpanded(config, SLURM_PATHS)):
         warn(f"{absent}; if its jobs do not find it either, they will end")
     kind = kind_at(config, profile)
     lacks = nowhere_to_meet(replace(config, transport=replace(config.transport, kind=kind)))
@@ -147,7 +150,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     if kind != config.transport.kind:
         warn(f'transport.kind = "{kind}" for this island: nothing gets out of {profile.name} (docs/spool.md)')
         overrides = [*overrides, "--transport.kind", kind]
-    script = script_of(job, options.file, overrides)
+    script = script_of(job, options.file, overrides, resolved.expanded)
     if options.dry_run:
         print(script, end="")
         return 0

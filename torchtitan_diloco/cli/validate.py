@@ -8,6 +8,7 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
+from torchtitan_diloco.config.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.fields import items, leaves
 from torchtitan_diloco.config.islands import for_island
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
@@ -22,7 +23,8 @@ USAGE = """usage: torchtitan-diloco validate FILE... [--section.key value ...]
 
 Checks each file with the given settings on top and prints its resolved configuration: every key, its value and where
 the value comes from; then what the [[islands]] have different. All mistakes of all files are reported at once; exit
-code 2 if there is one. Paths that do not exist here are warnings: the run may start elsewhere."""
+code 2 if there is one. Paths that do not exist here are warnings: the run may start elsewhere. An unset variable
+in an island's path is an error; in a file with [[islands]] it is a warning unless --island.id selects that island."""
 
 
 def main(argv: list[str]) -> int:
@@ -42,6 +44,8 @@ def main(argv: list[str]) -> int:
                 problems.append(f"{file}: {NO_SPOOL_FOLDER}; set it, here or with --transport.dir")
             config = loaded[-1].config
             problems += [f"{file}: {s}" for s in broken_transport(config, sites_of(config, loaded[-1].path))]
+            if not config.islands or loaded[-1].origins["island.id"] == COMMAND_LINE:
+                problems += [f"{file}: {s}" for s in unexpanded(config, island_paths(config))]
         except ConfigError as e:
             problems += e.problems
     if problems:
@@ -83,7 +87,10 @@ def remarks(resolved: Resolved) -> Iterator[Text]:
     config, views = resolved.config, [resolved.config]
     if config.islands and resolved.origins["island.id"] != COMMAND_LINE:
         views = [for_island(config, table.id) for table in config.islands]
-    for warning in dict.fromkeys(sentence for view in views for sentence in absent_paths(view)):
+    warnings = (
+        s for view in views for s in (*absent_paths(view), *unexpanded(view, HUB_PATHS + SLURM_PATHS))
+    )
+    for warning in dict.fromkeys(warnings):
         yield Text(f"warning: {warning}", style="bold yellow")
     known = site_names(resolved.path)
     for table in config.islands:

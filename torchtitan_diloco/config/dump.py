@@ -1,10 +1,12 @@
 """Writes a resolved configuration as TOML, for the run folder."""
 
+from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from typing import Any
 
 import tomli_w
 
+from torchtitan_diloco.config.expansion import escape_paths
 from torchtitan_diloco.config.fields import keys, kinds
 from torchtitan_diloco.config.schema import IslandTable, RunConfig
 
@@ -18,6 +20,8 @@ def to_toml(config: RunConfig) -> str:
     With job.base, absent ones are written as "none", since a key left out would come from the base. With [[islands]],
     island.id is left out: it says whose configuration this is, which is for the command line to say.
     """
+    config = deepcopy(config)
+    escape_paths(config)
     document = _plain(config, keep_absent=bool(config.job.base))
     if config.islands:
         del document["island"]["id"]

@@ -11,6 +11,7 @@ import tomli
 from torchtitan_diloco.config.agreement import agreement, lockstep_differences
 from torchtitan_diloco.config.deferred import Deferred
 from torchtitan_diloco.config.dump import to_toml
+from torchtitan_diloco.config.expansion import expand_paths
 from torchtitan_diloco.config.fault_tolerance import SECTION, read_fault_tolerance
 from torchtitan_diloco.config.fields import items, keys
 from torchtitan_diloco.config.islands import KEY, Island, read_islands
@@ -44,7 +45,8 @@ def load_config(path: str | Path, overrides: Sequence[str] = ()) -> Resolved:
     order. All islands of the file are checked.
 
     Args:
-        path: TOML file. Paths inside it are kept as written, to be resolved against the working directory.
+        path: TOML file. In its paths ``~`` and variables are expanded (see `config.expansion`); relative paths stay
+            relative to the working directory.
         overrides: Arguments such as ``["--training.steps", "10", "--debug.deterministic"]``; they win over the file.
 
     Raises:
@@ -59,8 +61,10 @@ def load_config(path: str | Path, overrides: Sequence[str] = ()) -> Resolved:
     loader.problems.raise_if_any()
     layers = loader.layers(loader.picked)
     config = loader.config(layers)
+    expansion = expand_paths(config)
     origins = {key: origin(key, layers, str(path)) for key in (*keys(), *(key for key, _ in items(config)))}
-    return Resolved(config, origins, Path(path), loader.notes + notes(config, origins))
+    remarks = loader.notes + expansion.notes + notes(config, origins)
+    return Resolved(config, origins, Path(path), remarks, frozenset(expansion.changed))
 
 
 class _Loader:
@@ -276,6 +280,7 @@ class _Loader:
     def broken(self, island: Island | None) -> Iterator[tuple[str, int | str | None, str]]:
         layers = self.layers(island)
         config, bad = self.config(layers), self.bad(layers)
+        expand_paths(config)
         for key, message in broken_ranges(config):
             if key not in bad:
                 where = place(key, layers[1:])

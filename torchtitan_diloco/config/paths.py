@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from pathlib import Path
 
+from torchtitan_diloco.config.expansion import Unexpanded, island_paths, unexpanded
 from torchtitan_diloco.config.schema import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.errors import UserError
@@ -10,8 +11,10 @@ from torchtitan_diloco.errors import UserError
 
 def absent_paths(config: RunConfig) -> Iterator[str]:
     """One sentence for each path that a start would not find here; remote addresses are not looked at."""
+    yield from unexpanded(config, island_paths(config))
     try:
-        tokenizer_folder(config.model.hf_assets_path)
+        if not isinstance(config.model.hf_assets_path, Unexpanded):
+            tokenizer_folder(config.model.hf_assets_path)
     except UserError as e:
         yield str(e)
     for i, source in enumerate(config.data.sources):
@@ -31,6 +34,6 @@ def absent_paths(config: RunConfig) -> Iterator[str]:
 
 def _absent(path: str) -> bool:
     try:
-        return not Path(path).exists()
+        return not isinstance(path, Unexpanded) and not Path(path).exists()
     except (OSError, ValueError):
         return True

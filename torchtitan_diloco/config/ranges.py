@@ -8,6 +8,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from torchtitan_diloco.config import slurm_time
+from torchtitan_diloco.config.expansion import Malformed, path_items
 from torchtitan_diloco.config.fields import get, is_array_of_tables, keys
 from torchtitan_diloco.config.moments import epoch_seconds
 from torchtitan_diloco.config.names import nearest_choice
@@ -63,7 +64,7 @@ SHARE = Range(lambda v: 0 <= v <= 1, "from 0 to 1")
 BELOW_1 = Range(lambda v: 0 <= v < 1, "at least 0 and less than 1")
 NOT_EMPTY = Range(lambda v: bool(v.strip()), "a non-empty string")
 ONE_WORD = Range(lambda v: not re.search(r"\s", v) and not CONTROL.search(v), "one word")
-ONE_LINE = Range(lambda v: not CONTROL.search(v), "one line")
+ONE_LINE = Range(lambda v: not CONTROL.search(v), "one line without control characters")
 FOLDER_NAME = Range(
     lambda v: (
         "/" not in v
@@ -212,15 +213,14 @@ RANGES: dict[str, Range] = {
     "slurm.account": ONE_WORD,
     "slurm.partition": ONE_WORD,
     "slurm.qos": ONE_WORD,
-    "slurm.image": ONE_LINE,
-    "slurm.python": ONE_LINE,
     "slurm.time": Range(
-        lambda v: not v or bool(slurm_time.seconds(v)), "a walltime of more than 0, D-HH:MM:SS or HH:MM:SS"
+        lambda v: not v or (bool(slurm_time.seconds(v)) and not CONTROL.search(v)),
+        "a walltime of more than 0, D-HH:MM:SS or HH:MM:SS",
     ),
     "slurm.nodes": AT_LEAST_1,
     "slurm.ranks": AT_LEAST_1,
     "slurm.directives": Range(
-        lambda v: all(re.fullmatch(r"-\S.*", option) for option in v),
+        lambda v: all(re.fullmatch(r"-\S.*", option) and not CONTROL.search(option) for option in v),
         "options of sbatch, such as --reservation=NAME, one in each string",
     ),
     "slurm.setup": Range(
@@ -263,6 +263,11 @@ def broken_ranges(config: RunConfig) -> Iterator[tuple[str, str]]:
     for key, allowed in RANGES.items():
         for message in broken_range(get(config, key), allowed):
             yield key, message
+    for key, path in path_items(config):
+        for message in broken_range(path, ONE_LINE):
+            yield key, message
+        if isinstance(path, Malformed):
+            yield key, f'cannot expand "{path}": {path.reason}'
     for key in filter(is_array_of_tables, keys()):
         for i, entry in enumerate(get(config, key)):
             for name, allowed in TABLE_RANGES[type(entry)].items():

@@ -13,6 +13,7 @@ from functools import cache
 from typing import Any
 
 from torchtitan_diloco.config import retired
+from torchtitan_diloco.config.expansion import PATHS
 from torchtitan_diloco.config.fields import Kind, get, is_array_of_tables, keys, kinds, required, sections
 from torchtitan_diloco.config.ranges import RANGES, TABLE_RANGES, Range
 from torchtitan_diloco.config.schema import IslandTable, RunConfig
@@ -37,6 +38,20 @@ places that says it:
 
 TOML has no null: write `"none"` for an optional key that something above its default would otherwise fill.
 """
+
+_PATHS = r"""## Paths
+
+Path settings expand `~`, `~user`, `$NAME`, `${NAME}` and `${NAME:-default}`, as in `dump_folder = "$SCRATCH/runs"`.
+Command substitution and control characters are errors. For a literal `$` write `'\$'`, in TOML's single quotes.
+
+- An unset or empty variable is an error on the machine that uses the path. Variables that only another island or the hub
+  needs may be unset.
+- `slurm submit` expands `job.dump_folder`, `slurm.python` and `slurm.image` at submission, and also needs the variables of
+  `checkpoint.folder`. The job expands all other paths, so they may use variables from Slurm or `slurm.setup`.
+- A run or file that already exists under the literal name, such as `./$SCRATCH/runs/NAME`, is used where it is.
+  `validate` prints a note about it.
+
+The path settings are """
 
 _ISLANDS = """\
 ## `[[islands]]`
@@ -90,7 +105,7 @@ method is "sync", as it was too.
 
 def page() -> str:
     """The whole page, in Markdown."""
-    parts = [_INTRODUCTION]
+    parts = [_INTRODUCTION, _PATHS + ", ".join(f"`{key}`" for key in PATHS) + ".\n"]
     for section, table in sections().items():
         rows = list(_rows(section, table))
         if rows:

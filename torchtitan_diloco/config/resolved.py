@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
+from torchtitan_diloco.config.expansion import require_expanded
 from torchtitan_diloco.config.problems import COMMAND_LINE, DEFAULT, ConfigError
 from torchtitan_diloco.config.schema import RunConfig
 from torchtitan_diloco.errors import UserError
@@ -20,6 +21,8 @@ class Resolved:
     """The file as given."""
     notes: list[str]
     """What is worth knowing and not wrong."""
+    expanded: frozenset[str] = frozenset()
+    """Path settings in which ``~`` or a variable was expanded."""
 
     def with_model(self) -> "Resolved":
         """This, if something says which model to train. Raises ConfigError where only the defaults do."""
@@ -34,10 +37,14 @@ class Resolved:
         return self
 
     def one_island(self) -> "Resolved":
-        """This, if it is the configuration of one island. Raises UserError where [[islands]] leave open of which."""
+        """Return self, checked for use by one island on this machine.
+
+        Raises UserError if none of the [[islands]] is selected, or a path of the island needs an unset variable.
+        """
         if self.config.islands and self.origins["island.id"] != COMMAND_LINE:
             ids = ", ".join(str(table.id) for table in self.config.islands)
             raise UserError(
                 f"island.id: {self.path} has [[islands]]; say which one this is: --island.id N (there are {ids})"
             )
+        require_expanded(self.config)
         return self

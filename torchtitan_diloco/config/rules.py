@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from torchtitan_diloco.config.expansion import ISLAND_OUTPUTS
 from torchtitan_diloco.config.fields import get
 from torchtitan_diloco.config.ranges import RANGES, TABLE_RANGES, broken_range, broken_ranges
 from torchtitan_diloco.config.schema import RunConfig
@@ -108,17 +109,6 @@ def _lockstep_rule(key: str, anyway: Any) -> Rule:
     )
 
 
-_WRITTEN = (
-    "checkpoint.folder",
-    "metrics.save_tb_folder",
-    "profiling.save_traces_folder",
-    "profiling.save_memory_snapshot_folder",
-    "comm.save_traces_folder",
-    "job.save_config_file",
-)
-"""What TorchTitan joins with the island's folder, and an absolute path replaces."""
-
-
 def _has_one_writer(path: str | None, islands: int, island: int) -> bool:
     if not path or islands == 1 or f"island-{island}" in path.split("/"):
         return True
@@ -219,7 +209,7 @@ RULES: tuple[Rule, ...] = (
             "another; give a relative path and move the run with job.dump_folder, or give each island a path with a folder "
             "island-{2} in it (in its [[islands]] table)",
         )
-        for key in _WRITTEN
+        for key in ISLAND_OUTPUTS
     ),
     _rule(
         "lr_scheduler.total_steps training.steps",

@@ -20,8 +20,9 @@ import tomli
 from torchtitan_diloco.config.fields import kinds
 from torchtitan_diloco.config.layers import Layer
 from torchtitan_diloco.config.names import nearest_choice
-from torchtitan_diloco.config.problems import DEFAULT, Problems
+from torchtitan_diloco.config.problems import CONTROL, DEFAULT, Problems
 from torchtitan_diloco.config.reader import Reader
+from torchtitan_diloco.config.shell_words import UnsupportedSyntax, double_quoted
 from torchtitan_diloco.config.slurm_time import seconds
 from torchtitan_diloco.config.toml_lines import Path as KeyPath
 from torchtitan_diloco.config.toml_lines import key_lines
@@ -30,6 +31,8 @@ from torchtitan_diloco.sites.schema import Site
 
 SHIPPED = Path(__file__).parent
 CONFIDENCE = ("documented", "seen", "unsure")
+_FREE_TEXT = ("setup", "notes", "title", "gpu")
+_EXPANDED_IN_JOB = ("srun", "binds", "node_local_dir", "nccl_ifname", "nccl_ib_hca", "gloo_ifname", "proxy")
 _MONTH = re.compile(r"\d{4}-(0[1-9]|1[0-2])")
 
 
@@ -105,7 +108,7 @@ def _read(file: Path) -> Iterator[tuple[str, Any, Origin]]:
     shipped = file.parent == SHIPPED
     problems = Problems(f"{SHIPPED.parent.name}/{SHIPPED.name}/{file.name}" if shipped else str(file))
     try:
-        text = file.read_text(encoding="utf-8", errors="replace")
+        text = file.read_text(encoding="utf-8-sig", errors="replace")
     except OSError as error:
         raise UserError(f"{file}: cannot be read: {(error.strerror or str(error)).lower()}") from None
     try:
@@ -153,4 +156,20 @@ def _values(written: dict[str, Any], path: KeyPath, reader: Reader) -> dict[str,
     for i, variable in enumerate(values.get("env", ())):
         if not re.fullmatch(r"[A-Za-z_]\w*=.*", variable):
             reader.problem((*path, "env", i), f'must be "NAME=value", got "{variable}"')
+    for name, value in values.items():
+        for text in value if isinstance(value, list) else [value]:
+            if isinstance(text, str) and (problem := _unsafe_in_script(name, text)):
+                reader.problem((*path, name), problem)
     return values
+
+
+def _unsafe_in_script(name: str, text: str) -> str:
+    """Return why a value cannot go into a job script, or ""."""
+    if name not in _FREE_TEXT and CONTROL.search(text):
+        return f'must be one line without control characters, got "{text}"'
+    if name in _EXPANDED_IN_JOB:
+        try:
+            double_quoted(text)
+        except UnsupportedSyntax as error:
+            return f'cannot expand "{text}": {error}; shell code belongs in setup'
+    return ""

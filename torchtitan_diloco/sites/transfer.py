@@ -3,6 +3,7 @@
 At many centres the hosts for this have no shell. rsync is all that is asked of them.
 """
 
+import re
 import shlex
 import subprocess
 import threading
@@ -14,6 +15,7 @@ from tempfile import TemporaryFile
 
 import psutil
 
+from torchtitan_diloco.config.problems import CONTROL
 from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.megatron import is_megatron
 from torchtitan_diloco.errors import UserError
@@ -41,6 +43,12 @@ class Place:
             raise UserError(f"--host: the profile of {profile.name} names no host for transfers; name one")
         if not folder.startswith("/"):
             raise UserError(f"--to {folder}: give an absolute path, as {profile.name} has it")
+        # Older versions of rsync pass the folder to the remote shell unquoted.
+        if CONTROL.search(folder) or re.search(r"[;&|<>`]|\$\(", folder):
+            raise UserError(f"--to {folder!r}: give a path without control characters or shell operators")
+        for host in found:
+            if host.startswith("-"):
+                raise UserError(f"--host {host!r}: give [USER@]HOST, not an option")
         return cls(found, profile.site.ssh_port, folder.rstrip("/"))
 
 

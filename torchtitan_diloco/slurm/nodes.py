@@ -3,6 +3,7 @@
 ``python -m torchtitan_diloco.slurm.nodes FOLDER`` prints them for ``slurm/island.sbatch``, as sbatch takes them.
 """
 
+import re
 import sys
 import time
 from pathlib import Path
@@ -13,6 +14,7 @@ DAYS = 7
 """After which a node is tried again: sites mend them."""
 MOST = 16
 """Of the latest: a small cluster would run dry."""
+_NODE_NAME = re.compile(r"\w[\w.,\[\]-]*", re.ASCII)
 
 
 def folder_of(config: RunConfig) -> Path:
@@ -29,7 +31,9 @@ def note(folder: Path, node: str, why: str) -> None:
 def left_out(folder: Path, now: float | None = None) -> list[str]:
     """Names, the latest first. now: epoch seconds."""
     now = time.time() if now is None else now
-    ages = {file.name: now - file.stat().st_mtime for file in (folder.iterdir() if folder.is_dir() else ())}
+    files = folder.iterdir() if folder.is_dir() else ()
+    # The names go into job scripts, and the folder may hold other files.
+    ages = {file.name: now - file.stat().st_mtime for file in files if _NODE_NAME.fullmatch(file.name)}
     return sorted((name for name in ages if ages[name] < DAYS * 86400), key=lambda name: ages[name])[:MOST]
 
 

@@ -1,12 +1,17 @@
 """Writes the script of a job: directives and settings of the site over what is common to all, ``slurm/island.sbatch``."""
 
+import re
 import shlex
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.config.expansion import DUMP_FOLDER, as_written
+from torchtitan_diloco.config.problems import CONTROL
+from torchtitan_diloco.config.shell_words import double_quoted
 from torchtitan_diloco.config.slurm_time import seconds
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.nodes import folder_of, left_out
@@ -27,19 +32,44 @@ def common() -> str:
     return text[text.index(COMMON) :]
 
 
-def script_of(job: Job, file: Path, overrides: Sequence[str]) -> str:
+def script_paths(job: Job) -> list[str]:
+    """Return the path settings that must be expanded at submission. The job expands the others."""
+    image_is_srun_option = job.site.container in ("edf", "pyxis")
+    return [
+        DUMP_FOLDER,
+        "checkpoint.folder",
+        "slurm.python",
+        *([] if image_is_srun_option else ["slurm.image"]),
+    ]
+
+
+def script_of(job: Job, file: Path, overrides: Sequence[str], expanded: Collection[str] = ()) -> str:
     """The whole text. It holds the run's file as it is now: what is changed there later does not reach jobs that wait.
 
     file, overrides: as given on the command line, settings of the island included.
+    expanded: `Resolved.expanded`.
+
+    Raises UserError for a control character in a comment or directive, where no quoting can contain it.
     """
+    if (
+        DUMP_FOLDER in expanded
+    ):  # the job's environment may differ, and the job name and logs depend on this folder
+        overrides = [*overrides, f"--{DUMP_FOLDER}={as_written(job.config.job.dump_folder)}"]
     folder, checkpoints = folders_of(job.config)
     text = file.read_text(encoding="utf-8-sig")
     end = _unused(text)
-    head = [
+    comments = [
         "#!/bin/bash",
         f"# Island {job.config.island.id} of {job.config.job.name} on {job.profile.name}, from {file}. By hand:",
         f"# mkdir -p {shlex.quote(f'{folder}/logs')} && sbatch THIS_FILE",
         *(f"#SBATCH {option}" for option in directives(job)),
+    ]
+    for line in filter(CONTROL.search, comments):
+        raise UserError(
+            f"the job script cannot hold the control character in {line!r}; rename the file or change the value"
+        )
+    head = [
+        *comments,
         "",
         f"island={job.config.island.id}",
         f"folder={shlex.quote(folder)}",
@@ -51,7 +81,7 @@ def script_of(job: Job, file: Path, overrides: Sequence[str]) -> str:
         f"suffix={shlex.quote(job.site.address_suffix)}",
         *launch(job),
         # Compiled kernels are many small files: not for a file system that all nodes share.
-        f'caches="{job.site.node_local_dir}/diloco-$SLURM_JOB_ID"',
+        "caches=" + double_quoted(f"{_with_home(job.site.node_local_dir)}/diloco-$SLURM_JOB_ID"),
         "",
         *([] if any(option.startswith("--output=") for option in job.wanted.directives) else LOG),
         *job.site.setup,
@@ -62,6 +92,8 @@ def script_of(job: Job, file: Path, overrides: Sequence[str]) -> str:
         f"cat >\"$config\" <<'{end}' || config=''",
         text.rstrip("\n"),
         end,
+        # An empty $folder makes the script look up both folders in the environment that the trainer will have.
+        *(["[ -z \"$config\" ] || folder=''"] if "checkpoint.folder" in expanded else []),
         "",
     ]
     return "\n".join(head) + "\n" + common()
@@ -109,6 +141,7 @@ def launch(job: Job) -> Iterator[str]:
     srun, container = list(site.srun), ""
     # That of the node for $caches and temporary files; /tmp a container has anyway.
     folders = [*site.binds, *([site.node_local_dir] if site.node_local_dir != "/tmp" else [])]
+    folders = [_with_home(folder) for folder in folders]
     if image and site.container == "apptainer":
         gpu = {"cuda": ["--nv"], "rocm": ["--rocm"], "none": []}[site.accelerator]
         options = [*gpu, *(f"--bind {_expanding(folder)}" for folder in folders), shlex.quote(image)]
@@ -120,9 +153,9 @@ def launch(job: Job) -> Iterator[str]:
             f'--volume "$PWD:$PWD" --workdir "$PWD"{mounts} {shlex.quote(image)}'
         )
     elif image and site.container == "edf":
-        srun.append(f"--environment={image}")
+        srun.append(f"--environment={as_written(image)}")
     elif image and site.container == "pyxis":
-        srun += [f"--container-image={image}", "--container-workdir=$PWD"]
+        srun += [f"--container-image={as_written(image)}", "--container-workdir=$PWD"]
         srun.append(f"--container-mounts={','.join(f'{folder}:{folder}' for folder in ['$PWD', *folders])}")
     python = job.wanted.python or ("python" if image else sys.executable)
     yield f"python={shlex.quote(python)}"
@@ -134,16 +167,16 @@ def environment(job: Job) -> Iterator[tuple[str, str]]:
     """(name, value as the shell reads it) of all variables that the site needs."""
     site = job.site
     if site.nccl_ifname:
-        yield "NCCL_SOCKET_IFNAME", site.nccl_ifname
+        yield "NCCL_SOCKET_IFNAME", _expanding(site.nccl_ifname)
     if site.nccl_ib_hca:
-        yield "NCCL_IB_HCA", site.nccl_ib_hca
+        yield "NCCL_IB_HCA", _expanding(site.nccl_ib_hca)
     if site.gloo_ifname:
-        yield "GLOO_SOCKET_IFNAME", site.gloo_ifname
+        yield "GLOO_SOCKET_IFNAME", _expanding(site.gloo_ifname)
     for name, _, value in (variable.partition("=") for variable in site.env):
         yield name, shlex.quote(value)
     if site.proxy:
-        yield "HTTP_PROXY", site.proxy
-        yield "HTTPS_PROXY", site.proxy
+        yield "HTTP_PROXY", _expanding(site.proxy)
+        yield "HTTPS_PROXY", _expanding(site.proxy)
     if site.offline:
         yield from dict.fromkeys(
             ("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE"), "1"
@@ -158,7 +191,12 @@ def environment(job: Job) -> Iterator[tuple[str, str]]:
 
 def _expanding(option: str) -> str:
     """A word of the script in which the job's variables still count."""
-    return f'"{option}"' if "$" in option else shlex.quote(option)
+    return double_quoted(option) if "$" in option or "\\" in option else shlex.quote(option)
+
+
+def _with_home(folder: str) -> str:
+    """Replace a leading ``~``, which bash does not expand inside quotes."""
+    return re.sub(r"^~(?=/|$)", "$HOME", folder)
 
 
 def _unused(text: str) -> str:
