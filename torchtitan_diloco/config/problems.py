@@ -1,6 +1,7 @@
 """What is wrong with a configuration: collected while loading, reported all at once."""
 
 import re
+import unicodedata
 from dataclasses import dataclass, field
 
 from torchtitan_diloco.errors import UserError
@@ -14,6 +15,16 @@ DEFAULT = "default"
 def without_secrets(text: str) -> str:
     """The text with "..." for user and password of each address in it: what is wrong with one ends up in logs."""
     return _SECRETS.sub(lambda match: f"{match[1] or ''}...@", text)
+
+
+def _character_hint(character: str) -> str:
+    """Name the character at a syntax error if an editor hides it or shows it like an ASCII one."""
+    if character == "\r":
+        return "; lines end with a carriage return alone, save the file with LF line endings"
+    if character.isascii():
+        return ""
+    name = unicodedata.name(character, "unnamed").lower()
+    return f"; found U+{ord(character):04X} ({name}), retype it in ASCII"
 
 
 class ConfigError(UserError):
@@ -52,7 +63,8 @@ class Problems:
         line = int(at[1]) if at and at[1] else text.count("\n") + 1 if at else None
         column = f" (column {at[2]})" if at and at[2] else ""
         what = str(error)[: at.start()] if at else str(error)
-        self.add(line, "", f"is not valid TOML: {what}{column}")
+        found = text.split("\n")[int(at[1]) - 1][int(at[2]) - 1 :][:1] if at and at[1] else ""
+        self.add(line, "", f"is not valid TOML: {what}{column}{_character_hint(found)}")
 
     def raise_if_any(self) -> None:
         """Raise `ConfigError` with the problems in the order of the file's lines, then those of the command line."""
