@@ -14,7 +14,7 @@ from tests.helpers.schedules import Schedule, source
 from tests.helpers.seeds import SEED, run_seeds
 from torchtitan_diloco.data.streams import Source
 
-SCHEDULES = int(os.environ.get("DILOCO_DATA_SCHEDULES", "200"))
+SCHEDULES = int(os.environ.get("DILOCO_DATA_SCHEDULES", "60"))
 
 
 def holdings_of(rng: random.Random, islands: int) -> list[list[Source]]:

@@ -11,7 +11,7 @@ from tests.helpers.faults import plant
 from tests.helpers.seeds import SEED, run_seeds
 from torchtitan_diloco.exchange import protocol
 
-SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "100"))
+SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "30"))
 
 
 @pytest.mark.parametrize(

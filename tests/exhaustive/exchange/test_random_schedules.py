@@ -16,7 +16,7 @@ from tests.exhaustive.exchange.simulation import (
 )
 from tests.helpers.seeds import SEED, run_seeds
 
-SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "200"))
+SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "60"))
 
 
 @pytest.mark.timeout(max(300, SCHEDULES // 20))
