@@ -1,0 +1,236 @@
+"""Record the interface and stored files of a release in tests/unit/compat/released/.
+
+    mkdir ../release && git archive 3be8548 | tar -x -C ../release
+    .venv/bin/python scripts/record_release.py ../release
+
+The code of that checkout produces everything, so this script uses the import paths of the release.
+
+api.json maps each module to its public names. A string is a function's parameters (see `interface.parameters`), and an
+object is a class. "(values)" lists constants, fields and properties, "()" is the constructor, and "(abstract)" lists the
+methods that a subclass must define.
+"""
+
+import argparse
+import ast
+import contextlib
+import enum
+import importlib
+import inspect
+import json
+import logging
+import os
+import re
+import runpy
+import socket
+import sys
+import tempfile
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, TypeVar
+from unittest import mock
+
+ROOT = Path(__file__).resolve().parent.parent
+OUTPUT = ROOT / "tests/unit/compat/released"
+CONFIG = """\
+model = { name = "llama3", flavor = "debugmodel", hf_assets_path = "tokenizer" }
+data = { shards = 2, sources = [{ path = "corpus", prepare_from = "text.txt" }] }
+training = { local_batch_size = 2, seq_len = 16, steps = 8, mixed_precision_param = "float32" }
+optimizer = { lr = 0.02 }
+lr_scheduler = { warmup_steps = 2, total_steps = 32 }
+activation_checkpoint = { mode = "none" }
+metrics = { log_freq = 1 }
+checkpoint = { enable = true, interval = 8 }
+comm = { trace_buf_size = 0 }
+debug = { seed = 42, enable_structured_logging = false }
+transport = { kind = "hub" }
+semi_sync = { sync_every = 4, fragments = 2, codec = { wire = "bf16", error_feedback = true } }
+"""
+
+
+def write(name: str, content: dict[str, Any]) -> None:
+    """Write compact JSON with one top-level entry a line."""
+    lines = (
+        f"{json.dumps(key)}:{json.dumps(value, separators=(',', ':'))}" for key, value in content.items()
+    )
+    (OUTPUT / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def definitions(scope: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+    """Yield the names that a module or class body binds, other than by import."""
+    for node in ast.iter_child_nodes(scope):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield node.name, node
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            yield node.id, node
+        elif isinstance(node, ast.Assign | ast.AnnAssign | ast.Tuple | ast.If | ast.Try | ast.With):
+            yield from definitions(node)
+
+
+def describe(owner: Any, scope: ast.AST) -> dict[str, Any]:
+    from tests.unit.compat.interface import parameters
+
+    found: dict[str, Any] = {}
+    values = set(getattr(owner, "__all__", ()))
+    if isinstance(scope, ast.ClassDef):
+        if not issubclass(owner, enum.Enum) and (constructor := parameters(owner)) is not None:
+            found["()"] = constructor
+        if inspect.isabstract(owner):
+            found["(abstract)"] = sorted(owner.__abstractmethods__)
+        methods = [node for node in scope.body if not isinstance(node, ast.ClassDef)]
+        for node in (node for method in methods for node in ast.walk(method)):
+            if (
+                isinstance(node, ast.Attribute)
+                and isinstance(node.ctx, ast.Store)
+                and ast.unparse(node.value) == "self"
+            ):
+                values.add(node.attr)
+    for name, node in definitions(scope):
+        member = getattr(owner, name, None)
+        if name.startswith("_") or isinstance(member, logging.Logger | TypeVar):
+            continue
+        if isinstance(node, ast.ClassDef):
+            found[name] = describe(member, node)
+        elif not isinstance(node, ast.Name) and (signature := parameters(member)) is not None:
+            found[name] = signature
+        elif inspect.isclass(owner) or hasattr(owner, name):
+            values.add(name)
+    if public := sorted(name for name in values - found.keys() if not name.startswith("_")):
+        found["(values)"] = " ".join(public)
+    return found
+
+
+def record_interface(release: Path) -> None:
+    from tests.unit.compat import interface
+    from torchtitan_diloco.cli import COMMANDS
+    from torchtitan_diloco.config.schema import RunConfig
+    from torchtitan_diloco.outer.names import SHIPPED
+    from torchtitan_diloco.sites.schema import Site
+    from torchtitan_diloco.train import import_trainer
+
+    import_trainer()
+    api = {}
+    for file in sorted(release.glob("torchtitan_diloco/**/*.py")):
+        if file.stem != "__main__":
+            name = ".".join(file.relative_to(release).with_suffix("").parts).removesuffix(".__init__")
+            module = importlib.import_module(name)
+            assert module.__file__ == str(file), f"{name} was not imported from the release"
+            api[name] = describe(module, ast.parse(file.read_text()))
+    write("api", api)
+    write("commands", {command: interface.flags(command) for command in COMMANDS})
+    write("run_settings", interface.settings(RunConfig))
+    write("site_settings", interface.settings(Site))
+    write("routes", interface.routes(Path("worker")))
+    sites = sorted(file.stem for file in release.glob("torchtitan_diloco/sites/*.toml"))
+    write("names", {"sites": sites, "choices": SHIPPED})
+    schema = runpy.run_path(str(release / "tests/helpers/event_schema.py"))
+    write("events", {kind: [*schema["COMMON"], *fields] for kind, fields in schema["KINDS"].items()})
+
+
+def write_inputs(vocab: int) -> None:
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
+    special, words = ["<s>", "</s>"], [f"w{i}" for i in range(vocab - 2)]
+    tokenizer = Tokenizer(models.WordLevel({word: i for i, word in enumerate(special + words)}, "w0"))
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer.add_special_tokens(special)
+    Path("tokenizer").mkdir()
+    tokenizer.save("tokenizer/tokenizer.json")
+    Path("tokenizer/tokenizer_config.json").write_text('{"bos_token": "<s>", "eos_token": "</s>"}')
+    documents = (" ".join(words[(i + 7 * j) % len(words)] for j in range(5 + i % 17)) for i in range(60))
+    Path("text.txt").write_text("\n\n".join(documents))
+    Path("tiny.toml").write_text(CONFIG)
+
+
+def store_runs() -> None:
+    """Make one run with the `run` command over a hub, and one over a spool whose messages are kept."""
+    from tests.unit.compat import scenario
+    from torchtitan_diloco.cli import run
+    from torchtitan_diloco.cli.local.command import Launch, torchrun_command
+    from torchtitan_diloco.cli.local.launch import Edges
+    from torchtitan_diloco.hub.spool_files import Outbox
+
+    def command(launch: Launch) -> list[str]:
+        return [
+            scenario.__name__ if word == "torchtitan_diloco.train" else word
+            for word in torchrun_command(launch)
+        ]
+
+    write_inputs(scenario.VOCAB)
+    Path("token").touch(0o600)
+    Path("token").write_text(scenario.TOKEN)
+    with (
+        scenario.hub("spooled", spools=[Path("spool")], access=scenario.access()),
+        mock.patch.object(Outbox, "remove"),
+    ):
+        scenario.train(
+            "tiny.toml", "spooled", "--job.name", "spooled", "--training.steps", "4", "--transport.kind", "spool",
+            "--transport.dir", "spool", "--transport.token_file", "token",
+        )  # fmt: skip
+    if run.main(["tiny.toml", "--max-restarts", "0"], Edges(command=command)) != 0:
+        raise SystemExit("the run failed")
+
+
+def archive(release: Path) -> None:
+    """Pack the stored files, without logs and locks. Fail if one names this machine."""
+    local = "|".join(
+        re.escape(str(word)) for word in (socket.gethostname(), Path.cwd(), ROOT, release, sys.prefix)
+    )
+    patterns = ("tiny.toml", "text.txt", "tokenizer/*", "corpus/**/*", "spool/**/*", "outputs/tiny/**/*")
+    with zipfile.ZipFile(OUTPUT / "stored.zip", "w") as packed:
+        for file in sorted(file for pattern in patterns for file in Path().glob(pattern) if file.is_file()):
+            if re.search(r"\.(log|lock)$|/(logs|stacks)/|/lease", str(file)):
+                continue
+            content = file.read_bytes()
+            strings = re.findall(rb"[ -~]{10,}", content)  # a short host name occurs in tensors by chance
+            if match := re.search(rf"(?<![A-Za-z])({local})\b".encode(), b" ".join([bytes(file), *strings])):
+                raise SystemExit(f"{file} contains {match[0]!r}")
+            packed.writestr(zipfile.ZipInfo(str(file)), content, zipfile.ZIP_DEFLATED)
+
+
+def record_values() -> None:
+    """Record what the release reads from the archive, and how it trains on from there."""
+    from tests.unit.compat import scenario
+
+    sys.path.append(str(scenario.PLUGIN))
+    values = {}
+    runs = (scenario.resume, scenario.train_with_plugin, scenario.train_with_minimal_method)
+    for function in (*scenario.READERS.values(), *runs):
+        with scratch(), zipfile.ZipFile(OUTPUT / "stored.zip") as packed:
+            packed.extractall()
+            values[function.__name__] = function()
+    write("values", values)
+
+
+@contextlib.contextmanager
+def scratch() -> Iterator[None]:
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+        yield
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("release", type=Path, help="checkout of the released commit")
+    parser.add_argument(
+        "--keep-archive", action="store_true", help="record values from the existing stored.zip"
+    )
+    options = parser.parse_args()
+    release = options.release.resolve()
+    if not (release / "torchtitan_diloco").is_dir():
+        parser.error(f"{release} has no torchtitan_diloco/; give a checkout of the release")
+    sys.path[:0] = [str(release), str(ROOT)]
+    os.environ.update(PYTHONPATH=os.pathsep.join(sys.path[:2]), OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
+    OUTPUT.mkdir(exist_ok=True)
+    with scratch():
+        os.environ["XDG_CACHE_HOME"] = os.path.abspath("cache")
+        record_interface(release)
+        if not options.keep_archive:
+            store_runs()
+            archive(release)
+        record_values()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,111 @@
+"""Describes the interface of the importable package as JSON, for scripts/record_release.py and for the tests.
+
+Everything in this folder uses the import paths of release 0.1 on purpose. Do not update them when modules move.
+"""
+
+import dataclasses
+import inspect
+import json
+from pathlib import Path
+from typing import Any, get_args
+from unittest import mock
+
+import tyro
+from starlette.routing import Route
+
+from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.config.fields import Kind, kinds
+from torchtitan_diloco.exchange.control import ControlServer
+from torchtitan_diloco.hub.access import Access
+from torchtitan_diloco.hub.hub import Hub
+from torchtitan_diloco.hub.rules import Rules
+from torchtitan_diloco.hub.service import Service
+from torchtitan_diloco.hub.worker import WorkerService
+
+RELEASED = Path(__file__).parent / "released"
+REQUIRED = "<required>"
+
+
+def recorded(name: str) -> Any:
+    return json.loads((RELEASED / f"{name}.json").read_text())
+
+
+def plain(value: Any) -> Any:
+    """Return the value as it reads back from JSON."""
+    return json.loads(json.dumps(value, default=str))
+
+
+def parameters(function: Any) -> str | None:
+    """Return "a b= * c **": "=" marks a default, and names after "*" or "*args" are keyword-only."""
+    try:
+        signature = inspect.signature(function)
+    except (TypeError, ValueError):
+        return None
+    words: list[str] = []
+    for p in signature.parameters.values():
+        if p.kind is p.KEYWORD_ONLY and not {"*", "*args"} & set(words):
+            words.append("*")
+        name = p.name + "=" * (p.default is not p.empty)
+        words.append({p.VAR_POSITIONAL: "*args", p.VAR_KEYWORD: "**"}.get(p.kind, name))
+    return " ".join(words)
+
+
+def settings(table: type, prefix: str = "") -> dict[str, Any]:
+    """Return dotted TOML key -> [default, accepted types and choices]."""
+    found = {}
+    defaults = {field.name: _default(field) for field in dataclasses.fields(table)}
+    for name, kind in kinds(table).items():
+        if nested := (kind.item or kind).table:
+            found |= settings(nested, f"{prefix}{name}{'[]' if kind.item else ''}.")
+        else:
+            found[prefix + name] = [defaults[name], _accepted(kind)]
+    return plain(found)
+
+
+def _accepted(kind: Kind) -> list[str]:
+    forms = [f"[{form}]" for form in _accepted(kind.item)] if kind.item else kind.choices or [kind.base]
+    return [*forms, *["none"] * kind.optional]
+
+
+def _default(field: dataclasses.Field[Any]) -> Any:
+    if field.default_factory is not dataclasses.MISSING:
+        return field.default_factory()
+    return REQUIRED if field.default is dataclasses.MISSING else field.default
+
+
+def flags(command: str) -> dict[str, dict[str, Any]]:
+    """Return subcommand ("" for none) -> flag, or index of a positional argument -> default."""
+    with mock.patch.object(tyro, "cli", side_effect=SystemExit) as parse:
+        try:
+            assert dispatch([command, "--help"]) == 0
+            return {}  # it parses its arguments itself
+        except SystemExit:
+            options = parse.call_args.args[0]
+    found: dict[str, dict[str, Any]] = {}
+    for choice in get_args(options) or [options]:
+        table, *marks = get_args(choice) or [choice]
+        name = marks[0].name if marks else "" if choice is options else table.__name__.lower()
+        own = found[name] = {}
+        for field in dataclasses.fields(table):
+            positional = "Positional" in str(field.type)
+            flag = str(sum(map(str.isdigit, own))) if positional else f"--{field.name.replace('_', '-')}"
+            own[flag] = _default(field)
+    return plain(found)
+
+
+def routes(folder: Path) -> dict[str, list[str]]:
+    """Return server -> its routes, as "METHOD /path"."""
+    servers = {
+        "hub": lambda: Service(Hub(Rules()), "run", print),
+        "worker": lambda: WorkerService("run", folder, "s" * 32, Access()),
+        "island": lambda: ControlServer("127.0.0.1", 0, "run", {}, print, print).close(),
+    }
+    found = {}
+    for name, build in servers.items():
+        with mock.patch.object(Route, "__init__", autospec=True, side_effect=Route.__init__) as made:
+            build()
+        built = [call.args[0] for call in made.call_args_list]
+        found[name] = sorted(
+            f"{method} {route.path}" for route in built for method in route.methods - {"HEAD"}
+        )
+    return found

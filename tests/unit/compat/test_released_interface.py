@@ -1,0 +1,114 @@
+"""Commands, settings, routes, events and Python names of release 0.1 still exist. Additions are allowed.
+
+A failure means that users' programs would break: change the package, not the files in released/.
+"""
+
+import importlib
+import inspect
+from collections.abc import Iterator
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.helpers.event_schema import COMMON, KINDS
+from tests.unit.compat.interface import REQUIRED, flags, parameters, recorded, routes, settings
+from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.sites.load import site_names
+from torchtitan_diloco.sites.schema import Site
+from torchtitan_diloco.train import import_trainer
+
+API = recorded("api")
+
+
+@pytest.mark.parametrize("command", recorded("commands"))
+def test_flags_and_their_defaults_remain(command: str) -> None:
+    current = flags(command)
+    for subcommand, old in recorded("commands")[command].items():
+        new = current[subcommand]
+        assert old.keys() <= new.keys()
+        for flag, default in new.items():
+            assert old[flag] in (default, REQUIRED) if flag in old else default != REQUIRED, flag
+
+
+@pytest.mark.parametrize("name, table", [("run_settings", RunConfig), ("site_settings", Site)])
+def test_toml_keys_keep_their_defaults_and_accepted_values(name: str, table: type) -> None:
+    old, new = recorded(name), settings(table)
+    for key, (default, accepted) in old.items():
+        assert default in (new[key][0], REQUIRED), key
+        assert set(accepted) <= set(new[key][1]), key
+
+
+def test_site_profiles_remain() -> None:
+    assert set(recorded("names")["sites"]) <= set(site_names())
+
+
+def test_routes_remain(tmp_path: Path) -> None:
+    current = routes(tmp_path)
+    for server, old in recorded("routes").items():
+        assert set(old) <= set(current[server]), server
+
+
+def test_the_event_schema_keeps_its_fields() -> None:
+    """Other tests hold real runs to this schema."""
+    for kind, fields in recorded("events").items():
+        assert set(fields) <= {*COMMON, *KINDS[kind]}, kind
+
+
+@pytest.mark.parametrize("package", sorted({name.rpartition(".")[0] or name for name in API}))
+def test_python_names_remain(package: str) -> None:
+    import_trainer()
+    modules = [name for name in API if (name.rpartition(".")[0] or name) == package]
+    found = [line for name in modules for line in breaks(name, importlib.import_module(name), API[name])]
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    "new, compatible",
+    [
+        ("a b= * c", True), ("a= b= d= * e= c", True), ("a b= c=", True), ("a b * c", False), ("x b= * c", False),
+        ("a d= b= * c", False), ("a * b= c", False), ("a b=", False), ("a b= * c d", False),
+    ],
+)  # fmt: skip
+def test_only_signatures_that_accept_all_old_calls_pass(new: str, compatible: bool) -> None:
+    assert accepts("a b= * c", new) == compatible
+
+
+def breaks(path: str, owner: Any, members: dict[str, Any]) -> Iterator[str]:
+    """Compare a module or class with its record, whose format scripts/record_release.py describes."""
+    for name, old in members.items():
+        if name == "(abstract)":
+            if added := set(getattr(owner, "__abstractmethods__", ())) - set(old):
+                yield f"{path} has new abstract methods: {sorted(added)}"
+        elif name == "(values)":
+            yield from (f"{path}.{value} is gone" for value in old.split() if not has_attribute(owner, value))
+        elif (member := owner if name == "()" else getattr(owner, name, None)) is None:
+            yield f"{path}.{name} is gone"
+        elif isinstance(old, dict):
+            yield from breaks(f"{path}.{name}", member, old)
+        elif (new := parameters(member)) is None or not accepts(old, new):
+            yield f"{path}.{name} took ({old}) and now takes ({new})"
+
+
+def has_attribute(owner: Any, name: str) -> bool:
+    """Instance attributes count if the class annotates them or one of its methods names them."""
+    return hasattr(owner, name) or any(
+        name in inspect.get_annotations(base)
+        or any(
+            name in inspect.unwrap(f).__code__.co_names for f in vars(base).values() if inspect.isfunction(f)
+        )
+        for base in getattr(owner, "__mro__", ())
+    )
+
+
+def accepts(old: str, new: str) -> bool:
+    """Whether every call that fits the old parameters fits the new ones."""
+    names = lambda text: text.replace("=", "").split()
+    positional = lambda text: list(takewhile(str.isidentifier, names(text)))
+    required = lambda text: set(filter(str.isidentifier, text.split()))
+    return (
+        positional(new)[: len(positional(old))] == positional(old)
+        and set(names(old)) - {"*"} <= set(names(new))
+        and required(new) <= required(old)
+    )

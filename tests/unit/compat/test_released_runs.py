@@ -1,0 +1,125 @@
+"""Files stored by release 0.1, and plug-ins written for it, give the values that they gave with the release."""
+
+import subprocess
+import sys
+import time
+import zipfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.unit.compat import scenario
+from tests.unit.compat.interface import RELEASED, plain, recorded
+from torchtitan_diloco.cli.local.earlier import Plan, decide, require_same_data
+from torchtitan_diloco.cli.local.folder import RunFolder
+from torchtitan_diloco.cli.local.launch import prepare_data
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.exchange.transport import register_transport
+from torchtitan_diloco.outer.codec.registry import register_codec
+from torchtitan_diloco.outer.names import add, is_known
+from torchtitan_diloco.semi_sync.method import register_semi_sync
+
+VALUES = recorded("values")
+TRAINING_TOLERANCE = 3e-3
+"""Kernels round differently from one processor to another. One inner step moves a parameter by about 2e-2."""
+
+
+@pytest.fixture(autouse=True)
+def stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with zipfile.ZipFile(RELEASED / "stored.zip") as archive:
+        archive.extractall(tmp_path)
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def plugin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Install the plug-in for one test. Registries have no public way to remove a name, so it is searched for."""
+    monkeypatch.syspath_prepend(scenario.PLUGIN)
+    yield
+    for function in (register_semi_sync, register_transport, register_codec, add):
+        for name, value in function.__globals__.items():
+            if not name.startswith("__") and isinstance(value, dict):
+                for entry in ("acme", "acme_minimal"):
+                    value.pop(entry, None)
+                    for names in (held for held in value.values() if isinstance(held, set)):
+                        names.discard(entry)
+    for file in scenario.PLUGIN.glob("*.py"):
+        sys.modules.pop(file.stem, None)
+
+
+def assert_contains(new: Any, old: Any, tolerance: float = 1e-9, path: str = "") -> None:
+    """Assert equality, except that dictionaries may have gained keys."""
+    if isinstance(old, dict):
+        assert old.keys() <= new.keys(), path
+        for key in old:
+            assert_contains(new[key], old[key], tolerance, f"{path}/{key}")
+    elif isinstance(old, list):
+        assert len(new) == len(old), path
+        for i, item in enumerate(old):
+            assert_contains(new[i], item, tolerance, f"{path}/{i}")
+    else:
+        assert new == (pytest.approx(old, abs=tolerance) if isinstance(old, float) else old), path
+
+
+@pytest.mark.parametrize("name", scenario.READERS)
+def test_stored_files_read_as_they_did(name: str) -> None:
+    assert_contains(plain(scenario.READERS[name]()), VALUES[name])
+
+
+def test_a_hub_answers_stored_spool_messages_with_the_same_results() -> None:
+    up, down = Path("replay/up/spooled"), Path("replay/down/spooled")
+    up.mkdir(parents=True)
+    with scenario.hub("spooled", spools=[Path("replay")], access=scenario.access()):
+        for kind in ("join", "admit", "slot-0", "slot-1", "slot-2"):
+            for manifest in sorted(Path("spool/up/spooled").glob(f"{kind}.*.json")):
+                message = manifest.name.rsplit(".", 2)[0]
+                for file in [*manifest.parent.glob(f"{message}.*.bin"), manifest]:
+                    file.rename(up / file.name)
+                deadline = time.monotonic() + 30
+                while kind != "admit" and not any(down.glob(f"{message}.*.json")):
+                    assert time.monotonic() < deadline, f"no answer to {message}"
+                    time.sleep(0.02)
+            if kind.startswith("slot"):
+                (result,) = Path("spool/down/spooled").glob(f"{kind}.*.bin")
+                assert (down / result.name).read_bytes() == result.read_bytes()
+
+
+def test_the_launcher_continues_a_stored_run() -> None:
+    config, folder = load_config("tiny.toml", ["--training.steps", "12"]).config, RunFolder(scenario.RUN)
+    try:
+        decision = decide(folder, config, fresh=False)
+    finally:
+        folder.close()
+    assert decision.plan is Plan.CONTINUE and decision.earlier.run_id == VALUES["run_json"]["run_id"]
+    require_same_data(decision.earlier, prepare_data(config, {0: 1}))
+
+
+def test_a_stored_run_resumes_with_the_same_losses_and_parameters() -> None:
+    result = scenario.resume()
+    assert list(result["losses"]) == [9, 10, 11, 12]
+    assert_contains(plain(result), VALUES["resume"], TRAINING_TOLERANCE)
+
+
+@pytest.mark.usefixtures("plugin")
+@pytest.mark.parametrize("name", ["train_with_plugin", "train_with_minimal_method"])
+def test_plugins_registered_by_entry_point_train_as_they_did(name: str) -> None:
+    assert "acme_method" not in sys.modules
+    assert_contains(plain(getattr(scenario, name)()), VALUES[name], TRAINING_TOLERANCE)
+
+
+def test_shipped_methods_transports_and_codecs_keep_their_names() -> None:
+    for setting, names in recorded("names")["choices"].items():
+        assert [name for name in names if not is_known(setting, name)] == []
+
+
+def test_queued_jobs_can_still_run_their_helper_modules() -> None:
+    def run(module: str, *arguments: str) -> list[str]:
+        return subprocess.check_output([sys.executable, "-m", module, *arguments], text=True).split()
+
+    folders = run("torchtitan_diloco.slurm.folders", "--job.config_file", "tiny.toml", "--island.id", "0")
+    assert folders == ["outputs/tiny/island-0", "outputs/tiny/island-0/checkpoint"]
+    Path("bad-nodes").mkdir()
+    Path("bad-nodes/node7").touch()
+    assert run("torchtitan_diloco.slurm.nodes", "bad-nodes") == ["node7"]
