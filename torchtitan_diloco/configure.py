@@ -5,6 +5,7 @@ from typing import Any
 
 from torchtitan_diloco import cpu
 from torchtitan_diloco.config.load import Resolved
+from torchtitan_diloco.island.accelerator import require_allocated_gpus
 
 
 def trainer_config(resolved: Resolved) -> Any:
@@ -13,6 +14,7 @@ def trainer_config(resolved: Resolved) -> Any:
     Raises UserError for what only a start can tell: missing data or tokenizer, an unknown model, a setting that this
     device cannot honour.
     """
+    require_allocated_gpus()
     cpu.install()
     from torchtitan_diloco.checkpoint.manager import IslandCheckpointManager
     from torchtitan_diloco.config.agreement import agreement, lockstep_agreement
@@ -61,6 +63,7 @@ def trainer_config(resolved: Resolved) -> Any:
         metrics_cls=IslandMetrics,
         validator_cls=IslandValidator,
         run_name=config.job.name,
+        shared_data=config.data.shared,
         pace_step_seconds=config.debug.pace_step_seconds,
         dump_sends=config.debug.dump_sends,
         inject_faults=config.debug.inject_faults,

@@ -22,6 +22,7 @@ from torchtitan_diloco.config.reach import await_lighthouse
 from torchtitan_diloco.config.timeouts import timeouts
 from torchtitan_diloco.config.translate import island_folder
 from torchtitan_diloco.errors import Unanswered, UserError, may_pass
+from torchtitan_diloco.island.accelerator import UnusableAccelerator, require_allocated_gpus
 from torchtitan_diloco.island.lease import Held, Lease
 from torchtitan_diloco.island.misfortune import misfortune
 from torchtitan_diloco.island.watchdog import watched
@@ -112,7 +113,9 @@ def report(error: Exception, resolved: Resolved | None, kind: str, message: str)
     if trace_file := os.environ.get("TORCHELASTIC_ERROR_FILE"):
         Path(trace_file).unlink(missing_ok=True)
     first = int(os.environ.get("RANK", "0")) == 0
-    if first or kind != "config":  # all ranks meet an error of the configuration, a full disk perhaps one
+    # A configuration error occurs on all ranks; a full disk or a broken driver may occur on one.
+    of_node = isinstance(error, UnusableAccelerator) and os.environ.get("LOCAL_RANK") == "0"
+    if first or of_node or kind != "config":
         say(f"error: {message}")
     if first and resolved is not None and not isinstance(error, Held):  # its folder is another's
         with suppress(OSError):  # of a folder that cannot be written
@@ -199,6 +202,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         resolved = loaded
         lease = hold(loaded)
         StackWriter(Path(island_folder(loaded.config)), int(os.environ["RANK"])).start()
+        require_allocated_gpus()
         find_lighthouse(loaded)
         if lease is not None:
             say("\n  ".join(["time-outs:", *timeouts(loaded.config)]))

@@ -21,15 +21,21 @@ from torchtitan.trainer import Trainer
 from torchtitan_diloco import cpu, semi_sync
 from torchtitan_diloco.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.island.drain import heard, outlast_signals
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.metrics import IslandMetrics
-from torchtitan_diloco.island.schedule import hold_at_end, move_schedule
+from torchtitan_diloco.island.schedule import apply_schedule, hold_at_end, move_schedule
 from torchtitan_diloco.island.settings import IslandTrainerConfig
 from torchtitan_diloco.island.trial import Trial
 from torchtitan_diloco.island.walltime import Walltime
 from torchtitan_diloco.observe.events import INCARNATION, Trace
+from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.semi_sync.wiring import setup_of
+from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
+from torchtitan_diloco.titan.pipeline import last_stage_loss
+from torchtitan_diloco.titan.train_timeout import TrainTimeout
+from torchtitan_diloco.titan.upstream_loader import partition_training_data
 
 Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
 
@@ -57,10 +63,15 @@ class DiLoCoTrainer(Trainer):
         self.started = time.time()
         self.drain = heard()
         self.drained = self.finished = False
+        require_allocated_gpus()
         cpu.adapt_config(config, config.written)
-        super().__init__(config)
+        with without_message("Pipeline Parallel loss is not visible"):
+            super().__init__(config)
         cpu.adapt_model(self.model_parts)
         outlast_signals(self.dataloader)
+        partition_training_data(self)
+        keep_hyperparameters(self.optimizers.optimizers)
+        self.train_timeout = TrainTimeout(config.comm.train_timeout_seconds, self.parallel_dims)
         self.group = IslandGroup(GROUP_TIMEOUT_S)
         self.incarnation = self.group.tell(os.environ.get(INCARNATION) or uuid.uuid4().hex[:12])
         folder = Path(config.dump_folder)
@@ -80,6 +91,7 @@ class DiLoCoTrainer(Trainer):
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
         training.steps = self.method.last_step() or training.steps
         self.metrics_processor.last_step = training.steps
+        self.metrics_processor.has_last_stage = self.pp_has_last_stage if dims.pp_enabled else None
         if isinstance(self.checkpointer, IslandCheckpointManager):
             self.checkpointer.outer_state = self.method.state
             self.checkpointer.taken = lambda: self.method.taken
@@ -98,7 +110,8 @@ class DiLoCoTrainer(Trainer):
 
     def batch_generator(self, data_iterable: Iterable[Batch]) -> Iterator[Batch]:
         """Called once, after the checkpoint is loaded and before the first step: the place to enter the run."""
-        self.trace.step = self.step
+        self.trace.step = self.train_timeout.loaded_step = self.step
+        apply_schedule(self.lr_schedulers)
         if isinstance(self.checkpointer, IslandCheckpointManager):
             where = self.step, self.config.training.steps, self.group.is_gateway
             self.step = semi_sync.take_up(self.checkpointer, self.method, *where)
@@ -120,6 +133,7 @@ class DiLoCoTrainer(Trainer):
         if not (self.drained or self._is_complete()) and self.group.any(self.drain.is_set()):
             self._stop_early()
         if not self.drained and super().should_continue_training():
+            self.train_timeout.between_steps(self.step)
             return True
         if self.group.size == 1:
             raise _Over
@@ -139,6 +153,8 @@ class DiLoCoTrainer(Trainer):
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
         loss: torch.Tensor = super().forward_backward_step(**batch)
         self.method.after_backward()
+        if self.parallel_dims.pp_enabled and self.metrics_processor.should_log(self.step):
+            return last_stage_loss(loss, self.parallel_dims, self.pp_has_last_stage)
         return loss
 
     def train(self) -> None:
@@ -170,12 +186,14 @@ class DiLoCoTrainer(Trainer):
         if step != self.step:  # the run has moved on, and this island with it
             move_schedule(self.lr_schedulers, step - 1)
             self.step = self.trace.step = step
+        self.metrics_processor.begin_step(step)
         seen = self.ntokens_seen
         try:
             super().train_step(data_iterator)
         except semi_sync.Discarded:
             self.ntokens_seen = seen
             raise
+        self.train_timeout.warmed_up = True
 
     def _go_on(self, step: int) -> None:
         """Go on after ``step``; the learning rate is that of the run's progress, not of this island's own steps."""

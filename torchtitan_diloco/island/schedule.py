@@ -20,6 +20,11 @@ def _held(scale: Callable[[int], float], last: int, step: int) -> float:
     return scale(min(step, last))
 
 
+def apply_schedule(schedulers: LRSchedulersContainer) -> None:
+    """Replace a loaded learning rate, which may be that of other settings, by the configured schedule's."""
+    move_schedule(schedulers, schedulers.schedulers[0].last_epoch)
+
+
 def move_schedule(schedulers: LRSchedulersContainer, step: int) -> None:
     """Put the inner learning rate where it is after ``step`` steps of the run.
 

@@ -31,6 +31,8 @@ class IslandTrainerConfig(Trainer.Config):
     """The method."""
     walltime: WalltimeConfig = field(default_factory=WalltimeConfig)
     """When the island's job ends."""
+    shared_data: bool = True
+    """Whether all islands read the same dataset, which TorchTitan's loader then splits among them (data.shared)."""
     pace_step_seconds: float = 0.0
     """Stretch every inner step to this wall time by sleeping."""
     dump_sends: bool = False

@@ -1,0 +1,97 @@
+"""TensorBoard curves and the W&B identity survive validations, restarts and heals."""
+
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
+
+from tests.helpers import islands, tiny
+from tests.helpers.saved import config_of, train
+from tests.helpers.text_data import numbered, text_options
+from torchtitan_diloco.island.validation import IslandValidator
+from torchtitan_diloco.observe.wandb_run import RUN_ID, wandb_variables
+from torchtitan_diloco.semi_sync import wiring
+from torchtitan_diloco.semi_sync.none import NoSync
+
+
+@pytest.fixture(autouse=True)
+def no_wandb_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in [name for name in os.environ if name.startswith("WANDB_") or name == RUN_ID]:
+        monkeypatch.delenv(name)
+
+
+def logged_steps(folder: Path, log_freq: int) -> list[list[int]]:
+    """Train to step 8; the steps of the training curve and of the validation curve."""
+    validator = IslandValidator.Config(enable=True, freq=2, dataloader=HuggingFaceTextDataLoader.Config())
+    config = config_of(folder, 8, "none", validator=validator, **text_options())
+    config.metrics.enable_tensorboard, config.metrics.log_freq = True, log_freq
+    with numbered(2), tiny.single_rank():
+        islands.run_to_the_end(config)
+    curves = EventAccumulator(str(folder / "tb")).Reload()
+    tags = "loss_metrics/global_avg_loss", "validation_metrics/loss"
+    return [[point.step for point in curves.Scalars(tag)] for tag in tags]
+
+
+def test_curves_stay_whole_when_a_restart_validates_before_it_logs_a_loss(tmp_path: Path) -> None:
+    assert logged_steps(tmp_path, 4) == [[1, 4, 8], [1, 2, 4, 6, 8]]
+    shutil.rmtree(tmp_path / "checkpoint" / "step-8")
+    for file in list((tmp_path / "tb").iterdir()):  # a real restart takes more than the second in the name
+        file.rename(file.with_name("events.out.tfevents.0"))
+    assert logged_steps(tmp_path, 4) == [[1, 4, 8], [1, 2, 4, 6, 8]]
+
+
+@pytest.mark.parametrize("log_freq, expected", [(1, [1, 2, 3, 4, 5, 6, 7, 8]), (4, [1, 4, 8])])
+def test_curves_stay_whole_when_a_heal_goes_back(log_freq: int, expected: list[int], tmp_path: Path) -> None:
+    heals = {7: 2}
+    with mock.patch.object(NoSync, "after_inner_step", lambda _, step, tokens: heals.pop(step, step)):
+        assert logged_steps(tmp_path, log_freq) == [expected, [1, 2, 4, 6, 8]]
+
+
+def test_wandb_ids_differ_by_run_island_and_rank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    found = [wandb_variables(tmp_path / folder, "job", 0, 2) for folder in "ab"]
+    monkeypatch.setenv(wiring.RUN_ID, "0123456789")
+    found += [wandb_variables(tmp_path / str(i), "job", i, 2, rank) for i in (0, 1) for rank in (0, 1)]
+    assert len({variables["WANDB_RUN_ID"] for variables in found}) == 6
+    assert [variables["WANDB_RUN_GROUP"] for variables in found] == 2 * ["job"] + 4 * ["job-01234567"]
+    assert wandb_variables(tmp_path / "a", "job", 0, 2) == found[0]
+
+
+def test_the_user_s_wandb_variables_take_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WANDB_RUN_ID", "mine")
+    monkeypatch.setenv("WANDB_RUN_GROUP", "ours")
+    assert wandb_variables(tmp_path, "job", 0, 1)["WANDB_RUN_ID"] == "mine"
+    assert wandb_variables(tmp_path, "job", 1, 2)["WANDB_RUN_ID"] == "mine-island-1"
+    monkeypatch.setenv("WANDB_FORK_FROM", "other?_step=3")
+    assert wandb_variables(tmp_path, "job", 0, 1) == {
+        "WANDB_RUN_GROUP": "ours",
+        "WANDB_RUN_NAME": "job-island-0",
+    }
+
+
+@pytest.mark.slow
+def test_a_restart_reopens_the_same_offline_wandb_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    for name in ("WANDB_CACHE_DIR", "WANDB_CONFIG_DIR", "WANDB_DATA_DIR"):
+        monkeypatch.setenv(name, str(tmp_path / "home"))
+    wandb = pytest.importorskip("wandb")
+    init, opened = wandb.init, []
+
+    def record(**arguments: Any) -> None:
+        run = init(**arguments)
+        opened.append((run.id, run.group, run.name))
+
+    monkeypatch.setattr(wandb, "init", record)
+    for steps in (1, 2):
+        try:
+            train(tmp_path, steps, "none", run_name="job", **{"metrics.enable_wandb": True})
+        finally:
+            wandb.teardown()
+    assert opened == 2 * [(opened[0][0], "job", "job-island-0")]

@@ -1,0 +1,97 @@
+"""Training with one of TorchTitan's own loaders: the island's part of the data, and its position in checkpoints."""
+
+import logging
+import pickle
+from typing import Any
+
+from datasets import Dataset
+from torchtitan.components.checkpointer import DATALOADER
+from torchtitan.trainer import Trainer
+
+from torchtitan_diloco.data.loader import CorpusDataLoader
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.partition import Reader, partition, sources_of
+
+logger = logging.getLogger(__name__)
+
+_PARTITION = "partition"
+
+
+def partition_training_data(trainer: Trainer) -> None:
+    """Give the trainer's loader documents that no other reader of the run gets. Call it before loading a checkpoint.
+
+    Raises UserError if no data is left for this island or one of its ranks.
+    """
+    config, loader = trainer.config, trainer.dataloader
+    island, islands = (config.island.id, config.semi_sync.num_islands) if config.shared_data else (0, 1)
+    if not sources_of(loader):
+        if islands > 1 and not isinstance(loader, CorpusDataLoader):
+            logger.warning(
+                "%s is a custom loader and must split its data by island itself", type(loader).__name__
+            )
+        return
+    if island >= islands and config.semi_sync.method != "none":
+        raise UserError(
+            f"island.id: training.dataset is split among islands 0 to {islands - 1}, so island {island} would repeat "
+            "their samples; raise semi_sync.num_islands, use [[data.sources]], or set data.shared = false if every "
+            "island has its own dataset"
+        )
+    reader = Reader(rank=loader.dp_rank, ranks=loader.dp_world_size, island=island % islands, islands=islands)
+    whole = loader
+    if reader.ranks > 1:
+        whole = config.dataloader.build(
+            dp_world_size=1,
+            dp_rank=0,
+            tokenizer=trainer.tokenizer,
+            seq_len=config.training.seq_len,
+            local_batch_size=loader.batch_size,
+        )
+    partition(loader, whole, reader, "training")
+    if config.checkpoint.enable:
+        trainer.checkpointer.states[DATALOADER] = PartitionState(loader, reader)
+
+
+class PartitionState:
+    """A loader's checkpoint state, labelled with the partition in which its position counts.
+
+    The label is inside the rank's pickled state, so the checkpoint has the same keys as one of TorchTitan's.
+    """
+
+    def __init__(self, loader: Any, reader: Reader) -> None:
+        self._loader, self._key = loader, f"dp_rank_{reader.rank}"
+        parts = [source._data for source in sources_of(loader)]
+        self._label = {
+            "island.id": reader.island,
+            "semi_sync.num_islands": reader.islands,
+            "training.dataloader.num_workers": loader.num_workers,
+            "the size of training.dataset": [
+                len(p) if isinstance(p, Dataset) else p.num_shards for p in parts
+            ],
+        }
+        # A state without a label was split by rank only.
+        self._unlabelled = self._label | {"island.id": 0, "semi_sync.num_islands": 1}
+        if loader.num_workers > 1 and any(isinstance(part, Dataset) for part in parts):
+            self._unlabelled["training.dataloader.num_workers"] = 1
+
+    def state_dict(self) -> dict[str, Any]:
+        state: dict[str, Any] = self._loader.state_dict()
+        state[self._key] = pickle.dumps(pickle.loads(state[self._key]) | {_PARTITION: self._label})  # noqa: S301
+        return state
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Restore the position, or warn that it is one in another partition. Raises UserError for another rank count."""
+        saved_ranks, ranks = state_dict["world_size"], self._loader.dp_world_size
+        if saved_ranks != ranks:
+            raise UserError(
+                f"parallelism: TorchTitan's loader was saved for {saved_ranks} data-parallel ranks, and there are {ranks}; "
+                'restore that number, or set checkpoint.exclude_from_loading = ["dataloader"]'
+            )
+        position = pickle.loads(state_dict[self._key])  # noqa: S301  (TorchTitan unpickles the same bytes)
+        saved = position.pop(_PARTITION, self._unlabelled)
+        if changed := [name for name, value in self._label.items() if saved.get(name) != value]:
+            logger.warning(
+                "the checkpoint's data was split differently (%s); this island reads its part from the beginning",
+                ", ".join(changed),
+            )
+            return
+        self._loader.load_state_dict(state_dict | {self._key: pickle.dumps(position)})
