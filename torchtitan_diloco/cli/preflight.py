@@ -16,6 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.config.expansion import DUMP_FOLDER, island_paths, require_expanded
 from torchtitan_diloco.config.islands import for_island
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema import RunConfig
@@ -71,6 +72,11 @@ def main(argv: Sequence[str]) -> int:
     run = load_config(options.file, overrides).with_model().config
     profile = load_site(options.site, options.file) if options.site else None
     config = island_of(run, options.island, options.site)
+    # On a login node (--site), the job's own variables are not set yet; only folders that are probed must be known.
+    probed = [
+        key for key in island_paths(config) if key in (DUMP_FOLDER, "checkpoint.folder", "transport.dir")
+    ]
+    require_expanded(config, probed if profile else None)
     console = Console(file=sys.stdout, highlight=False, width=None if sys.stdout.isatty() else WIDTH)
     until = time.monotonic() + max(LEAST_S, LIMIT_S - (time.time() - psutil.Process().create_time()))
     rows = (

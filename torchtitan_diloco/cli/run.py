@@ -10,6 +10,7 @@ import tyro
 from torchtitan_diloco.cli.local.launch import Edges, Request, launch
 from torchtitan_diloco.cli.local.supervisor import DRAIN_LIMIT_S
 from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.config.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.config.islands import for_island
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.rules import WORLD, broken_relations
@@ -101,6 +102,10 @@ def request_of(
         )
     for island, number in request.ranks.items():
         require_ranks(for_island(config, island), number)
+        require_expanded(for_island(config, island))
+    require_expanded(config, [DUMP_FOLDER, "model.hf_assets_path"])
+    if config.transport.kind in ("hub", "spool") and not config.transport.urls:
+        require_expanded(config, ["syncer.dir", "syncer.spools"])
     return request
 
 

@@ -14,6 +14,7 @@ from torchtitan_diloco.cli.hub_folder import claim, folder_of
 from torchtitan_diloco.cli.local.command import RUN_ID
 from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.cli.port_file import write_port
+from torchtitan_diloco.config.expansion import hub_paths, require_expanded
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema import RunConfig
 from torchtitan_diloco.errors import Resumable, UserError
@@ -49,6 +50,7 @@ def main(argv: Sequence[str]) -> int:
     own, overrides = split_overrides(argv)
     options = tyro.cli(SyncerOptions, args=own, prog="torchtitan-diloco syncer")
     config = load_config(options.file, overrides).config
+    require_expanded(config, hub_paths(config))
     log_to_stderr()
     if not options.worker:
         serve(config, options.port_file, options.resume_together)

@@ -10,6 +10,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from torchtitan_diloco.checkpoint import seal
+from torchtitan_diloco.config.expansion import require_expanded
 from torchtitan_diloco.config.islands import for_island
 from torchtitan_diloco.config.schema import RunConfig
 from torchtitan_diloco.errors import UserError
@@ -62,6 +63,7 @@ def newest(run: Path, config: RunConfig, island: int | None, step: int | None) -
     found: list[Checkpoint] = []
     for number, folder in folders.items() if island is None else [(island, folders[island])]:
         own = for_island(config, number) if config.islands else config
+        require_expanded(own, ["checkpoint.folder"])
         for one in seal.checkpoints(folder / own.checkpoint.folder):
             if one.seal:
                 found.append(Checkpoint(number, one.seal.step, one.path, one.seal.files, _outer(one.path)))

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.config.expansion import PATHS, hub_paths, path_items, require_expanded
 from torchtitan_diloco.config.fields import keys
 from torchtitan_diloco.config.islands import for_island
@@ -95,9 +96,17 @@ def test_other_shell_syntax_is_refused_with_its_line(path: str) -> None:
 def test_an_undefined_name_is_an_error(path: str, reason: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(ConfigError, match=f"job.dump_folder: .*{reason}"):
         load(text=f"[job]\ndump_folder = '{path}'").one_island()
-    for command in (["validate"], ["amend"], ["slurm", "submit", "--dry-run", "--site", "leonardo"]):
+    for command in (
+        ["validate"],
+        ["amend"],
+        ["syncer"],
+        ["preflight"],
+        ["slurm", "submit", "--dry-run", "--site", "leonardo"],
+    ):
         assert dispatch([*command, "run.toml", "--semi_sync.outer.lr", "0.5"]) == 2
         assert reason in capsys.readouterr().err
+    with pytest.raises(ConfigError, match=reason):
+        request_of(Path("run.toml"), [], islands=None, ranks=None, max_restarts=0, fresh=False)
     assert list(Path().iterdir()) == [Path("run.toml")]
 
 
