@@ -78,10 +78,9 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             "process"
         )
     if not c.data.sources:
-        same = " and gives all islands the same samples" if c.semi_sync.num_islands > 1 else ""
         found.append(
             f'training.dataset = "{c.training.dataset}" is read by TorchTitan\'s own loader, which keeps no ledger of what '
-            f"was trained on{same}; [[data.sources]] does{' not' if same else ''}"
+            "was trained on; [[data.sources]] does"
         )
     if c.job.base:
         base = base_values(c.job.base)

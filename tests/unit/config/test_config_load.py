@@ -250,7 +250,6 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
             "a finished run cannot be continued from its last checkpoint",
         ),
         ("", 'training.dataset = "c4_test" is read by TorchTitan\'s own loader, which keeps no ledger'),
-        ("[semi_sync]\nnum_islands = 2", "and gives all islands the same samples; [[data.sources]] does not"),
         ('[semi_sync]\nmethod = "none"\nnum_islands = 2', "the 2 islands train on their own"),
         (
             "[semi_sync]\nnum_islands = 2\noverlap = 1\n[data]\nshared = false\n[[data.sources]]\npath = 'x'",
