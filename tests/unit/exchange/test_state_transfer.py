@@ -90,7 +90,7 @@ def download(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_transient_error_does_not_end_a_download_that_outlasts_the_timeout(download: Download) -> None:
-    download.fault = lambda number: Response(status_code=503) if number in (6, 7) else None
+    download.fault = lambda number: Response(status_code=503) if number in (8, 9) else None
     assert [heal.bytes for heal in download.join().heals] == [4000]
     assert download.requests == 10
 
@@ -132,7 +132,7 @@ def test_nothing_holds_the_download_buffer(
             return view
 
     monkeypatch.setattr(taking, "Upload", Watched)
-    download.fault = lambda number: FAULTS[fault] if number in (3, 4) else None
+    download.fault = lambda number: FAULTS[fault] if number in (8, 9) else None
     download.join()
     assert {type(reference()) for reference in references} == {type(None)}
 
