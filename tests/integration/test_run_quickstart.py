@@ -15,16 +15,16 @@ STEPS, INTERVAL = 40, 25
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalRun]:
-    """README's command with a fifth of the steps. Do not change anything in its folder."""
+    """README's command with fewer, larger steps. Do not change anything in its folder."""
     cwd = tmp_path_factory.mktemp("quickstart")
     arguments = ("--islands", "2", "--ranks", "1", "--training.steps", str(STEPS))
-    arguments += ("--checkpoint.interval", str(INTERVAL))
+    arguments += ("--checkpoint.interval", str(INTERVAL), "--training.local_batch_size", "4")
     with local_run(cwd, QUICKSTART, *arguments, name="quickstart") as run:
         assert run.end() == 0, run.output + run.errors
         yield run
 
 
-def test_the_loss_of_every_island_falls_by_more_than_a_quarter_in_a_fifth_of_the_steps(run: LocalRun) -> None:
+def test_the_loss_of_every_island_falls_by_more_than_a_quarter_in_40_steps(run: LocalRun) -> None:
     for island in (0, 1):
         losses = {event["step"]: event["loss"] for event in run.events(island, "inner")}
         assert list(losses) == [1, *range(5, STEPS + 1, 5)]
@@ -116,7 +116,7 @@ def test_nothing_of_the_run_is_left(run: LocalRun) -> None:
 def test_in_the_whole_quickstart_the_loss_falls_by_more_than_a_third(tmp_path: Path) -> None:
     with local_run(tmp_path, QUICKSTART, "--islands", "2", "--ranks", "1", name="quickstart") as run:
         assert run.end(within_s=600) == 0, run.output + run.errors
-        assert list(run.common_digests()) == list(range(20))
+        assert list(run.common_digests()) == list(range(80))
         for island in (0, 1):
             losses = [event["loss"] for event in run.events(island, "inner")]
             assert losses[-1] < 2 / 3 * losses[0]

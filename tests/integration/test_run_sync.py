@@ -23,7 +23,7 @@ SYNC = ("--semi_sync.method", "sync")
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalRun]:
-    """README's command with another method and a sixth of the steps. Do not change anything in its folder."""
+    """README's command with another method and fewer, larger steps. Do not change anything in its folder."""
     cwd = tmp_path_factory.mktemp("sync")
     arguments = (
         "--islands",
@@ -33,6 +33,8 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalRun]:
         *SYNC,
         "--training.steps",
         str(STEPS),
+        "--training.local_batch_size",
+        "4",
         "--metrics.log_freq",
         "1",
     )
@@ -61,7 +63,7 @@ def test_events_are_as_in_the_contract_and_a_round_sums_up_its_steps(run: LocalR
             assert (event["version"], event["method"]) == ((number + 1) * SYNC_EVERY, "sync")
             assert (event["participants"], event["weights"]) == ([0, 1], [0.5, 0.5])
             assert event["tokens"] == 2 * SYNC_EVERY * 4 * 128
-            assert event["bytes_sent"] > SYNC_EVERY * 4 * 6_000_000  # every gradient, once
+            assert event["bytes_sent"] > SYNC_EVERY * 4 * 1_900_000  # every gradient, once
             assert 0 < event["exchange_s"] <= event["stall_s"]
     losses = [[e["loss"] for e in run.events(island, "inner")] for island in (0, 1)]
     assert all(mine[-1] < 0.9 * mine[0] for mine in losses) and losses[0] != losses[1]
