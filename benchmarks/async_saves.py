@@ -52,9 +52,9 @@ def measure(
     arguments: argparse.Namespace, folder: str
 ) -> tuple[list[Block], list[Block], list[int], list[int]]:
     """Blocks without and with saves; bytes in memory, and files on the disk, after each of the latter."""
-    from torchtitan_diloco import cpu
     from torchtitan_diloco.config.load import load_config
     from torchtitan_diloco.configure import trainer_config
+    from torchtitan_diloco.titan import cpu
 
     settings = {
         "job.dump_folder": folder,

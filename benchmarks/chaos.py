@@ -42,12 +42,12 @@ from heal import verdict
 from paired import machine
 
 from torchtitan_diloco.cli.chaos import WITHOUT_END
-from torchtitan_diloco.cli.chaos.levers import Chaos, run_folder
-from torchtitan_diloco.cli.chaos.plan import load_plan
-from torchtitan_diloco.cli.local.command import Launch, torchrun_command
-from torchtitan_diloco.cli.local.launch import Edges, launch
 from torchtitan_diloco.cli.run import request_of
-from torchtitan_diloco.cli.stop import stop_requests
+from torchtitan_diloco.launcher.chaos.injector import Chaos, run_folder
+from torchtitan_diloco.launcher.chaos.plan import load_plan
+from torchtitan_diloco.launcher.command import Launch, torchrun_command
+from torchtitan_diloco.launcher.launch import Edges, launch
+from torchtitan_diloco.launcher.signals import stop_requests
 from torchtitan_diloco.observe.goodput import measure
 from torchtitan_diloco.observe.reading import Event, EventTail
 

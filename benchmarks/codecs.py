@@ -27,7 +27,7 @@ import torch
 from paired import require_counts
 
 from torchtitan_diloco.outer.codec import Plan, make_codec, noise_seed
-from torchtitan_diloco.outer.compiled import warm_up
+from torchtitan_diloco.outer.kernels.jit import warm_up
 
 TARGET_S = {"int8": 0.15, "fp4_e3m0": 0.35, "topk": 1.0}
 """Encode + decode of TARGET_VALUES values, nearest rounding."""

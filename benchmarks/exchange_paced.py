@@ -102,9 +102,9 @@ def set_model(shape: Shape) -> None:
 
 
 def build(job: Job) -> Any:
-    from torchtitan_diloco import cpu
     from torchtitan_diloco.config.load import load_config
     from torchtitan_diloco.configure import trainer_config
+    from torchtitan_diloco.titan import cpu
 
     set_model(Shape())
     given = job.arguments

@@ -142,7 +142,7 @@ class Ours(Island):
 
     def __init__(self, job: Job, clock: Clock) -> None:
         super().__init__(job, clock)
-        from torchtitan_diloco.config.own import (
+        from torchtitan_diloco.config.schema.diloco import (
             CodecConfig,
             IslandConfig,
             LighthouseConfig,
@@ -150,13 +150,13 @@ class Ours(Island):
             SemiSyncConfig,
             TransportConfig,
         )
-        from torchtitan_diloco.exchange.gloo import GlooTransport
-        from torchtitan_diloco.island.drain import DrainFlag
+        from torchtitan_diloco.exchange.gloo.transport import GlooTransport
         from torchtitan_diloco.island.group import IslandGroup
+        from torchtitan_diloco.island.lifecycle.drain import DrainFlag
         from torchtitan_diloco.island.parameters import IslandParameters
         from torchtitan_diloco.observe.events import Trace
         from torchtitan_diloco.outer.codec import make_codec
-        from torchtitan_diloco.outer.compiled import want
+        from torchtitan_diloco.outer.kernels.jit import want
         from torchtitan_diloco.semi_sync import Setup, make_method
 
         before = memory("VmRSS")
@@ -214,10 +214,10 @@ class Ours(Island):
 
 def watch(clock: Clock) -> None:
     """Time the parts of our slot."""
-    from torchtitan_diloco.exchange.bulk import GlooBulk
+    from torchtitan_diloco.exchange.gloo.data_plane import GlooBulk
     from torchtitan_diloco.island.parameters import IslandParameters
     from torchtitan_diloco.outer import state
-    from torchtitan_diloco.semi_sync.wire import Wire
+    from torchtitan_diloco.semi_sync.compression import Wire
 
     clock.watch(Wire, "encode", "snapshot, delta and encoding")
     clock.watch(GlooBulk, "exchange", "wire")

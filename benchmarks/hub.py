@@ -29,13 +29,13 @@ REPO = Path(__file__).parents[1]
 sys.path.insert(0, str(REPO))
 
 from tests.helpers.hub_islands import RUN, HubIsland, together  # noqa: E402
-from torchtitan_diloco.config.own import TransportConfig  # noqa: E402
-from torchtitan_diloco.exchange.hub_link import HubLink  # noqa: E402
-from torchtitan_diloco.exchange.pace import TokenBucket  # noqa: E402
-from torchtitan_diloco.hub.slot import Record  # noqa: E402
-from torchtitan_diloco.hub.upload import Upload  # noqa: E402
+from torchtitan_diloco.config.schema.diloco import TransportConfig  # noqa: E402
+from torchtitan_diloco.exchange.hub_client.http import HubLink  # noqa: E402
+from torchtitan_diloco.net.hub_messages import Record  # noqa: E402
+from torchtitan_diloco.net.rate_limit import TokenBucket  # noqa: E402
+from torchtitan_diloco.net.receive_buffer import Upload  # noqa: E402
 from torchtitan_diloco.outer.digest import link as link_of  # noqa: E402
-from torchtitan_diloco.outer.policy import Header, Member  # noqa: E402
+from torchtitan_diloco.outer.quorum import Header, Member  # noqa: E402
 
 VALUES, FRAGMENTS, ISLANDS, STREAMS = 50_000_000, 4, 2, 8
 TARGET = 0.6
@@ -71,9 +71,9 @@ HUB = """
 import sys
 sys.path.insert(0, sys.argv[1])
 from pathlib import Path
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.worker_process import Crewed
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.workers.process import Crewed
 server = HubServer(
     "127.0.0.1", 0, sys.argv[2], Rules(lease_s=60), Path(sys.argv[3]), crewed=Crewed(int(sys.argv[4]))
 )

@@ -18,9 +18,9 @@ REPO = Path(__file__).parents[1]
 sys.path.insert(0, str(REPO))
 
 from tests.helpers.hub_islands import RUN, HubIsland, together  # noqa: E402
-from torchtitan_diloco.config.own import TransportConfig  # noqa: E402
-from torchtitan_diloco.hub.hub import Rules  # noqa: E402
-from torchtitan_diloco.hub.server import HubServer  # noqa: E402
+from torchtitan_diloco.config.schema.diloco import TransportConfig  # noqa: E402
+from torchtitan_diloco.hub.core.coordinator import Rules  # noqa: E402
+from torchtitan_diloco.hub.http.server import HubServer  # noqa: E402
 
 
 def main(argv: Sequence[str]) -> int:

@@ -30,10 +30,10 @@ TOKEN = "a-token-of-island-0"
 HUB = """
 import sys
 sys.path.insert(0, sys.argv[1])
-from torchtitan_diloco.hub.access import Access
-from torchtitan_diloco.hub.rules import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.tokens import digest
+from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.core.timeouts import Rules
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.net.auth_tokens import digest
 cert, key, token = (sys.argv[3] + name for name in ("/cert.pem", "/key.pem", "/token"))
 access = Access({"island-0": digest(open(token).read())})
 server = HubServer(sys.argv[2], 29520, "run", Rules(), access=access, cert=cert, key=key)
@@ -45,7 +45,7 @@ ISLAND = """
 import json, sys, time
 sys.path.insert(0, sys.argv[1])
 from tests.helpers.hub_islands import HubIsland
-from torchtitan_diloco.config.own import TransportConfig
+from torchtitan_diloco.config.schema.diloco import TransportConfig
 url, files, size, slots = f"https://{sys.argv[2]}:29520", sys.argv[3], int(sys.argv[4]), int(sys.argv[5])
 transport = TransportConfig(
     kind="hub", urls=[url], streams=8, ca_file=files + "/cert.pem", token_file=files + "/token"
@@ -72,7 +72,7 @@ COPY = """
 import json, sys, time
 sys.path.insert(0, sys.argv[1])
 from tests.helpers.hub_islands import HubIsland
-from torchtitan_diloco.config.own import TransportConfig
+from torchtitan_diloco.config.schema.diloco import TransportConfig
 url, files, size = f"https://{sys.argv[2]}:29520", sys.argv[3], int(sys.argv[4])
 transport = TransportConfig(
     kind="hub", urls=[url], streams=int(sys.argv[5]), ca_file=files + "/cert.pem", token_file=files + "/token"

@@ -76,9 +76,9 @@ def build(rank: Rank) -> Any:
     from torchtitan.components.metrics import MetricsProcessor
     from torchtitan.trainer import Trainer
 
-    from torchtitan_diloco import cpu
     from torchtitan_diloco.config.load import load_config
     from torchtitan_diloco.configure import trainer_config
+    from torchtitan_diloco.titan import cpu
 
     overrides = {
         "job.dump_folder": rank.folder,

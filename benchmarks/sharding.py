@@ -5,7 +5,7 @@ import time
 
 import torch
 
-from torchtitan_diloco.island.layout import Box, Layout, Report
+from torchtitan_diloco.island.sharding import Box, Layout, Report
 
 SHAPE, DATA_PARALLEL, TENSOR_PARALLEL, TENSORS = (8192, 4096), 128, 8, 400
 LIMIT_S = 2.0

@@ -5,7 +5,7 @@
 It reads our TOML, so that model, data, batch, inner optimizer, H and pace are the same. Trainer, exchange and outer
 optimizer (SGD, lr 0.7, Nesterov momentum 0.9) are upstream's, unchanged. What had to be put around them:
 
-- the CPU instead of a GPU, with the same adaptations as our trainer's (``torchtitan_diloco.cpu``)
+- the CPU instead of a GPU, with the same adaptations as our trainer's (``torchtitan_diloco.titan.cpu``)
 - the host name that it advertises is MASTER_ADDR, since the machine's own name leads nowhere in a network namespace
 - a hook before DiLoCo's own stretches each inner step to ``debug.pace_step_seconds``, as our trainer does
 
@@ -37,13 +37,13 @@ from torchtitan.models.common.config_utils import decoder_vocab_size
 from torchtitan.tools.logging import init_logger
 from torchtitan.trainer import Trainer
 
-from torchtitan_diloco import cpu
 from torchtitan_diloco.config.load import load_config, take_config_file
 from torchtitan_diloco.configure import trainer_config
-from torchtitan_diloco.island.metrics import IslandMetrics
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.process import die_with_parent
+from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.train import end
 
 NEVER = 1 << 40

@@ -13,8 +13,8 @@ from typing import Any
 from torchtitan_diloco import assets
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
-from torchtitan_diloco.data.loader import CorpusDataLoader
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 CONFIGS = Path(assets.__file__).parent / "configs"

@@ -3,9 +3,9 @@
 from dataclasses import fields
 from typing import Any
 
-from torchtitan_diloco import cpu
 from torchtitan_diloco.config.load import Resolved
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
+from torchtitan_diloco.titan import cpu
 
 
 def trainer_config(resolved: Resolved) -> Any:
@@ -16,15 +16,15 @@ def trainer_config(resolved: Resolved) -> Any:
     """
     require_allocated_gpus()
     cpu.install()
-    from torchtitan_diloco.checkpoint.manager import IslandCheckpointManager
-    from torchtitan_diloco.config.agreement import agreement, lockstep_agreement
-    from torchtitan_diloco.config.model import run_model
     from torchtitan_diloco.config.tokenizer import tokenizer_folder
-    from torchtitan_diloco.config.translate import trainer_config as translate
-    from torchtitan_diloco.data.loader import CorpusDataLoader
+    from torchtitan_diloco.config.validation.consistency import agreement, lockstep_agreement
     from torchtitan_diloco.data.samples import source_digest
-    from torchtitan_diloco.island.metrics import IslandMetrics
-    from torchtitan_diloco.island.validation import IslandValidator
+    from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+    from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+    from torchtitan_diloco.titan.metrics import IslandMetrics
+    from torchtitan_diloco.titan.model import run_model
+    from torchtitan_diloco.titan.translate import trainer_config as translate
+    from torchtitan_diloco.titan.validation import IslandValidator
     from torchtitan_diloco.trainer import DiLoCoTrainer
 
     config = resolved.config

@@ -1,6 +1,6 @@
 """The torchrun target: ``torchrun ... -m torchtitan_diloco.train --job.config_file FILE.toml [--section.key value ...]``."""
 
-from torchtitan_diloco.island.drain import listen
+from torchtitan_diloco.island.lifecycle.drain import listen
 
 if __name__ == "__main__":
     listen()  # before the imports, of which TorchTitan's take ten seconds: a signal until then would end the process
@@ -17,15 +17,15 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from torchtitan_diloco.address import interface_towards
+from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
-from torchtitan_diloco.config.reach import await_lighthouse
 from torchtitan_diloco.config.timeouts import timeouts
-from torchtitan_diloco.config.translate import island_folder
 from torchtitan_diloco.errors import Unanswered, UserError, may_pass
 from torchtitan_diloco.island.accelerator import UnusableAccelerator, require_allocated_gpus
-from torchtitan_diloco.island.lease import Held, Lease
-from torchtitan_diloco.island.misfortune import misfortune
-from torchtitan_diloco.island.watchdog import watched
+from torchtitan_diloco.island.lifecycle.failures import misfortune
+from torchtitan_diloco.island.lifecycle.lease import Held, Lease
+from torchtitan_diloco.island.lifecycle.watchdog import watched
+from torchtitan_diloco.net.reachability import await_lighthouse
 from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.observe.logs import hush_clients
 from torchtitan_diloco.observe.reading import read_state

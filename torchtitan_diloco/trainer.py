@@ -18,23 +18,24 @@ from typing import Any
 import torch
 from torchtitan.trainer import Trainer
 
-from torchtitan_diloco import cpu, semi_sync
-from torchtitan_diloco.checkpoint.manager import IslandCheckpointManager
+from torchtitan_diloco import semi_sync
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
-from torchtitan_diloco.island.drain import heard, outlast_signals
+from torchtitan_diloco.island.fault_injection import Trial
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.island.metrics import IslandMetrics
-from torchtitan_diloco.island.schedule import apply_schedule, hold_at_end, move_schedule
-from torchtitan_diloco.island.settings import IslandTrainerConfig
-from torchtitan_diloco.island.trial import Trial
-from torchtitan_diloco.island.walltime import Walltime
+from torchtitan_diloco.island.lifecycle.drain import heard, outlast_signals
+from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.observe.logs import without_message
-from torchtitan_diloco.semi_sync.wiring import setup_of
+from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
+from torchtitan_diloco.titan.lr_schedule import apply_schedule, hold_at_end, move_schedule
+from torchtitan_diloco.titan.method_setup import setup_of, take_up
+from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 from torchtitan_diloco.titan.train_timeout import TrainTimeout
+from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 from torchtitan_diloco.titan.upstream_loader import partition_training_data
 
 Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
@@ -114,7 +115,7 @@ class DiLoCoTrainer(Trainer):
         apply_schedule(self.lr_schedulers)
         if isinstance(self.checkpointer, IslandCheckpointManager):
             where = self.step, self.config.training.steps, self.group.is_gateway
-            self.step = semi_sync.take_up(self.checkpointer, self.method, *where)
+            self.step = take_up(self.checkpointer, self.method, *where)
         saved = self._is_complete()
         try:
             if self.group.any(self.drain.is_set()):

@@ -16,8 +16,8 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 
 from tests.golden.island import Case, Island, Plan
 from tests.golden.reference import sha256
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.exchange.gloo import GlooTransport
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.train import end
 
 

@@ -9,12 +9,12 @@ from tests.golden.compare import check_run
 from tests.golden.island import Case, Island, Plan, paces, slots_of
 from tests.golden.reference import Result
 from tests.helpers.hub_islands import together
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.exchange.deal import Merge
-from torchtitan_diloco.exchange.hub import HubTransport
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.worker_process import Crewed
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.exchange.transport import Merge
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.workers.process import Crewed
 
 
 def settings_of(case: Case, plan: Plan, islands: int) -> dict[str, Any]:

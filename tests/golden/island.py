@@ -17,13 +17,13 @@ from tests.golden.codec_reference import Wire
 from tests.golden.compare import Paces
 from tests.golden.reference import Outer
 from torchtitan_diloco.checkpoint.outer import write_outer
-from torchtitan_diloco.config.own import CodecConfig, MergeConfig, OuterConfig, SemiSyncConfig
-from torchtitan_diloco.island.drain import DrainFlag
+from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig, OuterConfig, SemiSyncConfig
 from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters, canonical_tensors
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import Setup, make_method
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 VOCABULARY = 61  # odd, so that no number of ranks divides it
 ROW = 8  # tokens

@@ -10,9 +10,9 @@ from tests.golden.compare import check_run
 from tests.golden.island import Case, Island, Plan, paces, slots_of
 from tests.golden.reference import Result
 from tests.golden.turns import Turns, TurnsTransport
-from torchtitan_diloco.exchange.deal import Merge
 from torchtitan_diloco.exchange.memory import MemoryNet, Script
-from torchtitan_diloco.outer.merge import Contribution, Merged
+from torchtitan_diloco.exchange.transport import Merge
+from torchtitan_diloco.outer.merge.mean import Contribution, Merged
 
 
 def run_memory(

@@ -10,10 +10,9 @@ from dataclasses import dataclass, field
 from unittest import mock
 
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.exchange.transport import Joined
+from torchtitan_diloco.exchange.transport import Joined, Outcome
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync import participant
+from torchtitan_diloco.semi_sync import outer_loop
 
 PATIENCE_S = 100.0  # of virtual time, for a whole run
 HEALS = 20  # as many are enough for any run
@@ -55,7 +54,7 @@ class Turns:
         for number, call in enumerate(calls):
             threading.Thread(target=thread, args=(number, call), daemon=True).start()
         with mock.patch.object(
-            participant, "POLL_S", 0.001
+            outer_loop, "POLL_S", 0.001
         ):  # in real time, after a heal that brought nothing
             while running:
                 for turn in list(running.values()):

@@ -8,7 +8,7 @@ from tests.golden.compare import rounds
 from tests.golden.turns import Crashed, Turns
 from tests.helpers.events import events
 from tests.helpers.pacer import Pacer
-from torchtitan_diloco.config.own import SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet, Script
 from torchtitan_diloco.observe.requests import ask
 

@@ -4,8 +4,8 @@ Those of the compiled loops are apart, since they are compiled for it.
 """
 
 from tests.helpers.faults import Fault
-from torchtitan_diloco.outer import loops
 from torchtitan_diloco.outer.codec import codec, feedback, fp4, integer, nibbles, noise, topk
+from torchtitan_diloco.outer.kernels import numba_ops
 
 CODEC_FAULTS = [
     Fault("integers cut instead of rounded", integer, "scaled.round_()", "scaled.trunc_()", "int8"),
@@ -63,29 +63,29 @@ UNIT_FAULTS = [
 """Golden runs are too small to see them, or see them by chance: memory that is new holds zeros."""
 
 LOOP_FAULTS = [
-    Fault("integers cut instead of rounded", loops, "np.rint(mine[i] * inverse)", "mine[i] * inverse", "int8"),
-    Fault("ties away from zero", loops, "np.rint(mine[i] * inverse)",
+    Fault("integers cut instead of rounded", numba_ops, "np.rint(mine[i] * inverse)", "mine[i] * inverse", "int8"),
+    Fault("ties away from zero", numba_ops, "np.rint(mine[i] * inverse)",
           "np.copysign(np.floor(np.abs(mine[i] * inverse) + float32(0.5)), mine[i])", "int8 at the extremes"),
-    Fault("scale rounded to nearest", loops, "product + uint32(0xFFFF)", "product + uint32(0x7FFF)", "int8"),
-    Fault("largest scale forgotten", loops, "), LARGEST_SCALE)", "), INFINITY)", "int8 at the extremes"),
-    Fault("tiny blocks forgotten", loops, "(127 - 100) << 23", "1", "int8 at the extremes"),
-    Fault("signed maximum", loops, "uint32(bits_of(values[i]) & MAGNITUDE)", "uint32(bits_of(values[i]))", "int8"),
-    Fault("share forgotten", loops, "number_of(uint32(halves << uint32(16))) * float32(share)",
+    Fault("scale rounded to nearest", numba_ops, "product + uint32(0xFFFF)", "product + uint32(0x7FFF)", "int8"),
+    Fault("largest scale forgotten", numba_ops, "), LARGEST_SCALE)", "), INFINITY)", "int8 at the extremes"),
+    Fault("tiny blocks forgotten", numba_ops, "(127 - 100) << 23", "1", "int8 at the extremes"),
+    Fault("signed maximum", numba_ops, "uint32(bits_of(values[i]) & MAGNITUDE)", "uint32(bits_of(values[i]))", "int8"),
+    Fault("share forgotten", numba_ops, "number_of(uint32(halves << uint32(16))) * float32(share)",
           "number_of(uint32(halves << uint32(16)))", "sums"),
-    Fault("sum becomes the last term", loops, "target[i] += ", "target[i] = ", "sums"),
-    Fault("product not rounded before it is added", loops, "target[i] += float32(np.int8(mine[i])) * factor",
+    Fault("sum becomes the last term", numba_ops, "target[i] += ", "target[i] = ", "sums"),
+    Fault("product not rounded before it is added", numba_ops, "target[i] += float32(np.int8(mine[i])) * factor",
           "target[i] = float32(np.float64(target[i]) + np.float64(mine[i]) * np.float64(factor))", "sums"),
-    Fault("noise always rounds down", loops, "mine[i] * inverse + uniform", "mine[i] * inverse", "int8 with noise"),
-    Fault("fp4 ties down", loops, "2**32 + 2**22 -", "2**32 + 2**22 - 1 -", "fp4 at the extremes"),
-    Fault("fp4 without rounding to the smallest level", loops, "(y if y > ONE else ONE) + y", "y + y", "fp4"),
-    Fault("fp4 scale cut instead of rounded", loops, "stochastic else HALF_MANTISSA", "stochastic else uint32(0)", "fp4"),
-    Fault("fp4 values above the top level", loops, "TOP_LEVEL if y > TOP_LEVEL else y", "y", "fp4 at the extremes"),
-    Fault("fp4 sign lost", loops, "uint32(bits & SIGN)", "uint32(0)", "fp4"),
-    Fault("an outer step without nesterov's delta", loops, "(delta[i] + velocity * mu) * rate", "velocity * mu * rate",
+    Fault("noise always rounds down", numba_ops, "mine[i] * inverse + uniform", "mine[i] * inverse", "int8 with noise"),
+    Fault("fp4 ties down", numba_ops, "2**32 + 2**22 -", "2**32 + 2**22 - 1 -", "fp4 at the extremes"),
+    Fault("fp4 without rounding to the smallest level", numba_ops, "(y if y > ONE else ONE) + y", "y + y", "fp4"),
+    Fault("fp4 scale cut instead of rounded", numba_ops, "stochastic else HALF_MANTISSA", "stochastic else uint32(0)", "fp4"),
+    Fault("fp4 values above the top level", numba_ops, "TOP_LEVEL if y > TOP_LEVEL else y", "y", "fp4 at the extremes"),
+    Fault("fp4 sign lost", numba_ops, "uint32(bits & SIGN)", "uint32(0)", "fp4"),
+    Fault("an outer step without nesterov's delta", numba_ops, "(delta[i] + velocity * mu) * rate", "velocity * mu * rate",
           "outer step"),
-    Fault("an outer step with one rounding less", loops, "(delta[i] + velocity * mu) * rate",
+    Fault("an outer step with one rounding less", numba_ops, "(delta[i] + velocity * mu) * rate",
           "float32(np.float64(delta[i]) + np.float64(velocity) * np.float64(mu)) * rate", "outer step"),
-    Fault("an outer step the other way", loops, "anchor[i] - velocity * rate", "anchor[i] + velocity * rate", "outer step"),
-    Fault("fp4 noise one bit short", loops, "noise(i, begin, secret) >> uint32(9)",
+    Fault("an outer step the other way", numba_ops, "anchor[i] - velocity * rate", "anchor[i] + velocity * rate", "outer step"),
+    Fault("fp4 noise one bit short", numba_ops, "noise(i, begin, secret) >> uint32(9)",
           "noise(i, begin, secret) >> uint32(10)", "fp4 with noise"),
 ]  # fmt: skip

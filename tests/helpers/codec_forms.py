@@ -9,8 +9,8 @@ from concurrent.futures import Future
 import pytest
 
 from tests.helpers.faults import Fault
-from torchtitan_diloco.outer import compiled, loops
-from torchtitan_diloco.outer.compiled import Loop
+from torchtitan_diloco.outer.kernels import jit, numba_ops
+from torchtitan_diloco.outer.kernels.jit import Loop
 
 LOOPS = ("encode_int8", "decode_int8", "encode_fp4", "decode_fp4", "step_sgd")
 
@@ -19,7 +19,7 @@ def _give(made_loops: Mapping[str, Loop | None], monkeypatch: pytest.MonkeyPatch
     futures: dict[str, Future[Loop | None]] = {name: Future() for name in made_loops}
     for name, future in futures.items():
         future.set_result(made_loops[name])
-    monkeypatch.setattr(compiled, "_wanted", futures)
+    monkeypatch.setattr(jit, "_wanted", futures)
 
 
 def by_torch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,7 +29,7 @@ def by_torch(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @functools.cache
 def made(name: str) -> Loop:
-    return compiled.compile_loop(loops, name)
+    return jit.compile_loop(numba_ops, name)
 
 
 def by_loops(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,11 +39,11 @@ def by_loops(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def plant_in_loops(fault: Fault[str], monkeypatch: pytest.MonkeyPatch) -> None:
     """Plans made from now on use loops with the fault."""
-    source = inspect.getsource(loops)
+    source = inspect.getsource(numba_ops)
     assert source.count(fault.place) == 1, f"the loops have {fault.place!r} {source.count(fault.place)} times"
     changed = types.ModuleType("planted")
     exec(compile(source.replace(fault.place, fault.instead), "planted", "exec"), changed.__dict__)
     wire = "fp4" if "fp4" in fault.case else "int8"
     name = {"sums": "decode_int8", "outer step": "step_sgd"}.get(fault.case, f"encode_{wire}")
-    faulty = compiled.compile_loop(changed, name, cached=False)
+    faulty = jit.compile_loop(changed, name, cached=False)
     _give({each: made(each) for each in LOOPS} | {name: faulty}, monkeypatch)

@@ -4,9 +4,9 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from torchtitan_diloco.config.fields import Kind, get, keys, kinds, put
-from torchtitan_diloco.config.schema import DataSource, IslandTable, RunConfig
-from torchtitan_diloco.outer.names import SHIPPED
+from torchtitan_diloco.config.schema.fields import Kind, get, keys, kinds, put
+from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
+from torchtitan_diloco.outer.registry import SHIPPED
 
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)
 

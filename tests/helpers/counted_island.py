@@ -17,14 +17,14 @@ import torch
 from torch import nn
 
 from tests.helpers.methods import method_of
-from torchtitan_diloco.config.own import (
+from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,
     IslandConfig,
     LighthouseConfig,
     SemiSyncConfig,
     TransportConfig,
 )
-from torchtitan_diloco.exchange.gloo import GlooTransport
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.observe.reading import EventTail
 
 DEVICE = "wan0"

@@ -5,7 +5,7 @@ import math
 import socket
 import threading
 
-from torchtitan_diloco.exchange.bulk import GlooBulk
+from torchtitan_diloco.exchange.gloo.data_plane import GlooBulk
 
 
 def cut_gloo(bulk: GlooBulk, at_most: float = math.inf) -> int:

@@ -16,10 +16,10 @@ import torch.distributed as dist
 from tests.golden.gloo_run import GlooRun
 from tests.golden.gloo_worker import shard
 from tests.golden.island import Case, Island, Plan, whole
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.exchange.gloo import GlooTransport
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.island.parameters import canonical_tensors
-from torchtitan_diloco.outer.merge import Merged
+from torchtitan_diloco.outer.merge.mean import Merged
 from torchtitan_diloco.train import end
 
 

@@ -137,9 +137,14 @@ def main() -> None:
     from torch import nn
 
     from tests.helpers.methods import method_of
-    from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, SemiSyncConfig, TransportConfig
+    from torchtitan_diloco.config.schema.diloco import (
+        IslandConfig,
+        LighthouseConfig,
+        SemiSyncConfig,
+        TransportConfig,
+    )
     from torchtitan_diloco.errors import Resumable
-    from torchtitan_diloco.exchange.gloo import GlooTransport
+    from torchtitan_diloco.exchange.gloo.transport import GlooTransport
     from torchtitan_diloco.process import die_with_parent
 
     die_with_parent()

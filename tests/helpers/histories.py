@@ -13,11 +13,11 @@ from torch import nn
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers.events import events
 from tests.helpers.methods import method_of
-from torchtitan_diloco.config.own import SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet
-from torchtitan_diloco.outer.merge import Merged
+from torchtitan_diloco.outer.merge.mean import Merged
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 SIZE = 6
 BOTH = (0, 1)

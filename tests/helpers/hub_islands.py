@@ -6,22 +6,21 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.config.own import (
+from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,
     IslandConfig,
     LighthouseConfig,
     MergeConfig,
     TransportConfig,
 )
-from torchtitan_diloco.exchange.hub import HubTransport
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.exchange.transport import Hello, Joined
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.optimizer import OuterSGD
-from torchtitan_diloco.outer.policy import Header
+from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.outer.values import Flat
-from torchtitan_diloco.semi_sync.wire import Wire
+from torchtitan_diloco.semi_sync.compression import Wire
 
 RUN = "run"
 

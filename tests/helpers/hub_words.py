@@ -6,13 +6,13 @@ from typing import Any
 import torch
 
 from tests.helpers.hub_islands import RUN, delta_of, fragments_of, settings_of
-from torchtitan_diloco.config.own import CodecConfig
-from torchtitan_diloco.hub.hub import Hub, Rules
-from torchtitan_diloco.hub.store import Store
-from torchtitan_diloco.hub.terms import Hello, Terms
-from torchtitan_diloco.hub.upload import Upload
-from torchtitan_diloco.outer.optimizer import OuterSGD
-from torchtitan_diloco.outer.policy import Header, Member
+from torchtitan_diloco.config.schema.diloco import CodecConfig
+from torchtitan_diloco.hub.core.coordinator import Hub, Rules
+from torchtitan_diloco.hub.storage.store import Store
+from torchtitan_diloco.net.hub_messages import Hello, Terms
+from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
 
 SIZES = (5, 8)

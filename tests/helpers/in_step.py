@@ -8,9 +8,9 @@ from typing import Any
 from unittest import mock
 
 from tests.helpers import islands, tiny
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, SemiSyncConfig
-from torchtitan_diloco.island.metrics import IslandMetrics
-from torchtitan_diloco.semi_sync.sync import GradientSync
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
+from torchtitan_diloco.semi_sync.sync.method import GradientSync
+from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 STEPS = 8

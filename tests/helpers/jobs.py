@@ -17,9 +17,9 @@ from tests.helpers.struck import Struck, strike
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.exchange.memory import Boundary, Fate, MemoryNet
-from torchtitan_diloco.island.drain import DrainFlag, Phase
-from torchtitan_diloco.semi_sync import wiring
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag, Phase
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.titan import method_setup
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 TOML = """
@@ -123,7 +123,7 @@ class Cluster:
         config.model_spec = tiny.tiny_model_spec(layers=1, dim=16, heads=2, kv_heads=1)
         config.validator.dataloader = EndlessLoader()
         make = lambda *parts: TurnsTransport(parts[-1], self.turns.net, turns=self.turns)
-        with mock.patch.object(wiring, "make_transport", make):
+        with mock.patch.object(method_setup, "make_transport", make):
             trainer: DiLoCoTrainer = config.build()
         self._meet(trainer)
         self.latest[island] = trainer

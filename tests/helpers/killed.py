@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from torchtitan_diloco.exchange.gloo import GlooTransport
-from torchtitan_diloco.exchange.hub import HubTransport
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Joined, Transport
 
 

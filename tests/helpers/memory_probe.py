@@ -22,9 +22,14 @@ from torch import nn
 from torchft.coordination import LighthouseServer
 
 from tests.helpers.methods import method_of
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, SemiSyncConfig, TransportConfig
-from torchtitan_diloco.exchange.gloo import GlooTransport
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.config.schema.diloco import (
+    IslandConfig,
+    LighthouseConfig,
+    SemiSyncConfig,
+    TransportConfig,
+)
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 LAYERS = 8
 STEPS = 100_000

@@ -8,8 +8,8 @@ from torch import nn
 
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers.methods import method_of
-from torchtitan_diloco.config.own import SemiSyncConfig
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 
 class Pacer:

@@ -18,17 +18,17 @@ from torch import nn
 from torchft.coordination import LighthouseServer
 
 from tests.helpers.ports import free_port
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
 from torchtitan_diloco.data.ledger import Ledger
-from torchtitan_diloco.exchange.bulk import serve_store
-from torchtitan_diloco.exchange.managed import ManagedLockstep
-from torchtitan_diloco.island.drain import DrainFlag
+from torchtitan_diloco.exchange.gloo.data_plane import serve_store
+from torchtitan_diloco.exchange.gloo.ft_manager import ManagedLockstep
 from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import Setup
-from torchtitan_diloco.semi_sync.sync import GradientSync
+from torchtitan_diloco.semi_sync.sync.method import GradientSync
 
 REPO = Path(__file__).parents[2]
 STEPS, WIDTH, ROWS = 8, 4, 3

@@ -14,9 +14,9 @@ from tests.helpers import islands, tiny
 from tests.helpers.events import events
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.checkpoint import saving
-from torchtitan_diloco.checkpoint.manager import IslandCheckpointManager
-from torchtitan_diloco.config.own import DataSource
-from torchtitan_diloco.data.loader import CorpusDataLoader
+from torchtitan_diloco.config.schema.diloco import DataSource
+from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 EVERY = 4  # steps from slot to slot

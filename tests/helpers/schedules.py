@@ -16,23 +16,23 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.config.own import MergeConfig, SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import MergeConfig, SemiSyncConfig
 from torchtitan_diloco.data.audit import Account, Report, audit
 from torchtitan_diloco.data.ledger import LEDGER, READING, Ledger, read_ledger, read_reading
 from torchtitan_diloco.data.streams import Picks, Source, ids_of
 from torchtitan_diloco.data.walk import Walk
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.island.drain import DrainFlag
+from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.outer.data_assignment import split
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
-from torchtitan_diloco.outer.history import have_parted, tokens_of
-from torchtitan_diloco.outer.shares import split
-from torchtitan_diloco.outer.values import Flat, Strung, whole
+from torchtitan_diloco.outer.kernels.flat_view import Flat, Strung, whole
+from torchtitan_diloco.outer.lineage import have_parted, tokens_of
 from torchtitan_diloco.semi_sync import Setup
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 SERIAL_BITS = 24
 WINDOW_S = 1.0

@@ -26,21 +26,26 @@ from tests.helpers.ports import free_port
 from tests.helpers.signalled import LONG_S, ended
 from tests.helpers.struck import Struck, strike
 from torchtitan_diloco.checkpoint import saving
-from torchtitan_diloco.checkpoint.manager import IslandCheckpointManager
-from torchtitan_diloco.checkpoint.seal import last_checkpoint
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, SemiSyncConfig, TransportConfig
+from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
+from torchtitan_diloco.config.schema.diloco import (
+    IslandConfig,
+    LighthouseConfig,
+    SemiSyncConfig,
+    TransportConfig,
+)
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.control import Outbox
+from torchtitan_diloco.exchange.gloo.control_plane import Outbox
 from torchtitan_diloco.exchange.memory import MemoryTransport
-from torchtitan_diloco.exchange.messages import Confirm, Outcome
-from torchtitan_diloco.exchange.transport import Hello, Joined
-from torchtitan_diloco.island.drain import Phase
-from torchtitan_diloco.island.metrics import IslandMetrics
-from torchtitan_diloco.island.validation import IslandValidator
+from torchtitan_diloco.exchange.peer.messages import Confirm
+from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome
+from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.process import die_with_parent
-from torchtitan_diloco.semi_sync import wiring
+from torchtitan_diloco.titan import method_setup
+from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.metrics import IslandMetrics
+from torchtitan_diloco.titan.validation import IslandValidator
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 PHASES: tuple[Phase, ...] = get_args(Phase)
@@ -349,7 +354,7 @@ def one_rank_signalled(folder: str, phase: Phase) -> dict[str, Any]:
     endless = IslandValidator.Config(enable=True, freq=2, steps=10**9, dataloader=EndlessLoader(vocab=64))
     options = {"validator": endless} if phase == "validation" else {}
     transport = WAITS.get(phase, MemoryTransport)
-    with mock.patch.object(wiring, "make_transport", lambda *parts: transport(parts[-1])):
+    with mock.patch.object(method_setup, "make_transport", lambda *parts: transport(parts[-1])):
         trainer = trainer_of(own, **options)
     if rank == 1:
 

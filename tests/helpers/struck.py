@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from torchtitan_diloco.island.drain import DrainFlag, Phase
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag, Phase
 
 
 class Struck(DrainFlag):

@@ -12,7 +12,7 @@ from torchtitan.hf_datasets import DatasetConfig
 from torchtitan.hf_datasets.text_datasets import DATASETS, HuggingFaceTextDataLoader
 
 from tests.helpers import islands, saved, tiny
-from torchtitan_diloco.island.validation import IslandValidator
+from torchtitan_diloco.titan.validation import IslandValidator
 
 SEQ_LEN = 16
 

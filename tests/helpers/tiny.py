@@ -23,7 +23,7 @@ from torchtitan.protocols.model_spec import ModelSpec
 from torchtitan.trainer import Trainer
 
 from tests.helpers.ports import free_port
-from torchtitan_diloco import cpu
+from torchtitan_diloco.titan import cpu
 
 
 class NoTokenizer(BaseTokenizer):

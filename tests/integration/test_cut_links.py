@@ -15,20 +15,21 @@ from torchft.coordination import LighthouseServer
 from tests.golden.compare import rounds
 from tests.helpers.cuts import Proxy, cut_gloo
 from tests.helpers.methods import method_of
-from torchtitan_diloco.config.own import (
+from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
     LighthouseConfig,
     MergeConfig,
     SemiSyncConfig,
     TransportConfig,
 )
-from torchtitan_diloco.exchange import bulk, gloo
-from torchtitan_diloco.exchange.attempt import Bulk
-from torchtitan_diloco.exchange.control import ControlServer
-from torchtitan_diloco.exchange.gloo import GlooTransport
-from torchtitan_diloco.outer.policy import Header
+from torchtitan_diloco.exchange.gloo import data_plane
+from torchtitan_diloco.exchange.gloo import transport as gloo
+from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
+from torchtitan_diloco.exchange.peer.effects import Bulk
+from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterStep
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +50,7 @@ class ProxiedServer(ControlServer):
 
 @pytest.fixture
 def lighthouse(monkeypatch: pytest.MonkeyPatch) -> Iterator[LighthouseConfig]:
-    monkeypatch.setattr(bulk, "CHUNK", CHUNK)
+    monkeypatch.setattr(data_plane, "CHUNK", CHUNK)
     monkeypatch.setattr(gloo, "ControlServer", ProxiedServer)
     server = LighthouseServer(
         bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=300, quorum_tick_ms=20, heartbeat_timeout_ms=5000
@@ -184,7 +185,7 @@ def test_fr_35_a_bulk_cut_once_is_tried_again_and_both_commit_the_same_bits(ligh
     assert all(event["committed"] for event in first if islands[0].headers[event["round"]].steps)
     # What the broken try had sent is on the bill as well.
     assert first[SLOT - 2]["bytes_sent"] == 4 * SIZE
-    assert 4 * SIZE + 7 * CHUNK <= first[SLOT]["bytes_sent"] <= 4 * SIZE + (8 + bulk.AHEAD) * CHUNK
+    assert 4 * SIZE + 7 * CHUNK <= first[SLOT]["bytes_sent"] <= 4 * SIZE + (8 + data_plane.AHEAD) * CHUNK
 
 
 @pytest.mark.parametrize("overlap", [0, 1])

@@ -17,7 +17,7 @@ from tests.helpers import event_schema
 from tests.helpers.hub_islands import RUN
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.real_run import HandStarted, offline, traces_of_ours, write_config
-from torchtitan_diloco.checkpoint.seal import last_checkpoint
+from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 
 SYNC_EVERY, PACE_S = 5, 0.25
 

@@ -16,10 +16,10 @@ from tests.helpers.events import events
 from tests.helpers.ports import free_port
 from tests.helpers.saved import EVERY, SAVE_EVERY, steps_trained
 from tests.helpers.world import facts, run_cases
-from torchtitan_diloco.checkpoint.choosing import choose
+from torchtitan_diloco.checkpoint.commit_marker import SEAL, checkpoints
 from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.checkpoint.saving import Ranks
-from torchtitan_diloco.checkpoint.seal import SEAL, checkpoints
+from torchtitan_diloco.checkpoint.selection import choose
 from torchtitan_diloco.data.run_audit import audit_run
 
 SAVED_AT, STEPS, BUSY = 8, 16, 60

@@ -39,7 +39,7 @@ def hubbed(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[H
     )
     with local_run(cwd, write_config(cwd, corpus), *arguments) as run:
         run.until_step(2 * SYNC_EVERY)
-        workers = _of(run, "torchtitan_diloco.hub.worker_process")
+        workers = _of(run, "torchtitan_diloco.hub.workers.process")
         workers[0].kill()
         run.until(lambda: "hub started again" in run.output)
         _more(run, 3)

@@ -7,7 +7,7 @@ import pytest
 
 from tests.helpers.lighthouse_process import LighthouseProcess
 from tests.helpers.world import facts, run_cases
-from torchtitan_diloco.island.drain import Phase
+from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.observe.reading import EventTail, read_state
 
 OURS = "tests.helpers.stopped"

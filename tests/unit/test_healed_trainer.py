@@ -9,14 +9,15 @@ import pytest
 import torch
 
 from tests.helpers import islands, tiny
-from torchtitan_diloco.checkpoint.manager import IslandCheckpointManager
 from torchtitan_diloco.exchange.memory import MemoryTransport
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined
-from torchtitan_diloco.outer.merge import Merged
-from torchtitan_diloco.outer.optimizer import OuterSGD, Schedule
+from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync import wiring
+from torchtitan_diloco.titan import method_setup
+from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 EVERY, STEPS, HEALED_AT, STOPPED_AT = 4, 16, 9, 8
@@ -87,7 +88,7 @@ def straight(tmp_path_factory: pytest.TempPathFactory) -> tuple[Seen, Path]:
 @pytest.fixture(scope="module")
 def healed(tmp_path_factory: pytest.TempPathFactory) -> Seen:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(wiring, "make_transport", lambda *parts: FromAnother(parts[-1]))
+        patch.setattr(method_setup, "make_transport", lambda *parts: FromAnother(parts[-1]))
         return run(tmp_path_factory.mktemp("healed"))
 
 
@@ -144,7 +145,7 @@ def test_after_its_first_step_a_late_joiner_goes_on_where_the_others_are_but_not
         def reached(self) -> int:
             return reached
 
-    monkeypatch.setattr(wiring, "make_transport", lambda *parts: Late(parts[-1]))
+    monkeypatch.setattr(method_setup, "make_transport", lambda *parts: Late(parts[-1]))
     rates = run(tmp_path).rates
     assert list(rates) == [HEALED_AT + 1, *range(then, STEPS + 1)]
     assert rates == {step: straight[0].rates[step] for step in rates}

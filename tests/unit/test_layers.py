@@ -6,41 +6,59 @@ from pathlib import Path
 
 import pytest
 
+from torchtitan_diloco._compat import MOVED
+
 PACKAGE = "torchtitan_diloco"
 ROOT = Path(__file__).parents[2] / PACKAGE
 
 # Higher may import lower. Layers with the same number may not import one another, except SIDE ones.
 RANK = {
-    "cli": 10,
-    "__main__": 11,
-    "config_registry": 9,
-    "train": 9,
-    "configure": 8,
-    "trainer": 7,
-    "semi_sync": 6,
-    "island": 5,
-    "exchange": 4,
-    "hub": 3,
-    "sites": 3,
-    "slurm": 4,
-    "data": 2,
-    "checkpoint": 2,
-    "config": 2,
-    "observe": 2,
-    "cpu": 2,
-    "outer": 1,
-    "process": 0,
-    "durable": 0,
-    "listening": 1,
-    "address": 1,
-    "preflight": 8,
-    "export": 8,
-    "errors": 0,
-    "assets": 2,
-    "__init__": 0,
+    "__main__": 14,
+    "cli": 13,
+    "launcher": 12,
+    "config_registry": 11,
+    "train": 11,
+    "configure": 10,
+    "preflight": 10,
+    "export": 10,
+    "trainer": 9,
+    "titan": 8,
+    "semi_sync": 7,
+    "island": 6,
+    "slurm": 6,
+    "exchange": 5,
+    "hub": 5,
+    "sites": 5,
+    "net": 4,
+    "assets": 3,
+    "checkpoint": 3,
+    "config": 3,
+    "data": 3,
+    "observe": 3,
+    "outer": 2,
+    "address": 2,
+    "listening": 2,
+    "durable": 1,
+    "errors": 1,
+    "process": 1,
+    "__init__": 1,
+    "_compat": 0,
 }
-SIDE = {"assets", "data", "checkpoint", "config", "observe", "cpu"}
-FAST = ("config", "observe", "preflight", "sites", "slurm", "cli", "errors", "__init__", "__main__")
+SIDE = {"assets", "data", "checkpoint", "config", "observe"}
+# The two modules through which lower layers may ask TorchTitan.
+TITAN_FOR_ALL = (f"{PACKAGE}.titan.utils", f"{PACKAGE}.titan.generate_catalog")
+FAST = (
+    "config",
+    "observe",
+    "preflight",
+    "sites",
+    "slurm",
+    "cli",
+    "launcher",
+    "errors",
+    "__init__",
+    "__main__",
+)
 SLOW_IMPORTS = {"torch", "numba", "torchtitan", "torchft", "torchdata", "datasets"}
 PURE_FORBIDDEN = ("torch.distributed", "torchtitan", "torchft", "torchdata")
 
@@ -148,8 +166,27 @@ def test_imports_go_downwards(module):
         f"{MODULES[module]}:{item.line} imports {item.name}"
         for item in IMPORTS[module]
         if (target := layer_of(item.name)) is not None and upward(own, target)
+        if not starts_with(item.name, TITAN_FOR_ALL)
     ]
     assert wrong == []
+
+
+def test_only_the_adapter_imports_torchtitan():
+    importers = {
+        m.split(".")[1]
+        for m, items in IMPORTS.items()
+        if any(starts_with(i.name, ("torchtitan",)) for i in items)
+    }
+    assert importers <= {"titan", "train", "trainer"}
+
+
+def test_the_package_uses_no_released_alias():
+    aliases = {name for old in MOVED if find_module(name := f"{PACKAGE}.{old}") is None}
+    assert [(m, i.name) for m, items in IMPORTS.items() for i in items if i.name in aliases] == []
+
+
+def test_benchmarks_do_not_import_tests():
+    assert [p.name for p in (ROOT.parent / "benchmarks").rglob("*.py") if "from tests" in p.read_text()] == []
 
 
 def test_side_layers_have_no_import_cycle_at_start():
@@ -193,12 +230,12 @@ class A:
 def f():
     from torchtitan_diloco.exchange import gloo
 """
-    seen = {(i.name, i.at_start) for i in imports_of(source, "torchtitan_diloco.outer.merge")}
+    seen = {(i.name, i.at_start) for i in imports_of(source, "torchtitan_diloco.outer.merge.mean")}
     assert ("torch.distributed", True) in seen
     assert ("torchtitan_diloco.outer.sibling", True) in seen
     assert ("torchtitan", False) in seen
     assert ("numpy", True) in seen
-    assert ("torchtitan_diloco.exchange.gloo", False) in seen
+    assert ("torchtitan_diloco.exchange.gloo.transport", False) in seen
     assert upward("outer", "exchange") and upward("outer", "config") and upward("train", "config_registry")
     assert not upward("exchange", "outer") and not upward("config", "data")
     assert starts_with("torchtitan.trainer", PURE_FORBIDDEN) and not starts_with(

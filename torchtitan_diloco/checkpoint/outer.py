@@ -17,7 +17,7 @@ import xxhash
 
 from torchtitan_diloco.durable import sync, write_whole
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer import stream
+from torchtitan_diloco.outer import safetensors_io
 
 DESCRIPTION = "outer.json"
 State = tuple[dict[str, Any], dict[str, torch.Tensor]]
@@ -44,7 +44,7 @@ class OuterParts:
         known = self._files.get(name)
         if known is not None and known[0]() is tensor and _link(known[1], target):
             return known[2]
-        content = _Hashed(stream.write(name, tensor))
+        content = _Hashed(safetensors_io.write(name, tensor))
         with open(target, "wb", buffering=0) as file:
             for piece in content:
                 file.write(piece)
@@ -97,8 +97,8 @@ class _Hashed:
 def _read(path: Path, size: int, digest: str) -> torch.Tensor:
     try:
         with open(path, "rb") as file:
-            content = _Hashed(iter(lambda: file.read(stream.PIECE), b""))
-            tensor, _ = stream.read(path.stem, map(bytes, content))
+            content = _Hashed(iter(lambda: file.read(safetensors_io.PIECE), b""))
+            tensor, _ = safetensors_io.read(path.stem, map(bytes, content))
     except FileNotFoundError:
         raise _damaged(path, "it is missing") from None
     except (OSError, ValueError) as error:

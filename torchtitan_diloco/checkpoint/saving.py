@@ -19,8 +19,7 @@ import psutil
 import torch.distributed as dist
 from torch.distributed.checkpoint.api import CheckpointException
 
-from torchtitan_diloco.checkpoint.outer import OuterParts, State
-from torchtitan_diloco.checkpoint.seal import (
+from torchtitan_diloco.checkpoint.commit_marker import (
     UNFINISHED,
     Seal,
     checkpoints,
@@ -29,6 +28,7 @@ from torchtitan_diloco.checkpoint.seal import (
     set_aside,
     write_seal,
 )
+from torchtitan_diloco.checkpoint.outer import OuterParts, State
 from torchtitan_diloco.errors import NO_ROOM, refused_by_disk, unwritable
 
 logger = logging.getLogger(__name__)

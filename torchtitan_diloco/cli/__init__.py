@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.cli.output import dispensable_output, to_nowhere
-from torchtitan_diloco.cli.stop import stop_requests
+from torchtitan_diloco.cli.stdio import dispensable_output, to_nowhere
 from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.launcher.signals import stop_requests
 
 COMMANDS = {
     "init": "write a starting TOML file from a bundled recipe",

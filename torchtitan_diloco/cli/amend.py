@@ -10,15 +10,15 @@ from typing import Annotated, Any
 
 import tyro
 
-from torchtitan_diloco.cli.local.folder import CONFIG
 from torchtitan_diloco.cli.overrides import split_overrides
-from torchtitan_diloco.config.expansion import DUMP_FOLDER, require_expanded
-from torchtitan_diloco.config.fields import get
+from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.problems import COMMAND_LINE
-from torchtitan_diloco.config.schema import RunConfig
-from torchtitan_diloco.config.translate import run_folder
+from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
+from torchtitan_diloco.config.schema.fields import get
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.launcher.folder import CONFIG
 from torchtitan_diloco.observe.reading import EventTail, read_state
 from torchtitan_diloco.observe.requests import ask, take_back
 from torchtitan_diloco.outer.amendments import AMENDABLE, MOMENTUM, WEIGHTS

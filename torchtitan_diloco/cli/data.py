@@ -11,12 +11,12 @@ from typing import Annotated, Any
 
 import tyro
 
-from torchtitan_diloco.cli.stop import interruptible
 from torchtitan_diloco.data.corpus import Corpus
 from torchtitan_diloco.data.megatron import check_megatron, is_megatron, read_index, scan_tokens
 from torchtitan_diloco.data.prepare import Manifest, Progress, Settings, load_manifest, prepare, verify
 from torchtitan_diloco.data.run_audit import audit_run, describe
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.launcher.signals import interruptible
 from torchtitan_diloco.sites.load import load_site
 from torchtitan_diloco.sites.transfer import Files, Place, Transfer
 

@@ -6,9 +6,9 @@ from typing import Annotated, Literal
 
 import tyro
 
-from torchtitan_diloco.cli.stop import interruptible
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.launcher.signals import interruptible
 
 FORMATS = {
     "dcp": 'TorchTitan begins with it: checkpoint.initial_load_path = "{}"',

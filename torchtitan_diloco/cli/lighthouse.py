@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 
 import tyro
 
-from torchtitan_diloco.cli.port_file import write_port
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.launcher.checks import require_torchft
+from torchtitan_diloco.net.port_file import write_port
 
 if TYPE_CHECKING:
     from torchft.coordination import LighthouseServer
@@ -42,15 +43,6 @@ class LighthouseOptions:
 
     port_file: Path | None = None
     """Write the port here once the server listens."""
-
-
-def require_torchft() -> None:
-    """Raise UserError where TorchFT is not installed."""
-    if importlib.util.find_spec("torchft") is None:
-        raise UserError(
-            "lighthouse: torchft is not installed (it publishes no aarch64 wheel); run `torchtitan-diloco lighthouse` "
-            'on an x86-64 machine and set lighthouse.address to it, or train with semi_sync.method = "none"'
-        )
 
 
 def serve(options: LighthouseOptions) -> None:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from torchtitan_diloco.config.fields import keys
+from torchtitan_diloco.config.schema.fields import keys
 
 BOOLEAN = ("true", "false", "yes", "no", "on", "off", "1", "0")
 """The first two are right; of the others people are told so."""

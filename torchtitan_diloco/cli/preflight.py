@@ -16,10 +16,10 @@ from rich.table import Table
 from rich.text import Text
 
 from torchtitan_diloco.cli.overrides import split_overrides
-from torchtitan_diloco.config.expansion import DUMP_FOLDER, island_paths, require_expanded
-from torchtitan_diloco.config.islands import for_island
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, island_paths, require_expanded
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.preflight.job import is_first_node, job_rows
 from torchtitan_diloco.preflight.node import defect

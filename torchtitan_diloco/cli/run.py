@@ -7,15 +7,15 @@ from typing import Annotated
 
 import tyro
 
-from torchtitan_diloco.cli.local.launch import Edges, Request, launch
-from torchtitan_diloco.cli.local.supervisor import DRAIN_LIMIT_S
 from torchtitan_diloco.cli.overrides import split_overrides
-from torchtitan_diloco.config.expansion import DUMP_FOLDER, require_expanded
-from torchtitan_diloco.config.islands import for_island
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.rules import WORLD, broken_relations
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.launcher.launch import Edges, Request, launch
+from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S
 
 
 @dataclass(kw_only=True, slots=True)

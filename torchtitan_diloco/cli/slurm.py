@@ -12,13 +12,13 @@ import tyro
 from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.cli.preflight import island_of
 from torchtitan_diloco.cli.run import require_ranks
-from torchtitan_diloco.cli.validate import shown
-from torchtitan_diloco.config.expansion import SLURM_PATHS, require_expanded, unexpanded
+from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.paths import absent_paths
-from torchtitan_diloco.config.reach import nowhere_to_meet
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.parsing.expansion import SLURM_PATHS, require_expanded, unexpanded
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.validation.paths import absent_paths
 from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.net.reachability import nowhere_to_meet
 from torchtitan_diloco.observe.reading import read_island, read_state
 from torchtitan_diloco.sites.load import Profile, load_site, site_here, site_names
 from torchtitan_diloco.sites.network import broken_transport, kind_at, sites_of

@@ -10,15 +10,15 @@ from typing import Annotated
 
 import tyro
 
-from torchtitan_diloco.cli.hub_folder import claim, folder_of
-from torchtitan_diloco.cli.local.command import RUN_ID
 from torchtitan_diloco.cli.overrides import split_overrides
-from torchtitan_diloco.cli.port_file import write_port
-from torchtitan_diloco.config.expansion import hub_paths, require_expanded
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.hub.storage.ownership import claim, folder_of
+from torchtitan_diloco.launcher.command import RUN_ID
 from torchtitan_diloco.listening import is_loopback
+from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.observe.logs import log_to_stderr
 from torchtitan_diloco.process import quick_imports
 
@@ -63,8 +63,8 @@ def main(argv: Sequence[str]) -> int:
 
 def serve_as_worker(config: RunConfig, port_file: Path | None) -> None:
     with quick_imports():
-        from torchtitan_diloco.hub.tokens import read_secret
-        from torchtitan_diloco.hub.worker_process import Place, WorkerServer
+        from torchtitan_diloco.hub.workers.process import Place, WorkerServer
+        from torchtitan_diloco.net.auth_tokens import read_secret
 
     syncer = config.syncer
     if not syncer.worker_secret:
@@ -92,12 +92,12 @@ def warn_of_readers(host: str, cert: str, url: str) -> None:
 
 def serve(config: RunConfig, port_file: Path | None, resume_together: bool = False) -> None:
     with quick_imports():
-        from torchtitan_diloco.hub.access import Access
-        from torchtitan_diloco.hub.rules import HOUR_S, WINDOWS, Rules
-        from torchtitan_diloco.hub.server import HubServer
-        from torchtitan_diloco.hub.store import Fenced
-        from torchtitan_diloco.hub.tokens import read_tokens
-        from torchtitan_diloco.hub.worker_process import Crewed
+        from torchtitan_diloco.hub.core.timeouts import HOUR_S, WINDOWS, Rules
+        from torchtitan_diloco.hub.http.auth import Access
+        from torchtitan_diloco.hub.http.server import HubServer
+        from torchtitan_diloco.hub.storage.store import Fenced
+        from torchtitan_diloco.hub.workers.process import Crewed
+        from torchtitan_diloco.net.auth_tokens import read_tokens
 
     host, _, port = config.syncer.bind.rpartition(":")
     wait_s = config.syncer.wait_s

@@ -2,20 +2,19 @@
 
 import sys
 from collections.abc import Iterator
-from dataclasses import fields, is_dataclass
-from typing import Any
 
 from rich.console import Console
 from rich.text import Text
 
-from torchtitan_diloco.config.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
-from torchtitan_diloco.config.fields import items, leaves
-from torchtitan_diloco.config.islands import for_island
+from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
-from torchtitan_diloco.config.paths import absent_paths
-from torchtitan_diloco.config.problems import COMMAND_LINE, DEFAULT
-from torchtitan_diloco.config.reach import NO_SPOOL_FOLDER, no_spool_folder
+from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.fields import items, leaves
+from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT
+from torchtitan_diloco.config.validation.paths import absent_paths
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
 from torchtitan_diloco.sites.load import site_names
 from torchtitan_diloco.sites.network import broken_transport, sites_of
 
@@ -102,17 +101,3 @@ def remarks(resolved: Resolved) -> Iterator[Text]:
             )
     for note in resolved.notes:
         yield Text(f"note: {note}", style="yellow")
-
-
-def shown(value: Any) -> str:
-    """A value as TOML would write it; "(absent)" for what has no value."""
-    if value is None:
-        return "(absent)"
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, list):
-        return f"[{', '.join(map(shown, value))}]"
-    if is_dataclass(value):
-        said = {f.name: getattr(value, f.name) for f in fields(value) if getattr(value, f.name) != f.default}
-        return f"{{{', '.join(f'{name} = {shown(held)}' for name, held in said.items())}}}"
-    return f'"{value}"' if isinstance(value, str) else str(value)

@@ -6,9 +6,9 @@ from typing import Any
 
 import tomli_w
 
-from torchtitan_diloco.config.expansion import escape_paths
-from torchtitan_diloco.config.fields import keys, kinds
-from torchtitan_diloco.config.schema import IslandTable, RunConfig
+from torchtitan_diloco.config.parsing.expansion import escape_paths
+from torchtitan_diloco.config.schema.fields import keys, kinds
+from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 
 ABSENT = "none"
 """Stands for an absent value where leaving the key out would mean something else."""
@@ -58,3 +58,17 @@ def _island(table: IslandTable) -> dict[str, Any]:
         value = table.settings[key]
         node[leaf] = ABSENT if value is None else _plain(value, keep_absent=True)
     return document
+
+
+def shown(value: Any) -> str:
+    """A value as TOML would write it; "(absent)" for what has no value."""
+    if value is None:
+        return "(absent)"
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, list):
+        return f"[{', '.join(map(shown, value))}]"
+    if is_dataclass(value):
+        said = {f.name: getattr(value, f.name) for f in fields(value) if getattr(value, f.name) != f.default}
+        return f"{{{', '.join(f'{name} = {shown(held)}' for name, held in said.items())}}}"
+    return f'"{value}"' if isinstance(value, str) else str(value)

@@ -8,26 +8,25 @@ from typing import Any
 
 import tomli
 
-from torchtitan_diloco.config.agreement import agreement, lockstep_differences
-from torchtitan_diloco.config.deferred import Deferred
 from torchtitan_diloco.config.dump import to_toml
-from torchtitan_diloco.config.expansion import expand_paths
-from torchtitan_diloco.config.fault_tolerance import SECTION, read_fault_tolerance
-from torchtitan_diloco.config.fields import items, keys
-from torchtitan_diloco.config.islands import KEY, Island, read_islands
-from torchtitan_diloco.config.layers import Layer, Where, combine, origin, place
-from torchtitan_diloco.config.notes import notes
-from torchtitan_diloco.config.overrides import parse_overrides, take_config_file
-from torchtitan_diloco.config.problems import COMMAND_LINE, ConfigError, Problems
-from torchtitan_diloco.config.reader import Reader
+from torchtitan_diloco.config.parsing.deferred import Deferred
+from torchtitan_diloco.config.parsing.expansion import expand_paths
+from torchtitan_diloco.config.parsing.fault_tolerance import SECTION, read_fault_tolerance
+from torchtitan_diloco.config.parsing.islands import KEY, Island, read_islands
+from torchtitan_diloco.config.parsing.layers import Layer, Where, combine, origin, place
+from torchtitan_diloco.config.parsing.overrides import parse_overrides, take_config_file
+from torchtitan_diloco.config.parsing.reader import Reader
+from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
+from torchtitan_diloco.config.parsing.toml_lines import key_lines
+from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.resolved import Resolved
-from torchtitan_diloco.config.rules import WORLD, broken_ranges, broken_relations
-from torchtitan_diloco.config.schema import RunConfig
-from torchtitan_diloco.config.shared import OWN_KEY
-from torchtitan_diloco.config.toml_lines import Path as KeyPath
-from torchtitan_diloco.config.toml_lines import key_lines
-from torchtitan_diloco.config.upstream import base_values, unknown_base, unknown_model
-from torchtitan_diloco.config.values import WrongValue, parse_text
+from torchtitan_diloco.config.schema.catalog import base_values, unknown_base, unknown_model
+from torchtitan_diloco.config.schema.fields import items, keys
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
+from torchtitan_diloco.config.validation.errors import COMMAND_LINE, ConfigError, Problems
+from torchtitan_diloco.config.validation.rules import WORLD, broken_ranges, broken_relations
+from torchtitan_diloco.config.validation.warnings import notes
 
 __all__ = ["ConfigError", "Resolved", "agreement", "load_config", "take_config_file", "to_toml"]
 

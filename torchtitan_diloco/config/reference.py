@@ -12,13 +12,21 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
-from torchtitan_diloco.config import retired
-from torchtitan_diloco.config.expansion import PATHS
-from torchtitan_diloco.config.fields import Kind, get, is_array_of_tables, keys, kinds, required, sections
-from torchtitan_diloco.config.ranges import RANGES, TABLE_RANGES, Range
-from torchtitan_diloco.config.schema import IslandTable, RunConfig
-from torchtitan_diloco.config.shared import AGREED, LOCKSTEP, why_shared
-from torchtitan_diloco.config.upstream import bases
+from torchtitan_diloco.config.parsing.expansion import PATHS
+from torchtitan_diloco.config.schema import legacy
+from torchtitan_diloco.config.schema.catalog import bases
+from torchtitan_diloco.config.schema.fields import (
+    Kind,
+    get,
+    is_array_of_tables,
+    keys,
+    kinds,
+    required,
+    sections,
+)
+from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
+from torchtitan_diloco.config.validation.consistency import AGREED, LOCKSTEP, why_shared
+from torchtitan_diloco.config.validation.ranges import RANGES, TABLE_RANGES, Range
 
 _INTRODUCTION = """\
 # Configuration
@@ -207,9 +215,9 @@ def _bases() -> str:
 
 
 def _moved() -> str:
-    rows = [(f"`{old}`", f"`{moved.new}`") for old, moved in retired.MOVED.items()]
-    where = " and ".join(f"`{key}`" for key in retired.NAME_MODULES)
-    rows += [(f"module `{old}` in {where}", f"`{new}`") for old, new in retired.RENAMED_MODULES.items()]
+    rows = [(f"`{old}`", f"`{moved.new}`") for old, moved in legacy.MOVED.items()]
+    where = " and ".join(f"`{key}`" for key in legacy.NAME_MODULES)
+    rows += [(f"module `{old}` in {where}", f"`{new}`") for old, new in legacy.RENAMED_MODULES.items()]
     return "## Names that have changed\n\nTaken over, with a note.\n\n" + _table(
         "Old", "Now", rows=iter(rows)
     )
@@ -217,11 +225,11 @@ def _moved() -> str:
 
 def _fault_tolerance() -> str:
     def rows() -> Iterator[tuple[str, ...]]:
-        for old, moved in retired.FAULT_TOLERANCE_MOVED.items():
+        for old, moved in legacy.FAULT_TOLERANCE_MOVED.items():
             only = f" ({' or '.join(map(json.dumps, moved.only))})" if moved.only else ""
             unit = f", divided by {moved.divisor}" if moved.divisor != 1 else ""
             yield f"`{old}`", f"`{moved.new}`{only}{unit}"
-        for old, (value, remedy) in retired.FAULT_TOLERANCE_RETIRED.items():
+        for old, (value, remedy) in legacy.FAULT_TOLERANCE_RETIRED.items():
             yield f"`{old}`", f"accepted as `{json.dumps(value)}`; otherwise refused: {remedy}"
 
     return _FAULT_TOLERANCE + "\n" + _table("Key", "Becomes", rows=rows())
@@ -229,10 +237,10 @@ def _fault_tolerance() -> str:
 
 def _retired() -> str:
     def rows() -> Iterator[tuple[str, ...]]:
-        for key, remedy in retired.RETIRED.items():
-            accepted = ", ".join(f"`{json.dumps(v)}`" for v in retired.HARMLESS.get(key, ()))
-            if key in retired.SAME_AS:
-                accepted = f"the value of `{retired.SAME_AS[key]}`"
+        for key, remedy in legacy.RETIRED.items():
+            accepted = ", ".join(f"`{json.dumps(v)}`" for v in legacy.HARMLESS.get(key, ()))
+            if key in legacy.SAME_AS:
+                accepted = f"the value of `{legacy.SAME_AS[key]}`"
             yield f"`{key}`", accepted, remedy
 
     return (

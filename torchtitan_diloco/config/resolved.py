@@ -3,9 +3,9 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchtitan_diloco.config.expansion import require_expanded
-from torchtitan_diloco.config.problems import COMMAND_LINE, DEFAULT, ConfigError
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.parsing.expansion import require_expanded
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT, ConfigError
 from torchtitan_diloco.errors import UserError
 
 

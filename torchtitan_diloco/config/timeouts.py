@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from torchtitan_diloco.config.fields import get
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.fields import get
+from torchtitan_diloco.config.schema.run import RunConfig
 
 _GLOO = {
     "lighthouse.heartbeat_timeout_s": "silence of an island until the others go on without it",

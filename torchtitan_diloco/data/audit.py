@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from torchtitan_diloco.data.streams import shard_size
-from torchtitan_diloco.outer.shares import expand, split, stream
+from torchtitan_diloco.outer.data_assignment import expand, split, stream
 
 Entry = Mapping[str, Any]
 BEFORE_THE_LEDGERS = -1

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from torchtitan_diloco.outer.shares import expand, split
+from torchtitan_diloco.outer.data_assignment import expand, split
 
 Test = Callable[[Any], bool]
 

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field, is_dataclass
 from pathlib import Path
 from typing import Any, get_args, get_origin, get_type_hints
 
-from torchtitan_diloco.data.absent import remedy
+from torchtitan_diloco.data.missing_corpus import remedy
 from torchtitan_diloco.errors import UserError
 
 FORMAT_VERSION = 1

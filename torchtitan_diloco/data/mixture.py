@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import numpy as np
 
 from torchtitan_diloco.data.streams import Picks, Source
-from torchtitan_diloco.outer.shares import split, stream
+from torchtitan_diloco.outer.data_assignment import split, stream
 
 _GOLDEN = 0x9E3779B97F4A7C15  # 2**64 / golden ratio, odd
 _MASK = (1 << 64) - 1

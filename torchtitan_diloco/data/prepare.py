@@ -11,10 +11,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.data.absent import holds_corpus_files, remedy
 from torchtitan_diloco.data.atomic import appearing_folder, exclusive
 from torchtitan_diloco.data.chunks import CHUNK_BYTES, cut, workers_for
-from torchtitan_diloco.data.fits import Settings, check_fits, check_same_source
+from torchtitan_diloco.data.compatibility import Settings, check_fits, check_same_source
 from torchtitan_diloco.data.manifest import (
     FILE_NAME,
     FORMAT_VERSION,
@@ -28,6 +27,7 @@ from torchtitan_diloco.data.manifest import (
     verify,
     verify_sizes,
 )
+from torchtitan_diloco.data.missing_corpus import holds_corpus_files, remedy
 from torchtitan_diloco.data.packing import Packer, Tokens
 from torchtitan_diloco.data.parts import Parts, Recipe, identity
 from torchtitan_diloco.data.sources import Sources

@@ -7,7 +7,7 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.config.own import DataSource
+from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.corpus import Corpus, Sequences
 from torchtitan_diloco.data.megatron import MegatronCorpus, is_megatron
 from torchtitan_diloco.data.prepare import ensure_prepared

@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.titan.utils import tokenizer_class
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
@@ -71,10 +72,9 @@ class CorpusTokenizer:
     def __init__(self, folder: Path, *, setting: str = "model.hf_assets_path") -> None:
         self.sha256 = tokenizer_sha256(folder, setting=setting)
         # Not at the top of the file: this imports torch (2 s), which inspecting a corpus does not need.
-        from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
         try:
-            self._wrapper = HuggingFaceTokenizer(tokenizer_path=str(folder))
+            self._wrapper = tokenizer_class()(tokenizer_path=str(folder))
         except Exception as error:  # the tokenizers library raises plain Exception for a damaged file
             raise UserError(f"{setting}: the tokenizer in {folder} cannot be loaded: {error}") from error
         if self._wrapper.eos_id is None:

@@ -8,7 +8,7 @@ import numpy.typing as npt
 
 from torchtitan_diloco.data.mixture import Mixture
 from torchtitan_diloco.data.streams import Picks, Source, holds, ids_of
-from torchtitan_diloco.outer.shares import split
+from torchtitan_diloco.outer.data_assignment import split
 
 LOOK_AHEAD = 4096
 """Samples whose order is computed at once, at most: twice as many each time. They are not read before their turn."""

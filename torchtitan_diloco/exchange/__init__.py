@@ -1,16 +1,23 @@
 """How islands talk: the slot protocol, the transports that carry it, and healing."""
 
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, TransportConfig
-from torchtitan_diloco.exchange.deal import Merge
-from torchtitan_diloco.exchange.transport import MakeTransport, Transport, register_transport, transport_class
+from importlib import import_module
+
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.transport import (
+    MakeTransport,
+    Merge,
+    Transport,
+    register_transport,
+    transport_class,
+)
 
 __all__ = ["Transport", "find_transport", "make_transport", "register_transport"]
 
 
 def find_transport(kind: str) -> MakeTransport:
     """What makes the transport of this name. Raises UserError, listing what is registered, when it is unknown."""
-    from torchtitan_diloco.exchange import gloo, hub, memory, spool  # noqa: F401  (registers them)
-
+    for module in ("gloo.transport", "hub_client.transport", "hub_client.spool", "memory"):
+        import_module(f"{__name__}.{module}")  # registers the transport
     return transport_class(kind)
 
 

@@ -14,25 +14,26 @@ from typing import Literal
 
 import torch
 
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.attempt import Abandon, Bulk, Effect, Finished, Renew, Send, Stage
-from torchtitan_diloco.exchange.deal import Merge
-from torchtitan_diloco.exchange.messages import Epoch, Message, Outcome
-from torchtitan_diloco.exchange.protocol import SlotProtocol
+from torchtitan_diloco.exchange.peer.effects import Abandon, Bulk, Effect, Finished, Renew, Send, Stage
+from torchtitan_diloco.exchange.peer.messages import Epoch, Message
+from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import (
     Heal,
     Hello,
     Joined,
+    Merge,
+    Outcome,
     Outranked,
     Transport,
     Waiting,
     register_transport,
 )
-from torchtitan_diloco.outer.founding import awaited, may_found
-from torchtitan_diloco.outer.history import is_outranked, several_ends
-from torchtitan_diloco.outer.policy import Header, Member
+from torchtitan_diloco.outer.bootstrap import awaited, may_found
+from torchtitan_diloco.outer.lineage import is_outranked, several_ends
+from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep, to_hold
 

@@ -4,18 +4,70 @@ Method and transport are orthogonal: any method runs over any transport. Only th
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 import torch
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.outer.names import TRANSPORT, add, load_declared
-from torchtitan_diloco.outer.policy import Header, Member
+from torchtitan_diloco.outer.merge.mean import Contribution, Merged
+from torchtitan_diloco.outer.outcome import Settlement
+from torchtitan_diloco.outer.quorum import Header, Member
+from torchtitan_diloco.outer.registry import TRANSPORT, add, load_declared
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import OuterState, OuterStep
+from torchtitan_diloco.outer.state import Advance, OuterState, OuterStep
+
+
+class Merge(Protocol):
+    """How payloads become the merged delta. All but the call is asked for beyond ``slices.FEW`` members only."""
+
+    def __call__(self, fragment: int, contributions: Sequence[Contribution]) -> tuple[Merged, list[float]]:
+        """Of whole payloads: (merged delta, weights)."""
+
+    def sizes(self, fragment: int) -> tuple[int, ...]:
+        """Bytes of each slice of a payload; a single one where fragments are not cut."""
+
+    def own(
+        self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
+    ) -> tuple[torch.Tensor, list[float]]:
+        """Of the slices that this island owns: (encoded merged slices, weights)."""
+
+    def decode(self, fragment: int, payload: torch.Tensor) -> Merged:
+        """The merged delta from the encoded merged slices of all owners."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome(Settlement):
+    """How a slot ended for this island.
+
+    committed: ``advance`` is in force. failed: nothing changed, try at the next slot. behind: others
+    hold a history this island lacks; heal before going on. withdrawn: given up on this island's own wish. open: it has not,
+    and for now nobody can tell when it will; training may go on.
+    """
+
+    status: Literal["committed", "failed", "behind", "withdrawn", "open"]
+    advance: Advance | None = None
+    exchange_s: float = 0.0
+    bytes_sent: int = 0
+    bytes_received: int = 0
+
+    def apply(self, state: OuterState, fragment: int) -> None:
+        """Take ``state`` past the slot, if it committed or failed, from where its ``fragment`` stood."""
+        if self.status == "committed":
+            assert self.advance is not None
+            state.commit(
+                self.slot,
+                fragment,
+                self.advance,
+                list(self.participants),
+                self.tokens,
+                self.advanced,
+                self.members,
+                self.asked,
+            )
+        elif self.status == "failed":
+            state.fail(self.slot)
 
 
 class Outranked(Exception):

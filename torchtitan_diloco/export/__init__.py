@@ -8,15 +8,15 @@ from typing import Literal
 import torch
 from torch.distributed.checkpoint.api import CheckpointException
 
-from torchtitan_diloco import cpu
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.seal import broken
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.checkpoint.commit_marker import broken
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.atomic import appearing_folder
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.export.checkpoints import Anchors, Checkpoint
 from torchtitan_diloco.outer.fragments import fingerprint
-from torchtitan_diloco.semi_sync.fragments import partition
+from torchtitan_diloco.semi_sync.partition import partition
+from torchtitan_diloco.titan import cpu
 
 Format = Literal["dcp", "hf", "safetensors"]
 Dtype = Literal["float32", "bfloat16"]
@@ -37,9 +37,9 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
     config: of the run. Raises UserError where it does not fit the checkpoint, that is damaged, or the disk refuses.
     """
     cpu.install()
-    from torchtitan_diloco.checkpoint.warm_start import some
     from torchtitan_diloco.export import formats
     from torchtitan_diloco.export.model import BlankModel
+    from torchtitan_diloco.titan.warm_start import some
 
     model, kind = BlankModel(config), getattr(torch, dtype)
     done = Exported(0)

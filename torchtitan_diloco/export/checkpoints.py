@@ -9,14 +9,14 @@ from typing import Any
 import torch
 from safetensors import SafetensorError, safe_open
 
-from torchtitan_diloco.checkpoint import seal
-from torchtitan_diloco.config.expansion import require_expanded
-from torchtitan_diloco.config.islands import for_island
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.checkpoint import commit_marker
+from torchtitan_diloco.config.parsing.expansion import require_expanded
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.fragments import Fragment, Piece
-from torchtitan_diloco.outer.history import tokens_of
+from torchtitan_diloco.outer.lineage import tokens_of
 
 AT_ONCE = 1 << 24
 """Values that are read at once."""
@@ -30,7 +30,7 @@ class Checkpoint:
     island: int
     step: int
     folder: Path
-    files: seal.Files
+    files: commit_marker.Files
     outer: Mapping[str, Any] = field(default_factory=dict)
 
     @property
@@ -64,7 +64,7 @@ def newest(run: Path, config: RunConfig, island: int | None, step: int | None) -
     for number, folder in folders.items() if island is None else [(island, folders[island])]:
         own = for_island(config, number) if config.islands else config
         require_expanded(own, ["checkpoint.folder"])
-        for one in seal.checkpoints(folder / own.checkpoint.folder):
+        for one in commit_marker.checkpoints(folder / own.checkpoint.folder):
             if one.seal:
                 found.append(Checkpoint(number, one.seal.step, one.path, one.seal.files, _outer(one.path)))
     whose = f"island {island} of {run}" if island is not None else str(run)

@@ -8,12 +8,12 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
 
-from torchtitan_diloco.checkpoint.warm_start import unknown_to_hf
-from torchtitan_diloco.config.model import run_model
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.export.checkpoints import Anchors, Checkpoint
 from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.outer.fragments import TensorSpec
+from torchtitan_diloco.titan.model import run_model
+from torchtitan_diloco.titan.warm_start import unknown_to_hf
 
 Part = dict[str, torch.Tensor]
 """Some entries of a state dict."""

@@ -21,11 +21,11 @@ import torch
 import xxhash
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.access import SPOOL
-from torchtitan_diloco.hub.dial import CHECKSUM, INCARNATION, ISLAND, RUN, as_header
-from torchtitan_diloco.hub.refusal import Refusal
-from torchtitan_diloco.hub.service import STATUS, Service
-from torchtitan_diloco.hub.spool_files import (
+from torchtitan_diloco.hub.http.auth import SPOOL
+from torchtitan_diloco.hub.http.routes import STATUS, Service
+from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.http_client import CHECKSUM, INCARNATION, ISLAND, RUN, as_header
+from torchtitan_diloco.net.spool_files import (
     NOTE,
     PIECE,
     Damaged,
@@ -36,8 +36,8 @@ from torchtitan_diloco.hub.spool_files import (
     folders,
     read_into,
 )
-from torchtitan_diloco.outer import buffers
-from torchtitan_diloco.outer.policy import Member
+from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.quorum import Member
 
 logger = logging.getLogger(__name__)
 
@@ -385,7 +385,7 @@ class SpoolReader:
         self, member: Member, path: str, file: Path, ranges: Sequence[Sequence[int]], **query: int
     ) -> None:
         """Raises Refusal, Damaged or OSError."""
-        data = buffers.empty(file.stat().st_size, torch.uint8)
+        data = buffer_pool.empty(file.stat().st_size, torch.uint8)
         values = data.numpy().data
         await asyncio.to_thread(read_into, file, values)
         for start, stop in ranges:

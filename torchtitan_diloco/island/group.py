@@ -6,7 +6,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from torchtitan_diloco.island.rollcall import call
+from torchtitan_diloco.island.lifecycle.rank_heartbeat import call
 
 GATEWAY = 0
 """The rank that holds the outer state and talks to other islands."""

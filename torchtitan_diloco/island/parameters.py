@@ -15,11 +15,12 @@ from torch.distributed.tensor import DTensor
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import GATEWAY, IslandGroup
-from torchtitan_diloco.island.layout import Box, Layout, Report, UnsupportedLayout, box_of
+from torchtitan_diloco.island.sharding import Box, Layout, Report, UnsupportedLayout, box_of
 from torchtitan_diloco.island.staging import Staging
-from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.fragments import Fragment, Piece
-from torchtitan_diloco.outer.values import Flat, Strung
+from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.kernels.flat_view import Flat, Strung
+from torchtitan_diloco.titan.utils import canonical_fqn
 
 
 def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
@@ -27,8 +28,6 @@ def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, t
 
     Buffers count because some (the expert bias of mixture-of-experts layers) are updated outside the optimizer.
     """
-    from torchtitan.components.checkpointer.utils import canonical_fqn
-
     for part in model_parts:
         for name, parameter in part.named_parameters():
             yield canonical_fqn(name), parameter
@@ -119,7 +118,7 @@ class IslandParameters:
         """
         if self.group.size == 1 and not self._staging.staged:
             return Strung([self._held(shard).reshape(-1) for shard in self._shards(fragment, GATEWAY)])
-        flat = self.snapshot(fragment, buffers.empty(fragment.numel) if self.group.is_gateway else None)
+        flat = self.snapshot(fragment, buffer_pool.empty(fragment.numel) if self.group.is_gateway else None)
         return None if flat is None else Flat(flat)
 
     @torch.no_grad()

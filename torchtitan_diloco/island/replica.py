@@ -11,9 +11,9 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from torch.optim import Optimizer
-from torchtitan.components.optimizer.utils import init_optim_state
 
 from torchtitan_diloco.island.parameters import canonical_tensors, local_part
+from torchtitan_diloco.titan.utils import init_optim_state
 
 Average = Callable[[torch.Tensor], None]
 """Replaces a tensor by its mean over the islands."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, get_args
 
-from torchtitan_diloco.outer.names import Shape
+from torchtitan_diloco.outer.registry import Shape
 
 SYNC_EVERY = "semi_sync.sync_every"
 LR, MOMENTUM = "semi_sync.outer.lr", "semi_sync.outer.momentum"

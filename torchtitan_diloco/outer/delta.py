@@ -4,7 +4,7 @@ import torch
 
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import Fragment
-from torchtitan_diloco.outer.values import Strung
+from torchtitan_diloco.outer.kernels.flat_view import Strung
 
 
 class PseudoGradient:

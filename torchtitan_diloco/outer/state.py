@@ -9,21 +9,15 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.outer import buffers
 from torchtitan_diloco.outer.amendments import Amendment, Changes, adopt, in_order
+from torchtitan_diloco.outer.data_assignment import Holds
 from torchtitan_diloco.outer.digest import Checksum, digest, is_finite, link
 from torchtitan_diloco.outer.fragments import Fragment
-from torchtitan_diloco.outer.history import (
-    extend,
-    has_more,
-    have_parted,
-    outranks,
-    require_one_beginning,
-)
-from torchtitan_diloco.outer.merge import Merged
-from torchtitan_diloco.outer.optimizer import OuterSGD
-from torchtitan_diloco.outer.pieces import piece_length
-from torchtitan_diloco.outer.shares import Holds
+from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.kernels.tiles import piece_length
+from torchtitan_diloco.outer.lineage import extend, has_more, have_parted, outranks, require_one_beginning
+from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
 
 FORMAT = 3
@@ -268,7 +262,7 @@ def agreed_in(description: Mapping[str, Any]) -> tuple[Amendment, ...]:
 def _advance(optimizer: OuterSGD, state: FragmentState, merged: Merged) -> Advance:
     """The outer step with its checks, in one pass over the memory: piece by piece, as the merged delta comes into being."""
     delta, old = merged.delta, state.momentum
-    momentum = buffers.empty(delta.numel(), delta.dtype) if optimizer.keeps_momentum else None
+    momentum = buffer_pool.empty(delta.numel(), delta.dtype) if optimizer.keeps_momentum else None
     scratch = torch.empty(min(piece_length(), delta.numel()), dtype=delta.dtype)
     before, after, values, finite = Checksum(), Checksum(), delta.numpy(), True
     for here in merged.pieces_of(piece_length()):

@@ -6,11 +6,11 @@ import time
 from dataclasses import dataclass
 
 from torchtitan_diloco.address import advertised
-from torchtitan_diloco.config.islands import for_island
-from torchtitan_diloco.config.reach import host_and_port
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.listening import is_loopback
-from torchtitan_diloco.preflight.dial import Place, connect, ephemeral, why, written
+from torchtitan_diloco.net.reachability import host_and_port
+from torchtitan_diloco.preflight.connections import Place, connect, ephemeral, why, written
 from torchtitan_diloco.preflight.pair import PURPOSES, Post, Strange, greet
 from torchtitan_diloco.preflight.rows import Probe, Row, look
 

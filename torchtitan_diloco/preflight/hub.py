@@ -9,12 +9,12 @@ from urllib.parse import urlsplit
 
 import httpx
 
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.dial import EPOCH, INCARNATION, ISLAND, RUN, as_header, make_client
-from torchtitan_diloco.hub.tls import client_context, distrust
-from torchtitan_diloco.hub.tokens import read_token
-from torchtitan_diloco.preflight.dial import ANSWER_S, CONNECT_S, why
+from torchtitan_diloco.net.auth_tokens import read_token
+from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header, make_client
+from torchtitan_diloco.net.tls import client_context, distrust
+from torchtitan_diloco.preflight.connections import ANSWER_S, CONNECT_S, why
 from torchtitan_diloco.preflight.rows import Probe, Row, look
 
 NOT_REACHED = "not reached"

@@ -2,10 +2,10 @@
 
 import os
 
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight.network import network_probes
 from torchtitan_diloco.preflight.node import node_probes
-from torchtitan_diloco.preflight.places import place_probes
+from torchtitan_diloco.preflight.paths import place_probes
 from torchtitan_diloco.preflight.rows import Row, look
 
 

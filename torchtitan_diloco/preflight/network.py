@@ -2,8 +2,8 @@
 
 import time
 
-from torchtitan_diloco.config.reach import needs_hub, needs_lighthouse
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.net.reachability import needs_hub, needs_lighthouse
 from torchtitan_diloco.preflight.gloo import gloo_probes
 from torchtitan_diloco.preflight.hub import hub_probes
 from torchtitan_diloco.preflight.rows import Probe, Row, look

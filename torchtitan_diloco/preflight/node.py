@@ -11,12 +11,12 @@ from xml.etree import ElementTree
 
 import psutil
 
-from torchtitan_diloco.checkpoint.room import size
-from torchtitan_diloco.config.schema import RunConfig
-from torchtitan_diloco.config.translate import island_folder
-from torchtitan_diloco.island.lease import outlives_its_job
-from torchtitan_diloco.preflight.places import nearest_there, why_not_written
-from torchtitan_diloco.preflight.room import parameters
+from torchtitan_diloco.checkpoint.disk_space import size
+from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.island.lifecycle.lease import outlives_its_job
+from torchtitan_diloco.preflight.disk_space import parameters
+from torchtitan_diloco.preflight.paths import nearest_there, why_not_written
 from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.preflight.software import inspect
 

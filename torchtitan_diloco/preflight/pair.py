@@ -13,7 +13,7 @@ import time
 from typing import Any
 
 from torchtitan_diloco.listening import bind
-from torchtitan_diloco.preflight.dial import ANSWER_S, Place, connect, ephemeral
+from torchtitan_diloco.preflight.connections import ANSWER_S, Place, connect, ephemeral
 
 PURPOSES = ("messages", "store", "gloo pair")
 LINE_LIMIT = 4096  # bytes

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from torchtitan_diloco.config.reach import needs_hub, nowhere_to_meet
-from torchtitan_diloco.config.schema import RunConfig
-from torchtitan_diloco.hub.tokens import require_files
-from torchtitan_diloco.preflight.places import place_probes
-from torchtitan_diloco.preflight.room import purge_probe, room_probe
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.net.auth_tokens import require_files
+from torchtitan_diloco.net.reachability import needs_hub, nowhere_to_meet
+from torchtitan_diloco.preflight.disk_space import purge_probe, room_probe
+from torchtitan_diloco.preflight.paths import place_probes
 from torchtitan_diloco.preflight.rows import Probe, Row, look
 from torchtitan_diloco.preflight.software import software_probes
 from torchtitan_diloco.preflight.spool import spool_probes

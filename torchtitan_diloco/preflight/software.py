@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.reach import needs_lighthouse
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.net.reachability import needs_lighthouse
 from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.sites.load import Profile
 

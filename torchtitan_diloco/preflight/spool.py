@@ -3,8 +3,8 @@
 import time
 from pathlib import Path
 
-from torchtitan_diloco.config.schema import RunConfig
-from torchtitan_diloco.preflight.places import why_not_written
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.preflight.paths import why_not_written
 from torchtitan_diloco.preflight.rows import Probe, Row
 
 LONG_S = 600.0

@@ -1,8 +1,7 @@
-"""Semi-synchronous methods: what an island does beside its inner training. Importing this registers the shipped ones."""
+"""Semi-synchronous training methods. Importing this package registers the built-in ones."""
 
-from torchtitan_diloco.semi_sync import diloco, local_sgd, none, sync
-from torchtitan_diloco.semi_sync.beginning import take_up
-from torchtitan_diloco.semi_sync.method import (
+from torchtitan_diloco.semi_sync import sync
+from torchtitan_diloco.semi_sync.base import (
     Discarded,
     SemiSync,
     Setup,
@@ -10,9 +9,12 @@ from torchtitan_diloco.semi_sync.method import (
     method_class,
     register_semi_sync,
 )
+from torchtitan_diloco.semi_sync.methods import diloco, local_sgd, none
+from torchtitan_diloco.semi_sync.sync.method import GradientSync
 
 __all__ = [
     "Discarded",
+    "GradientSync",
     "SemiSync",
     "Setup",
     "diloco",
@@ -22,5 +24,4 @@ __all__ = [
     "none",
     "register_semi_sync",
     "sync",
-    "take_up",
 ]

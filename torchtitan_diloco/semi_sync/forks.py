@@ -9,12 +9,12 @@ from typing import Any
 
 import torch
 
+from torchtitan_diloco.checkpoint.commit_marker import SEAL, checkpoints
 from torchtitan_diloco.checkpoint.outer import write_outer
-from torchtitan_diloco.checkpoint.seal import SEAL, checkpoints
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.outer.history import have_parted, tokens_of
+from torchtitan_diloco.outer.lineage import have_parted, tokens_of
 from torchtitan_diloco.outer.state import OuterState
 
 logger = logging.getLogger(__name__)

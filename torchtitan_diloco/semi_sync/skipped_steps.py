@@ -2,7 +2,7 @@
 
 import logging
 
-from torchtitan_diloco.semi_sync.method import Setup
+from torchtitan_diloco.semi_sync.base import Setup
 
 logger = logging.getLogger(__name__)
 

@@ -17,15 +17,15 @@ from typing import Any
 
 import tomli
 
-from torchtitan_diloco.config.fields import kinds
-from torchtitan_diloco.config.layers import Layer
-from torchtitan_diloco.config.names import nearest_choice
-from torchtitan_diloco.config.problems import CONTROL, DEFAULT, Problems
-from torchtitan_diloco.config.reader import Reader
-from torchtitan_diloco.config.shell_words import UnsupportedSyntax, double_quoted
-from torchtitan_diloco.config.slurm_time import seconds
-from torchtitan_diloco.config.toml_lines import Path as KeyPath
-from torchtitan_diloco.config.toml_lines import key_lines
+from torchtitan_diloco.config.parsing.layers import Layer
+from torchtitan_diloco.config.parsing.reader import Reader
+from torchtitan_diloco.config.parsing.shell_words import UnsupportedSyntax, double_quoted
+from torchtitan_diloco.config.parsing.suggestions import nearest_choice
+from torchtitan_diloco.config.parsing.times import seconds
+from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
+from torchtitan_diloco.config.parsing.toml_lines import key_lines
+from torchtitan_diloco.config.schema.fields import kinds
+from torchtitan_diloco.config.validation.errors import CONTROL, DEFAULT, Problems
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.sites.schema import Site
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.sites.load import Profile, load_site, site_names
 
 

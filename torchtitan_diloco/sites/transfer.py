@@ -15,7 +15,7 @@ from tempfile import TemporaryFile
 
 import psutil
 
-from torchtitan_diloco.config.problems import CONTROL
+from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.megatron import is_megatron
 from torchtitan_diloco.errors import UserError

@@ -8,9 +8,9 @@ import os
 import sys
 from collections.abc import Sequence
 
+from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import load_config, take_config_file
-from torchtitan_diloco.config.schema import RunConfig
-from torchtitan_diloco.config.translate import island_folder
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError, may_pass
 
 

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from torchtitan_diloco.config.fields import kinds
-from torchtitan_diloco.config.schema import RunConfig, SlurmConfig
-from torchtitan_diloco.config.slurm_time import seconds
-from torchtitan_diloco.config.translate import run_folder
+from torchtitan_diloco.config.folders import run_folder
+from torchtitan_diloco.config.parsing.times import seconds
+from torchtitan_diloco.config.schema.fields import kinds
+from torchtitan_diloco.config.schema.run import RunConfig, SlurmConfig
 from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.sites.schema import Queue, Site
 

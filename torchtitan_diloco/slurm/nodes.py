@@ -8,7 +8,7 @@ import sys
 import time
 from pathlib import Path
 
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 
 DAYS = 7
 """After which a node is tried again: sites mend them."""

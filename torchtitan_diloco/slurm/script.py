@@ -7,10 +7,10 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.config.expansion import DUMP_FOLDER, as_written
-from torchtitan_diloco.config.problems import CONTROL
-from torchtitan_diloco.config.shell_words import double_quoted
-from torchtitan_diloco.config.slurm_time import seconds
+from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, as_written
+from torchtitan_diloco.config.parsing.shell_words import double_quoted
+from torchtitan_diloco.config.parsing.times import seconds
+from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job

@@ -8,8 +8,8 @@ from datasets import Dataset
 from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.trainer import Trainer
 
-from torchtitan_diloco.data.loader import CorpusDataLoader
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.partition import Reader, partition, sources_of
 
 logger = logging.getLogger(__name__)

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 import torch
 
-from torchtitan_diloco.exchange.messages import Outcome
+from torchtitan_diloco.exchange.transport import Outcome
 
 
 @dataclass(frozen=True)

@@ -19,11 +19,11 @@ from tests.exhaustive.exchange.simulation import (
     Simulation,
     founded,
 )
-from torchtitan_diloco.exchange.attempt import Bulk
-from torchtitan_diloco.exchange.attempt import Phase as Open
 from torchtitan_diloco.exchange.memory import DETECT_S, Boundary, Fate, MemoryNet, MemoryTransport
-from torchtitan_diloco.exchange.messages import Epoch, Message
-from torchtitan_diloco.outer.policy import Member
+from torchtitan_diloco.exchange.peer.effects import Bulk
+from torchtitan_diloco.exchange.peer.effects import Phase as Open
+from torchtitan_diloco.exchange.peer.messages import Epoch, Message
+from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import FragmentState, OuterState
 
 KINDS = ("crash", "freeze", "leave", "partition", "cut", "join")

@@ -9,7 +9,7 @@ from operator import is_
 import torch
 
 from tests.exhaustive.exchange.account import Account, Work
-from torchtitan_diloco.config.own import CodecConfig, MergeConfig
+from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.memory import (
     BULK_TIMEOUT_S,
@@ -23,13 +23,13 @@ from torchtitan_diloco.exchange.memory import (
 )
 from torchtitan_diloco.exchange.transport import Hello, Outranked
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.merge import Merged
-from torchtitan_diloco.outer.optimizer import OuterSGD
-from torchtitan_diloco.outer.policy import Header
+from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import Advance, FragmentState, OuterState
-from torchtitan_diloco.outer.values import Flat
-from torchtitan_diloco.semi_sync.wire import Wire
+from torchtitan_diloco.semi_sync.compression import Wire
 
 WINDOW_S = 1.0
 LONGEST_WINDOW_S = 1.5

@@ -9,7 +9,7 @@ from tests.exhaustive.exchange.comings import KINDS, PHASES, Comings, Event, dra
 from tests.helpers.faults import Fault as Planted
 from tests.helpers.faults import plant
 from tests.helpers.seeds import SEED, run_seeds
-from torchtitan_diloco.exchange import protocol
+from torchtitan_diloco.exchange.peer import protocol
 
 SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "30"))
 

@@ -16,8 +16,9 @@ from tests.exhaustive.exchange.fault_schedules import (
 )
 from tests.helpers.faults import Fault as Planted
 from tests.helpers.faults import plant
-from torchtitan_diloco.exchange import memory, protocol
-from torchtitan_diloco.exchange.messages import Outcome
+from torchtitan_diloco.exchange import memory
+from torchtitan_diloco.exchange.peer import protocol
+from torchtitan_diloco.exchange.transport import Outcome
 
 NO_FAULT = Schedule(islands=2, slots=1)
 HEADER_LOST = Schedule(2, 6, faults={3: Fault("sender crashes after"), 9: Fault("drop")}, seed=355)

@@ -3,12 +3,12 @@
 import torch
 
 from tests.exhaustive.exchange.simulation import founded, fragments_of
-from torchtitan_diloco.config.own import CodecConfig, MergeConfig
-from torchtitan_diloco.exchange.attempt import Abandon, Bulk, Effect, Finished, Renew, Send
-from torchtitan_diloco.exchange.messages import Announce, Answer, Confirm, Epoch
-from torchtitan_diloco.exchange.protocol import SlotProtocol
-from torchtitan_diloco.outer.policy import Header, Member
-from torchtitan_diloco.semi_sync.wire import Wire
+from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
+from torchtitan_diloco.exchange.peer.effects import Abandon, Bulk, Effect, Finished, Renew, Send
+from torchtitan_diloco.exchange.peer.messages import Announce, Answer, Confirm, Epoch
+from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
+from torchtitan_diloco.outer.quorum import Header, Member
+from torchtitan_diloco.semi_sync.compression import Wire
 
 MEMBERS = tuple(Member(island, "x") for island in range(2))
 FIRST, SECOND = Epoch("first", MEMBERS), Epoch("second", MEMBERS)

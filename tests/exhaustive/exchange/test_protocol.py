@@ -13,8 +13,8 @@ from tests.exhaustive.exchange.simulation import (
     random_simulation,
     single_fault,
 )
-from torchtitan_diloco.exchange import deal
 from torchtitan_diloco.exchange.memory import Fate
+from torchtitan_diloco.exchange.peer import transfer_plan
 
 
 @pytest.mark.parametrize("islands", [1, 2, 3, 5])
@@ -88,7 +88,7 @@ def test_beyond_four_islands_slices_have_owners_and_float32_keeps_its_bits(islan
     with_owners = Simulation(islands, 4, seed=0, script=lambda b: seen.add(b.stage) or Fate())
     complete(with_owners)
     assert seen == {None, "slices", "merged"}
-    monkeypatch.setattr(deal, "FEW", 99)
+    monkeypatch.setattr(transfer_plan, "FEW", 99)
     seen.clear()
     all_gathered = Simulation(islands, 4, seed=0, script=lambda b: seen.add(b.stage) or Fate())
     complete(all_gathered)

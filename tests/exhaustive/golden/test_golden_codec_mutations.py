@@ -13,7 +13,8 @@ from tests.helpers.codec_faults import CODEC_FAULTS
 from tests.helpers.codec_forms import by_torch
 from tests.helpers.faults import Fault, plant
 from torchtitan_diloco.outer.codec import codec
-from torchtitan_diloco.semi_sync import diloco, wire
+from torchtitan_diloco.semi_sync import compression
+from torchtitan_diloco.semi_sync.methods import diloco
 
 RUNS = {
     **{
@@ -32,25 +33,25 @@ RUNS = {
 """By what shows a fault. Those that need values no training makes are planted in tests/unit/outer only."""
 
 USE = [
-    Fault("encoded without the residual", wire, "self._feedback[fragment].propose(whole(delta), buffer, seed)",
+    Fault("encoded without the residual", compression, "self._feedback[fragment].propose(whole(delta), buffer, seed)",
           "self._encoders[fragment].encode(delta, buffer, seed)", "feedback"),
-    Fault("residual moves whatever becomes of the slot", wire, "            if counted:", "            if True:", "feedback"),
-    Fault("residual never settled", wire, "            if counted:", "            if False:", "feedback"),
-    Fault("residual of another fragment moves", wire, "self._feedback[fragment].commit()",
+    Fault("residual moves whatever becomes of the slot", compression, "            if counted:", "            if True:", "feedback"),
+    Fault("residual never settled", compression, "            if counted:", "            if False:", "feedback"),
+    Fault("residual of another fragment moves", compression, "self._feedback[fragment].commit()",
           "self._feedback[fragment].commit(); self._feedback[fragment - 1].forget()", "feedback"),
     Fault("residual of a listener moves", diloco, "and self.setup.island in outcome.participants", "", "listener"),
     Fault("residual of one who contributes stays", diloco, "self.setup.island in outcome.participants",
           "self.setup.island not in outcome.participants", "feedback"),
-    Fault("residual survives a heal", wire, "self._feedback[fragment].forget()", "pass", "heal"),
-    Fault("all residuals forgotten at a heal", wire, "self._feedback[fragment].forget()",
+    Fault("residual survives a heal", compression, "self._feedback[fragment].forget()", "pass", "heal"),
+    Fault("all residuals forgotten at a heal", compression, "self._feedback[fragment].forget()",
           "[f.forget() for f in self._feedback]", "heal"),
-    Fault("noise of another island", wire, "slot, fragment, self._island)", "slot, fragment, 0)", "int8 with noise"),
-    Fault("noise of another fragment", wire, "slot, fragment, self._island)", "slot, 0, self._island)", "fp4 with noise"),
-    Fault("noise of another slot", wire, "slot, fragment, self._island)", "slot + 1, fragment, self._island)",
+    Fault("noise of another island", compression, "slot, fragment, self._island)", "slot, fragment, 0)", "int8 with noise"),
+    Fault("noise of another fragment", compression, "slot, fragment, self._island)", "slot, 0, self._island)", "fp4 with noise"),
+    Fault("noise of another slot", compression, "slot, fragment, self._island)", "slot + 1, fragment, self._island)",
           "int8 with noise"),
-    Fault("noise of another run", wire, "noise_seed(self._run_id,", "noise_seed('',", "int8 with noise"),
-    Fault("block of the settings not used", wire, "block=config.block", "block=None", "block"),
-    Fault("rounding of the settings not used", wire, "rounding=config.rounding", "rounding=\"nearest\"", "int8 with noise"),
+    Fault("noise of another run", compression, "noise_seed(self._run_id,", "noise_seed('',", "int8 with noise"),
+    Fault("block of the settings not used", compression, "block=config.block", "block=None", "block"),
+    Fault("rounding of the settings not used", compression, "rounding=config.rounding", "rounding=\"nearest\"", "int8 with noise"),
     Fault("weighted and added with one rounding less", codec,
           "decoded, factor)\n            (target.add_ if add else target.copy_)(decoded[:count])",
           "decoded, None if add else factor)\n"

@@ -12,15 +12,15 @@ from tests.golden.island import Case, Plan
 from tests.golden.reference import Outer, schedule, shares
 from tests.golden.turns import Turns, TurnsTransport
 from torchtitan_diloco.exchange.memory import MemoryNet
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.island.drain import DrainFlag
+from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
-from torchtitan_diloco.outer.merge import Contribution, Merged, Weight, mean
-from torchtitan_diloco.outer.values import Flat, Strung, Values, whole
+from torchtitan_diloco.outer.kernels.flat_view import Flat, Strung, Values, whole
+from torchtitan_diloco.outer.merge.mean import Contribution, Merged, Weight, mean
 from torchtitan_diloco.semi_sync import Setup, make_method
-from torchtitan_diloco.semi_sync.diloco import DiLoCo, Flight
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo, Flight
 
 WINDOWS = 10
 SIZES = {

@@ -25,12 +25,12 @@ from tests.helpers.hub_words import (
     terms_of,
     write,
 )
-from torchtitan_diloco.hub.bulk import CHUNK_LIMIT
-from torchtitan_diloco.hub.dial import CHECKSUM, EPOCH, INCARNATION, ISLAND
-from torchtitan_diloco.hub.dial import RUN as RUN_HEADER
-from torchtitan_diloco.hub.hub import Hub
-from torchtitan_diloco.hub.seats import PRESENT
-from torchtitan_diloco.hub.service import Service
+from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.membership import PRESENT
+from torchtitan_diloco.hub.http.routes import Service
+from torchtitan_diloco.net.http_body import CHUNK_LIMIT
+from torchtitan_diloco.net.http_client import CHECKSUM, EPOCH, INCARNATION, ISLAND
+from torchtitan_diloco.net.http_client import RUN as RUN_HEADER
 
 EXAMPLES = settings(max_examples=250, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
@@ -367,7 +367,7 @@ def test_who_brings_more_than_the_memory_holds_leaves_no_trace(
     def exhausted(*_: Any) -> None:
         raise OSError(12, "Cannot allocate memory")
 
-    monkeypatch.setattr("torchtitan_diloco.hub.upload.buffers.empty", exhausted)
+    monkeypatch.setattr("torchtitan_diloco.net.receive_buffer.buffers.empty", exhausted)
     body = json.dumps(HELLO | {"terms": terms_of(1).to_json()}).encode()
     answer = harness.check(a_hub(), "POST", "/join", headers=RIGHT.of(1, body), pieces=[body])
     assert answer.status == 409 and "no memory for 20 bytes" in json.loads(answer.body)["error"]

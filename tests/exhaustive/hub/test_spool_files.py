@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from torchtitan_diloco.hub.spool_files import Inbox, Name, Outbox
-from torchtitan_diloco.outer.policy import Member
+from torchtitan_diloco.net.spool_files import Inbox, Name, Outbox
+from torchtitan_diloco.outer.quorum import Member
 
 ME = Member(2, "a")
 

@@ -11,22 +11,22 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.helpers.hub_islands import RUN, fragments_of, settings_of
-from torchtitan_diloco.config.own import CodecConfig, MergeConfig
-from torchtitan_diloco.exchange import spool_link
-from torchtitan_diloco.exchange.chunks import Unreachable
-from torchtitan_diloco.exchange.spool_link import SpoolLink
-from torchtitan_diloco.hub.hub import Hub, Rules
-from torchtitan_diloco.hub.refusal import Refusal
-from torchtitan_diloco.hub.service import Service
+from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
+from torchtitan_diloco.exchange.hub_client import spool as spool_link
+from torchtitan_diloco.exchange.hub_client.spool import SpoolLink
+from torchtitan_diloco.hub.core.coordinator import Hub, Rules
+from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.hub.spool import SpoolReader
-from torchtitan_diloco.hub.spool_files import Outbox, folders
-from torchtitan_diloco.hub.terms import Terms
-from torchtitan_diloco.hub.upload import Upload
-from torchtitan_diloco.outer.optimizer import OuterSGD
-from torchtitan_diloco.outer.policy import Header, Member
+from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.hub_messages import Terms
+from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.net.spool_files import Outbox, folders
+from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.outer.values import Flat
-from torchtitan_diloco.semi_sync.wire import Wire
+from torchtitan_diloco.semi_sync.compression import Wire
 
 SIZE = 100
 ME = Member(0, "a")

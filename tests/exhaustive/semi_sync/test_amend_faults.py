@@ -7,7 +7,7 @@ import pytest
 
 from tests.exhaustive.exchange.simulation import KINDS, single_fault
 from tests.helpers.amended_run import STEPS, AmendedRun
-from torchtitan_diloco.config.own import OuterConfig, SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import OuterConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.memory import Boundary, Fate
 
 CONFIG = SemiSyncConfig(sync_every=10, num_islands=2, outer=OuterConfig(lr=0.7, momentum=0.9))

@@ -22,10 +22,10 @@ from torchft.manager import Manager
 from torchft.work import _DummyWork
 
 from tests.golden.turns import Turns, TurnsTransport
-from torchtitan_diloco.config.own import MergeConfig, OuterConfig, SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import MergeConfig, OuterConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet
-from torchtitan_diloco.island.drain import DrainFlag
 from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import Setup, make_method

@@ -3,11 +3,11 @@
 import sys
 from pathlib import Path
 
-from torchtitan_diloco.cli.local.command import Launch, trainer_arguments
-from torchtitan_diloco.cli.local.folder import DataIdentity
-from torchtitan_diloco.cli.local.launch import Edges
 from torchtitan_diloco.cli.run import main
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.launcher.command import Launch, trainer_arguments
+from torchtitan_diloco.launcher.folder import DataIdentity
+from torchtitan_diloco.launcher.launch import Edges
 
 
 def fake_command(launch: Launch) -> list[str]:

@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.seal import Seal, write_seal
+from torchtitan_diloco.checkpoint.commit_marker import Seal, write_seal
 from torchtitan_diloco.process import die_with_parent
 
 die_with_parent()

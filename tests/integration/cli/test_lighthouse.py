@@ -11,8 +11,8 @@ import pytest
 
 from tests.helpers.launcher import eventually
 from torchtitan_diloco.cli import lighthouse
-from torchtitan_diloco.cli.local.server import require_reachable
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.launcher.server import require_reachable
 
 LIGHTHOUSE = "lighthouse.address", "lighthouse --bind"
 

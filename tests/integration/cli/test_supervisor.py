@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from torchtitan_diloco.checkpoint.seal import Seal, write_seal
-from torchtitan_diloco.cli.local.supervisor import Island, Phase, Supervisor
+from torchtitan_diloco.checkpoint.commit_marker import Seal, write_seal
 from torchtitan_diloco.cli.run import parse_ranks, split_overrides
-from torchtitan_diloco.cli.stop import StopRequests
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.launcher.signals import StopRequests
+from torchtitan_diloco.launcher.supervisor import Island, Phase, Supervisor
 
 
 class DyingChild:

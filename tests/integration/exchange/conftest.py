@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from torchft.coordination import LighthouseServer
 
-from torchtitan_diloco.config.own import LighthouseConfig
+from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 
 
 def serve(timeout_s: float = 2.0, join_timeout_s: float = 0.3) -> Iterator[LighthouseConfig]:

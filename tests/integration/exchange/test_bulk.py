@@ -15,13 +15,13 @@ import torch
 
 from tests.helpers.cuts import cut_gloo
 from tests.integration.exchange.test_gloo_transport import together
-from torchtitan_diloco.config.rules import MESSAGE_MBIT
-from torchtitan_diloco.exchange import bulk
-from torchtitan_diloco.exchange.attempt import Bulk
-from torchtitan_diloco.exchange.bulk import GlooBulk
-from torchtitan_diloco.exchange.pace import TokenBucket
+from torchtitan_diloco.config.validation.rules import MESSAGE_MBIT
+from torchtitan_diloco.exchange.gloo import data_plane
+from torchtitan_diloco.exchange.gloo.data_plane import GlooBulk
+from torchtitan_diloco.exchange.peer.effects import Bulk
 from torchtitan_diloco.exchange.traffic import Traffic
-from torchtitan_diloco.outer.policy import Member
+from torchtitan_diloco.net.rate_limit import TokenBucket
+from torchtitan_diloco.outer.quorum import Member
 
 CHUNK = 1000
 PATIENCE_S = 10.0
@@ -63,7 +63,7 @@ def broken(call: Callable[[], object]) -> None:
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "CHUNK", CHUNK)
+    monkeypatch.setattr(data_plane, "CHUNK", CHUNK)
 
 
 @pytest.mark.parametrize("streams", [1, 3])
@@ -114,7 +114,7 @@ def test_everything_is_asked_for_before_the_first_byte_leaves(monkeypatch: pytes
 
 def test_the_rule_for_max_rate_knows_how_long_a_message_is(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
-    assert bulk.CHUNK * 8 == MESSAGE_MBIT * 1e6
+    assert data_plane.CHUNK * 8 == MESSAGE_MBIT * 1e6
 
 
 def test_an_abandoned_attempt_leaves_the_link_to_its_successor() -> None:
@@ -202,7 +202,7 @@ def test_when_one_stream_breaks_the_attempt_fails_and_the_next_one_begins_on_new
 
 
 def test_small_parts_are_dealt_to_all_streams_but_not_ground_to_dust(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "CHUNK", 1 << 20)
+    monkeypatch.setattr(data_plane, "CHUNK", 1 << 20)
     (end,) = Ends(1, streams=4).ends
     lengths = {
         size: [p.numel() for p in end._cut(torch.empty(size, dtype=torch.uint8))]
@@ -216,14 +216,14 @@ def test_small_parts_are_dealt_to_all_streams_but_not_ground_to_dust(monkeypatch
 
 def test_the_requests_for_all_messages_leave_together(monkeypatch: pytest.MonkeyPatch) -> None:
     """A first packet that is not full makes BBR stop for 0.2 s after a pause."""
-    requests = bulk.MESSAGES
-    monkeypatch.setattr(bulk, "CHUNK", 1 << 20)
+    requests = data_plane.MESSAGES
+    monkeypatch.setattr(data_plane, "CHUNK", 1 << 20)
     ends = Ends(2)
-    size = bulk.SMALL * requests
+    size = data_plane.SMALL * requests
     together(*ends.calls(0, 0, [[0, size], [size, 0]]))
     (group,) = ends.ends[0]._kept[0][2]
     before = packets(group)
-    buffers = [torch.empty(bulk.SMALL, dtype=torch.uint8) for _ in range(requests)]
+    buffers = [torch.empty(data_plane.SMALL, dtype=torch.uint8) for _ in range(requests)]
     with group.links.in_full_packets():
         works = [group.recv([buffer], 1, 0) for buffer in buffers]
     sent, size = (now - then for now, then in zip(packets(group), before, strict=True))

@@ -15,11 +15,16 @@ from tests.integration.exchange.conftest import serve
 from tests.integration.exchange.test_gloo_founding import with_history
 from tests.integration.exchange.test_gloo_transport import Gateway, leave, together
 from torchtitan_diloco.checkpoint.outer import read_outer
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, SemiSyncConfig, TransportConfig
+from torchtitan_diloco.config.schema.diloco import (
+    IslandConfig,
+    LighthouseConfig,
+    SemiSyncConfig,
+    TransportConfig,
+)
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.gloo import GlooTransport
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.outer.history import have_parted
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
+from torchtitan_diloco.exchange.transport import Outcome
+from torchtitan_diloco.outer.lineage import have_parted
 from torchtitan_diloco.outer.state import OuterState
 
 

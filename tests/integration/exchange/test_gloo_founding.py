@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from tests.integration.exchange.test_gloo_transport import SIZE, Gateway, founded, leave
-from torchtitan_diloco.config.own import LighthouseConfig
+from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.transport import Joined
-from torchtitan_diloco.outer.merge import Merged
+from torchtitan_diloco.outer.merge.mean import Merged
 
 
 def with_history(lighthouse: LighthouseConfig, island: int, value: float, slots: int) -> Gateway:

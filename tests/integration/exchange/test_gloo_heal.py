@@ -21,12 +21,13 @@ from tests.integration.exchange.test_gloo_transport import (
     merge_with,
     together,
 )
-from torchtitan_diloco.config.own import LighthouseConfig
+from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange import chunks, control
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.exchange.protocol import Merge
-from torchtitan_diloco.outer.merge import Contribution, Merged
+from torchtitan_diloco.exchange.gloo import control_plane
+from torchtitan_diloco.exchange.peer.protocol import Merge
+from torchtitan_diloco.exchange.transport import Outcome
+from torchtitan_diloco.net import chunks
+from torchtitan_diloco.outer.merge.mean import Contribution, Merged
 
 CHUNK = 500  # bytes
 CHUNKS = 2 * 4 * SIZE // CHUNK  # of a state with its momentum
@@ -51,13 +52,13 @@ class Chunks:
         self.asked[f"{request.url.path.rsplit('/', 1)[1]} {request.url.query}"] += 1
         return self.original(request, data)
 
-    original = staticmethod(control.chunk_of)
+    original = staticmethod(control_plane.chunk_of)
 
 
 @pytest.fixture
 def bulk(monkeypatch: pytest.MonkeyPatch) -> Chunks:
     found = Chunks()
-    monkeypatch.setattr(control, "chunk_of", found.serve)
+    monkeypatch.setattr(control_plane, "chunk_of", found.serve)
     monkeypatch.setattr(chunks, "CHUNK", CHUNK)
     monkeypatch.setattr(chunks, "SMALLEST_CHUNK", CHUNK)
     return found
@@ -139,7 +140,7 @@ def test_fr_27_a_damaged_chunk_is_asked_for_again(
             response.headers[chunks.CHECKSUM] = "0" * 16
         return response
 
-    monkeypatch.setattr(control, "chunk_of", damage)
+    monkeypatch.setattr(control_plane, "chunk_of", damage)
     joiner = Gateway(lighthouse, 1, value=5.0)
     joiner.join(2)
     assert damaged and sorted(bulk.asked.values()) == [1] * (CHUNKS - 1) + [2]
@@ -209,15 +210,15 @@ def test_a_state_that_is_being_read_stays_however_often_the_run_commits(
     (a,) = founded(patient_lighthouse, 1)
     commit(a)
     assert a.transport._server is not None
-    with control.PeerClient(a.transport._server.url, "run", 5.0) as client:
+    with control_plane.PeerClient(a.transport._server.url, "run", 5.0) as client:
         first = client.state()
         for _ in range(4):
             commit(a)
-            into = control.Upload(4 * SIZE)
+            into = control_plane.Upload(4 * SIZE)
             client.fetch(first["key"], "anchor.0", into)
             assert into.complete
             client.state()  # somebody else begins
-        assert len(a.transport._server._shelf) == control.SHELVED
+        assert len(a.transport._server._shelf) == control_plane.SHELVED
     leave(a)
 
 
@@ -235,7 +236,7 @@ def test_a_joiner_starts_at_the_step_that_the_others_have_reached_when_it_is_adm
         a.transport.progress(47)
         return serve(request, data)
 
-    monkeypatch.setattr(control, "chunk_of", train_on)
+    monkeypatch.setattr(control_plane, "chunk_of", train_on)
     joiner = Gateway(patient_lighthouse, 1, value=5.0)
     assert joiner.join(1).step == 47
     leave(a, joiner)

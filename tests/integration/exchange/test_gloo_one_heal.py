@@ -9,8 +9,13 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.histories import Learner, network
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, SemiSyncConfig, TransportConfig
-from torchtitan_diloco.exchange.gloo import GlooTransport
+from torchtitan_diloco.config.schema.diloco import (
+    IslandConfig,
+    LighthouseConfig,
+    SemiSyncConfig,
+    TransportConfig,
+)
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 
 EVERY, STEPS, PACE_S = 4, 48, 0.05
 

@@ -8,12 +8,12 @@ import torch
 
 from tests.helpers.killed import kill
 from tests.integration.exchange.test_gloo_transport import FRAGMENTS, SIZE, Gateway, leave, together
-from torchtitan_diloco.config.own import CodecConfig, LighthouseConfig, MergeConfig
-from torchtitan_diloco.exchange import bulk
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.outer.slices import Division
-from torchtitan_diloco.outer.values import Flat
-from torchtitan_diloco.semi_sync.wire import Wire
+from torchtitan_diloco.config.schema.diloco import CodecConfig, LighthouseConfig, MergeConfig
+from torchtitan_diloco.exchange.gloo import data_plane
+from torchtitan_diloco.exchange.transport import Outcome
+from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.merge.slices import Division
+from torchtitan_diloco.semi_sync.compression import Wire
 
 ISLANDS = 5
 LOSSY = CodecConfig(wire="int8", error_feedback=True)
@@ -60,7 +60,9 @@ def test_five_islands_take_the_same_bits_and_send_two_shares_each(
     monkeypatch: pytest.MonkeyPatch,
     streams: int,
 ) -> None:
-    monkeypatch.setattr(bulk, "CHUNK", 70)  # of slices of 198 to 246 bytes, so that several move at once
+    monkeypatch.setattr(
+        data_plane, "CHUNK", 70
+    )  # of slices of 198 to 246 bytes, so that several move at once
     gateways = founded(patient_lighthouse, streams=streams)
     sizes = division_of(gateways[0]).sizes
     assert len(set(sizes)) > 1, "slices of one length prove less"
@@ -126,7 +128,7 @@ def test_when_an_owner_dies_in_the_middle_the_other_four_gather_everything(
     lost = gateways[3]
     carry = lost.transport._carry
 
-    def die(effect: bulk.Bulk) -> None:
+    def die(effect: data_plane.Bulk) -> None:
         if effect.stage == stage:
             kill(lost.transport)
         else:

@@ -12,19 +12,18 @@ import torch
 
 from tests.helpers.killed import kill
 from tests.helpers.launcher import eventually
-from torchtitan_diloco.config.own import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.exchange import parting
-from torchtitan_diloco.exchange.entry import Entry
-from torchtitan_diloco.exchange.gloo import GlooTransport
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.exchange.protocol import Merge
-from torchtitan_diloco.exchange.transport import Hello, Joined
+from torchtitan_diloco.exchange import drain_delay
+from torchtitan_diloco.exchange.gloo.rendezvous import Entry
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
+from torchtitan_diloco.exchange.peer.protocol import Merge
+from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome
 from torchtitan_diloco.outer.codec import make_codec
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.merge import Merged, Weight, mean
-from torchtitan_diloco.outer.optimizer import OuterSGD
-from torchtitan_diloco.outer.policy import Header
+from torchtitan_diloco.outer.merge.mean import Merged, Weight, mean
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import Advance, OuterState
 
 SIZE = 1000
@@ -476,7 +475,7 @@ def test_an_island_that_was_replaced_while_it_stood_still_ends_when_it_moves_aga
 
 
 def test_no_lighthouse_is_said_in_one_sentence_within_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("torchtitan_diloco.exchange.gloo.REACH_S", 1.0)
+    monkeypatch.setattr("torchtitan_diloco.exchange.gloo.transport.REACH_S", 1.0)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"http://127.0.0.1:{closed.getsockname()[1]}"
@@ -537,7 +536,7 @@ def test_islands_that_are_stopped_at_different_steps_commit_nothing_without_one_
     patient_lighthouse: LighthouseConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first is told before it has offered the slot, the second after: both go on from there one day."""
-    monkeypatch.setattr(parting, "TOGETHER_S", 2.0)
+    monkeypatch.setattr(drain_delay, "TOGETHER_S", 2.0)
     a, b = founded(patient_lighthouse, 2)
     b.offer(1.0)
     with ThreadPoolExecutor(1) as pool:
@@ -552,7 +551,7 @@ def test_islands_that_are_stopped_at_different_steps_commit_nothing_without_one_
 def test_an_island_that_goes_alone_holds_the_others_up_for_a_moment(
     lighthouse: LighthouseConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(parting, "TOGETHER_S", 0.5)
+    monkeypatch.setattr(drain_delay, "TOGETHER_S", 0.5)
     a, b = founded(lighthouse, 2)
     b.offer(1.0)
     a.transport.leave("drain")

@@ -7,10 +7,10 @@ from concurrent.futures import Future
 
 import psutil
 
-from torchtitan_diloco.exchange.control import IDLE_S, PEER_TIMEOUT_S, ControlServer, Outbox
-from torchtitan_diloco.exchange.hedge import LINES
-from torchtitan_diloco.exchange.messages import Ask, Message
-from torchtitan_diloco.outer.policy import Member
+from torchtitan_diloco.exchange.gloo.control_plane import IDLE_S, PEER_TIMEOUT_S, ControlServer, Outbox
+from torchtitan_diloco.exchange.peer.messages import Ask, Message
+from torchtitan_diloco.net.hedging import LINES
+from torchtitan_diloco.outer.quorum import Member
 
 PAUSE_S = 7.0  # the libraries' own limits are five seconds
 

@@ -8,8 +8,8 @@ import pytest
 
 from tests.helpers.certificates import make_certificates
 from tests.helpers.hub_islands import RUN
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
 
 MakeHub = Callable[..., HubServer]
 PROXIES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")

@@ -12,18 +12,18 @@ from tests.helpers.hub_islands import settings_of, together
 from tests.helpers.methods import method_of
 from tests.helpers.spool_mirror import Mirror
 from tests.integration.hub.test_spool import Quick
-from torchtitan_diloco.config.own import (
+from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,
     IslandConfig,
     LighthouseConfig,
     SemiSyncConfig,
     TransportConfig,
 )
-from torchtitan_diloco.exchange.hub import HubTransport
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.observe.requests import ask
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 
 @torch.no_grad()

@@ -10,9 +10,9 @@ import torch
 
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import FAULTS, Decide, HubProxy, Request, at_random
-from torchtitan_diloco.config.own import CodecConfig
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.config.schema.diloco import CodecConfig
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
 
 ISLANDS, SLOTS, SIZES = 4, 100, (1000, 300)
 

@@ -5,8 +5,8 @@ import pytest
 from tests.helpers.cuts import Proxy
 from tests.helpers.hub_islands import HubIsland, together
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
 
 
 def test_an_incarnation_that_was_replaced_ends_when_it_comes_back(make_hub) -> None:

@@ -8,12 +8,12 @@ import torch
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.spool_mirror import Mirror
 from tests.integration.hub.test_spool import Quick
-from torchtitan_diloco.config.own import TransportConfig
+from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.outer.history import have_parted
-from torchtitan_diloco.outer.merge import Merged
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.outer.lineage import have_parted
+from torchtitan_diloco.outer.merge.mean import Merged
 
 
 def went_on(island: HubIsland, slots: int, tokens: int) -> None:

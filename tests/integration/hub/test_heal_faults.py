@@ -11,11 +11,11 @@ import torch
 
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import HubProxy, Request
-from torchtitan_diloco.config.own import TransportConfig
-from torchtitan_diloco.exchange import chunks
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.slot import Job
+from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.slot import Job
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.net import chunks
 
 SIZES = (200_000, 150_000)
 CHUNK = 64 << 10

@@ -11,9 +11,9 @@ import torch
 
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.exchange.transport import Outcome
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
 
 ISLANDS, SIZES = 3, (1000, 300)
 PACE_S = 0.05

@@ -10,11 +10,11 @@ import pytest
 
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
-from torchtitan_diloco.hub.access import Access
-from torchtitan_diloco.hub.bulk import CHUNK_LIMIT
-from torchtitan_diloco.hub.limits import HEADERS_LIMIT, PatientProtocol
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.tokens import digest
+from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.http.limits import HEADERS_LIMIT, PatientProtocol
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.net.auth_tokens import digest
+from torchtitan_diloco.net.http_body import CHUNK_LIMIT
 
 TOKEN = "the-token-of-island-0"
 HEAD = (

@@ -14,7 +14,7 @@ import httpx
 import psutil
 import pytest
 
-from torchtitan_diloco.hub.tls import client_context
+from torchtitan_diloco.net.tls import client_context
 
 SCRIPT = Path(__file__).parents[3] / "scripts" / "login_forward.sh"
 

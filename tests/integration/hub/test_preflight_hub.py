@@ -11,11 +11,11 @@ from tests.helpers.blocked import closed, dropping, silent
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.site_proxies import ConnectProxy, PlainProxy
 from torchtitan_diloco.cli import preflight
-from torchtitan_diloco.config.schema import RunConfig
-from torchtitan_diloco.hub.access import Access
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.tokens import digest
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.preflight.network import network_rows
 from torchtitan_diloco.preflight.rows import Row
 

@@ -4,12 +4,12 @@ import pytest
 
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.site_proxies import ConnectProxy, PlainProxy
-from torchtitan_diloco.config.own import TransportConfig
+from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.chunks import CHUNK
-from torchtitan_diloco.exchange.hub_link import HubLink
-from torchtitan_diloco.exchange.pace import TokenBucket
-from torchtitan_diloco.outer.policy import Member
+from torchtitan_diloco.exchange.hub_client.http import HubLink
+from torchtitan_diloco.net.chunks import CHUNK
+from torchtitan_diloco.net.rate_limit import TokenBucket
+from torchtitan_diloco.outer.quorum import Member
 
 SLOTS = 10
 NAME = "hub.test"  # resolved by nobody but the proxy

@@ -7,7 +7,7 @@ import pytest
 
 from tests.helpers.hub_islands import HubIsland, together
 from tests.helpers.hub_proxy import REFUSED, HubProxy, Request
-from torchtitan_diloco.hub.hub import Rules
+from torchtitan_diloco.hub.core.coordinator import Rules
 
 WAIT_S = 3.0
 

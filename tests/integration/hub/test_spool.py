@@ -16,10 +16,10 @@ from tests.helpers.disks import delete
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.killed import kill
 from tests.helpers.spool_mirror import Mirror, files
-from torchtitan_diloco.config.own import TransportConfig
-from torchtitan_diloco.exchange.spool import SpoolTransport
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
 
 pytestmark = pytest.mark.timeout(180)
 

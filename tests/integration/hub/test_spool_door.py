@@ -13,13 +13,13 @@ import pytest
 from tests.helpers.disks import delete
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.killed import kill
-from torchtitan_diloco.config.own import TransportConfig
+from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.spool import SpoolTransport
-from torchtitan_diloco.hub.access import Access
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.tokens import digest
+from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.net.auth_tokens import digest
 
 TOKENS = [f"the-token-of-island-{i}" for i in range(2)]
 

@@ -10,11 +10,12 @@ import pytest
 from tests.helpers.disks import delete
 from tests.helpers.hub_islands import HubIsland, together
 from tests.helpers.hub_proxy import HubProxy, Request
-from torchtitan_diloco.config.own import TransportConfig
-from torchtitan_diloco.exchange import doubt, parting
-from torchtitan_diloco.exchange.hub import HubTransport
-from torchtitan_diloco.exchange.messages import Outcome
-from torchtitan_diloco.exchange.spool import SpoolTransport
+from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.exchange import drain_delay
+from torchtitan_diloco.exchange.hub_client import shutdown
+from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.exchange.transport import Outcome
 
 SLOTS = 4
 
@@ -23,7 +24,7 @@ SLOTS = 4
 def short(monkeypatch: pytest.MonkeyPatch) -> None:
     for transport in (HubTransport, SpoolTransport):
         monkeypatch.setattr(transport, "withdraw_s", 1.0)
-    monkeypatch.setattr(doubt, "GOODBYE_S", 0.5)
+    monkeypatch.setattr(shutdown, "GOODBYE_S", 0.5)
 
 
 def drain(island: HubIsland, slots: list[int]) -> list[str]:
@@ -120,7 +121,7 @@ def test_an_island_behind_a_spool_does_not_wait_for_a_mirror_that_is_away(make_h
 def test_islands_that_are_stopped_at_different_steps_commit_nothing_without_one_another(
     make_hub, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(parting, "TOGETHER_S", 2.0)
+    monkeypatch.setattr(drain_delay, "TOGETHER_S", 2.0)
     hub = make_hub()
     first, second = (HubIsland(island, [hub.url]) for island in range(2))
     together([first.join, second.join], 30.0)

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.hub_islands import HubIsland, together
-from torchtitan_diloco.config.own import TransportConfig
+from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.hub.access import Access
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.tls import check_certificate, client_context
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.net.tls import check_certificate, client_context
 
 
 def island(url: str, ca_file: str, number: int = 0, **options: object) -> HubIsland:

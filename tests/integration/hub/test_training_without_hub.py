@@ -11,18 +11,18 @@ from tests.helpers.histories import Bare
 from tests.helpers.hub_islands import settings_of, together
 from tests.helpers.killed import kill
 from tests.helpers.methods import method_of
-from torchtitan_diloco.config.own import (
+from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,
     IslandConfig,
     LighthouseConfig,
     SemiSyncConfig,
     TransportConfig,
 )
-from torchtitan_diloco.exchange import hub as transport
-from torchtitan_diloco.exchange.hub import HubTransport
-from torchtitan_diloco.hub import hub as hub_itself
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.exchange.hub_client import transport
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.hub.core import coordinator as hub_itself
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 STEPS, STEP_S = 60, 0.05
 CONFIG = SemiSyncConfig(sync_every=4, fragments=2, overlap=1, num_islands=2)

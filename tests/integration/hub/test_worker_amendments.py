@@ -5,8 +5,8 @@ from pathlib import Path
 
 from tests.helpers.hub_islands import HubIsland
 from tests.integration.hub.conftest import MakeHub
-from torchtitan_diloco.hub.rules import Rules
-from torchtitan_diloco.hub.worker_process import Crewed
+from torchtitan_diloco.hub.core.timeouts import Rules
+from torchtitan_diloco.hub.workers.process import Crewed
 from torchtitan_diloco.outer.amendments import LR, MOMENTUM
 
 

@@ -15,24 +15,24 @@ import xxhash
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.hub_proxy import FAULTS, HubProxy, at_random
-from torchtitan_diloco.config.own import CodecConfig, TransportConfig
+from torchtitan_diloco.config.schema.diloco import CodecConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.exchange.hub_link import HubLink
-from torchtitan_diloco.exchange.pace import TokenBucket
-from torchtitan_diloco.hub.access import Access
-from torchtitan_diloco.hub.bulk import CHECKSUM
-from torchtitan_diloco.hub.crew import Worker
-from torchtitan_diloco.hub.dial import INCARNATION, ISLAND
-from torchtitan_diloco.hub.dial import RUN as RUN_HEADER
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.parts import Parts
-from torchtitan_diloco.hub.refusal import Refusal
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.store import Fenced
-from torchtitan_diloco.hub.tokens import read_tokens
-from torchtitan_diloco.hub.worker import START
-from torchtitan_diloco.hub.worker_process import Crewed, Place, WorkerServer
-from torchtitan_diloco.outer.policy import Member
+from torchtitan_diloco.exchange.hub_client.http import HubLink
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.storage.store import Fenced
+from torchtitan_diloco.hub.storage.tensor_files import Parts
+from torchtitan_diloco.hub.workers.pool import Worker
+from torchtitan_diloco.hub.workers.process import Crewed, Place, WorkerServer
+from torchtitan_diloco.hub.workers.service import START
+from torchtitan_diloco.net.auth_tokens import read_tokens
+from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.http_body import CHECKSUM
+from torchtitan_diloco.net.http_client import INCARNATION, ISLAND
+from torchtitan_diloco.net.http_client import RUN as RUN_HEADER
+from torchtitan_diloco.net.rate_limit import TokenBucket
+from torchtitan_diloco.outer.quorum import Member
 
 SECRET, WRONG = "the-secret-of-the-workers", "not-the-secret-of-them"
 TOKENS = {name: f"the-token-of-{name}" for name in ("island-0", "island-1")}
@@ -313,7 +313,7 @@ def test_a_hub_and_workers_that_do_not_fit_are_told_apart(make_worker, make_hub,
 def test_a_worker_that_is_not_there_ends_the_hub_so_that_it_can_be_started_again(
     make_hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("torchtitan_diloco.hub.crew.LOST_S", 0.5)
+    monkeypatch.setattr("torchtitan_diloco.hub.workers.pool.LOST_S", 0.5)
     secret = private(tmp_path / "secret", SECRET)
     with pytest.raises(Resumable, match=r"worker http://127.0.0.1:\d+ is lost \(not reached for 0.5 s"):
         make_hub(folder=tmp_path / "hub", crewed=Crewed(urls=["http://127.0.0.1:1"], secret=secret))

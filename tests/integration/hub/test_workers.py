@@ -13,10 +13,10 @@ from tests.golden.hub_run import HubRun
 from tests.golden.island import Case, Plan
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
-from torchtitan_diloco.config.own import CodecConfig
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.worker_process import Crewed
+from torchtitan_diloco.config.schema.diloco import CodecConfig
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.workers.process import Crewed
 
 SIZES = (1000, 300, 700, 50)
 PLAIN, INT8 = CodecConfig(), CodecConfig(wire="int8", error_feedback=True)

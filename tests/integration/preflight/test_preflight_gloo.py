@@ -16,7 +16,7 @@ import pytest
 from tests.helpers.blocked import closed, dropping, silent
 from tests.helpers.real_run import offline
 from tests.helpers.wan import emulated_wan, needs_root
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight import network
 from torchtitan_diloco.preflight.pair import Post
 

@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from tests.helpers.saved import steps_trained, train
-from torchtitan_diloco.checkpoint.choosing import Choice, choose
+from torchtitan_diloco.checkpoint.commit_marker import SEAL, UNFINISHED
 from torchtitan_diloco.checkpoint.outer import read_outer, write_outer
 from torchtitan_diloco.checkpoint.saving import Ranks
-from torchtitan_diloco.checkpoint.seal import SEAL, UNFINISHED
+from torchtitan_diloco.checkpoint.selection import Choice, choose
 from torchtitan_diloco.errors import UserError
 
 

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 
 from tests.helpers import islands, tiny
 from tests.helpers.events import events
-from torchtitan_diloco.checkpoint.manager import IslandCheckpointManager
+from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 EVERY, STEPS, POISONED_AT = 4, 16, 6

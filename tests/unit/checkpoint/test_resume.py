@@ -188,9 +188,9 @@ def test_one_that_is_past_its_last_step_has_nothing_to_train(tmp_path: Path) -> 
 def test_what_is_not_to_be_loaded_is_left_out_once(tmp_path: Path) -> None:
     loaded: list[set[str]] = []
     train(tmp_path, 4)
-    states_to_load = "torchtitan_diloco.checkpoint.manager.IslandCheckpointManager._states_to_load"
+    states_to_load = "torchtitan_diloco.titan.checkpoint_manager.IslandCheckpointManager._states_to_load"
     with pytest.MonkeyPatch.context() as patch:
-        from torchtitan_diloco.checkpoint.manager import IslandCheckpointManager
+        from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 
         original = IslandCheckpointManager._states_to_load
 

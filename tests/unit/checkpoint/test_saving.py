@@ -15,10 +15,10 @@ from tests.helpers.disks import fill, make, small_disk
 from tests.helpers.events import events
 from tests.helpers.saved import steps_trained, train
 from torchtitan_diloco.checkpoint import saving as saving_module
+from torchtitan_diloco.checkpoint.commit_marker import Seal, checkpoints, hashed, last_checkpoint, write_seal
+from torchtitan_diloco.checkpoint.disk_space import no_room
 from torchtitan_diloco.checkpoint.outer import OuterParts
-from torchtitan_diloco.checkpoint.room import no_room
 from torchtitan_diloco.checkpoint.saving import Ranks, Save, Saving
-from torchtitan_diloco.checkpoint.seal import Seal, checkpoints, hashed, last_checkpoint, write_seal
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.trainer import DiLoCoTrainer
 

@@ -3,11 +3,11 @@
 import json
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.seal import SEAL, Seal, write_seal
+from torchtitan_diloco.checkpoint.commit_marker import SEAL, Seal, write_seal
 from torchtitan_diloco.cli import EXIT_FAILED, EXIT_RESUMABLE
-from torchtitan_diloco.cli.local.launch import _exit_code
-from torchtitan_diloco.cli.local.supervisor import Island, Phase, Supervisor
-from torchtitan_diloco.cli.stop import StopRequests
+from torchtitan_diloco.launcher.launch import _exit_code
+from torchtitan_diloco.launcher.signals import StopRequests
+from torchtitan_diloco.launcher.supervisor import Island, Phase, Supervisor
 
 
 class ScriptedChild:

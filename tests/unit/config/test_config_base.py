@@ -9,40 +9,36 @@ from typing import Any
 import pytest
 
 from tests.helpers.light_cli import validate
-from torchtitan_diloco import cpu
+from torchtitan_diloco.titan import cpu
 
 cpu.install()
 
 from torchtitan.trainer import Trainer  # noqa: E402
 
-from torchtitan_diloco.config import upstream, upstream_names  # noqa: E402
 from torchtitan_diloco.config.load import ConfigError, load_config, to_toml  # noqa: E402
-from torchtitan_diloco.config.translate import trainer_config  # noqa: E402
-from torchtitan_diloco.config.upstream import bases  # noqa: E402
-from torchtitan_diloco.config.upstream_names import TEXT_MODELS  # noqa: E402
-from torchtitan_diloco.config.upstream_table import (  # noqa: E402
-    base_config,
-    make_table,
-    without_hardware,
-)
+from torchtitan_diloco.config.schema import catalog, titan_names  # noqa: E402
+from torchtitan_diloco.config.schema.catalog import bases  # noqa: E402
+from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS  # noqa: E402
 from torchtitan_diloco.errors import UserError  # noqa: E402
+from torchtitan_diloco.titan.generate_catalog import base_config, make_table, without_hardware
+from torchtitan_diloco.titan.translate import trainer_config  # noqa: E402
 
 REPLACED = {"dataloader", "checkpoint", "metrics", "dump_folder"}
 """What a run of ours has of its own: loader, checkpointer, metrics, and the island's folder."""
 
 
 def test_the_table_is_what_the_installed_torchtitan_says() -> None:
-    """If this fails: python -m torchtitan_diloco.config.upstream_table"""
-    assert json.loads(upstream.TABLE.read_text()) == json.loads(json.dumps(make_table()))
+    """If this fails: python -m torchtitan_diloco.titan.generate_catalog"""
+    assert json.loads(catalog.TABLE.read_text()) == json.loads(json.dumps(make_table()))
 
 
 def test_the_names_that_validate_knows_are_those_that_torchtitan_and_torch_take() -> None:
     from torch.distributed.pipelining.schedules import get_schedule_class
     from torchtitan.hf_datasets.text_datasets import DATASETS
 
-    assert set(upstream_names.DATASETS) == set(DATASETS)
-    assert DATASETS["c4_test"].path == upstream_names.TEST_SET
-    with pytest.raises(ValueError, match=re.escape(str(list(upstream_names.PIPELINE_SCHEDULES)))):
+    assert set(titan_names.DATASETS) == set(DATASETS)
+    assert DATASETS["c4_test"].path == titan_names.TEST_SET
+    with pytest.raises(ValueError, match=re.escape(str(list(titan_names.PIPELINE_SCHEDULES)))):
         get_schedule_class("none of them")
 
 
@@ -70,7 +66,7 @@ def loaded(tmp_path: Path, base: str, rest: str = "", *overrides: str) -> Any:
 def assets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every tokenizer that the functions name, since a start refuses one that is not there."""
     monkeypatch.chdir(tmp_path)
-    table = json.loads(upstream.TABLE.read_text())["bases"]
+    table = json.loads(catalog.TABLE.read_text())["bases"]
     for folder in {values["model.hf_assets_path"] for values in table.values()}:
         Path(folder).mkdir(parents=True)
         (Path(folder) / "tokenizer.json").write_text("{}")
@@ -168,12 +164,12 @@ def test_several_parameter_groups_stay_or_are_refused_but_are_never_flattened(tm
 
 def test_another_torchtitan_is_asked_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.metadata.version", lambda _: "0.3.7")
-    upstream._table.cache_clear()
+    catalog._table.cache_clear()
     try:
         assert loaded(tmp_path, "qwen3.qwen3_14b").config.training.steps == 3000
-        assert upstream._table()["torchtitan"] == "0.3.7"
+        assert catalog._table()["torchtitan"] == "0.3.7"
     finally:
-        upstream._table.cache_clear()
+        catalog._table.cache_clear()
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.config.fields import get, items, keys, kinds, sections
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
-from torchtitan_diloco.config.rules import RANGES, broken_ranges, broken_relations
-from torchtitan_diloco.config.schema import DataSource, RunConfig
+from torchtitan_diloco.config.schema.fields import get, items, keys, kinds, sections
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.validation.rules import RANGES, broken_ranges, broken_relations
 from torchtitan_diloco.errors import UserError
 
 

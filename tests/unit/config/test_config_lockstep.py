@@ -7,13 +7,13 @@ import pytest
 from tests.helpers.config_values import changed
 from tests.helpers.mistakes import problems
 from torchtitan_diloco.cli import run
-from torchtitan_diloco.config.agreement import agreement, lockstep_agreement
-from torchtitan_diloco.config.fields import get, keys, put
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.overrides import parse_overrides
-from torchtitan_diloco.config.rules import broken_relations
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.parsing.overrides import parse_overrides
+from torchtitan_diloco.config.schema.fields import get, keys, put
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.timeouts import timeouts
+from torchtitan_diloco.config.validation.consistency import agreement, lockstep_agreement
+from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import UserError
 
 REPO = Path(__file__).parents[3]

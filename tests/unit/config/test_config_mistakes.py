@@ -9,7 +9,7 @@ import tomli_w
 from tests.helpers.light_cli import validate
 from tests.helpers.mistakes import problems
 from torchtitan_diloco.config.load import ConfigError, load_config
-from torchtitan_diloco.config.retired import HARMLESS, RETIRED
+from torchtitan_diloco.config.schema.legacy import HARMLESS, RETIRED
 
 ONE_MISTAKE = {
     "typo in a key": (

@@ -9,11 +9,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.helpers.config_values import TEXT, changed, configs, toml_values
-from torchtitan_diloco.config import ranges
-from torchtitan_diloco.config.fields import get, keys, put, sections
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config, to_toml
-from torchtitan_diloco.config.rules import broken_ranges, broken_relations
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.fields import get, keys, put, sections
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.validation import ranges
+from torchtitan_diloco.config.validation.rules import broken_ranges, broken_relations
 
 
 def attempt(file: Path, *overrides: str) -> tuple[Resolved | None, list[str]]:

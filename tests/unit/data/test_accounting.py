@@ -11,8 +11,8 @@ from tests.helpers.schedules import Feed, Sample, Schedule, source
 from torchtitan_diloco.data.audit import Account, Report, audit
 from torchtitan_diloco.data.ledger import LEDGER, READING, Ledger, read_ledger, read_reading
 from torchtitan_diloco.exchange.memory import Boundary, Fate
-from torchtitan_diloco.exchange.messages import Confirm
-from torchtitan_diloco.semi_sync.none import NoSync
+from torchtitan_diloco.exchange.peer.messages import Confirm
+from torchtitan_diloco.semi_sync.methods.none import NoSync
 
 
 def test_fr_52_nothing_is_lost_or_repeated_while_an_island_is_away(tmp_path: Path) -> None:

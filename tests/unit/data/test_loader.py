@@ -12,13 +12,13 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from tests.helpers.documents import numbered_documents
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.own import DataSource
+from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.configure import trainer_config
-from torchtitan_diloco.data.loader import CorpusDataLoader
 from torchtitan_diloco.data.order import permute
 from torchtitan_diloco.data.prepare import prepare
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.shares import share_of
+from torchtitan_diloco.outer.data_assignment import share_of
+from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 
 SEQ_LEN, BATCH = 8, 3
 

@@ -8,9 +8,9 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from tests.helpers.documents import numbered_documents
 from tests.helpers.saved import train
-from torchtitan_diloco.config.own import DataSource
-from torchtitan_diloco.data.loader import CorpusDataLoader
+from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.prepare import prepare
+from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
 

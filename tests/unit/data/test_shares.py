@@ -9,8 +9,16 @@ from hypothesis import strategies as st
 
 from tests.helpers.schedules import source
 from torchtitan_diloco.data.mixture import Mixture
-from torchtitan_diloco.outer.policy import Header, call_roll
-from torchtitan_diloco.outer.shares import compact, expand, lasting_share, owners, share_of, split, stream
+from torchtitan_diloco.outer.data_assignment import (
+    compact,
+    expand,
+    lasting_share,
+    owners,
+    share_of,
+    split,
+    stream,
+)
+from torchtitan_diloco.outer.quorum import Header, call_roll
 
 HOLDS = {"a": "0-63"}
 

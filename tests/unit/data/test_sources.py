@@ -11,7 +11,7 @@ import pytest
 from tests.helpers.documents import numbered_documents
 from tests.helpers.megatron import CODES, some_documents, write_megatron
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.config.own import DataSource
+from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data import stamp
 from torchtitan_diloco.data.prepare import prepare
 from torchtitan_diloco.data.samples import open_samples, source_digest

@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from torchtitan_diloco.exchange.chunks import Chunks, Unreachable
+from torchtitan_diloco.net.chunks import Chunks, Unreachable
 
 KIB, MIB = 1 << 10, 1 << 20
 

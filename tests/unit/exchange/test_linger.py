@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchtitan_diloco.exchange import gloo
-from torchtitan_diloco.exchange.gloo import GlooTransport
-from torchtitan_diloco.semi_sync import assembly
-from torchtitan_diloco.semi_sync.assembly import Assembly
+from torchtitan_diloco.exchange.gloo import transport as gloo
+from torchtitan_diloco.exchange.gloo.transport import GlooTransport
+from torchtitan_diloco.semi_sync.sync import quorum
+from torchtitan_diloco.semi_sync.sync.quorum import Assembly
 
 SAID = "this island has finished; it waits, at most 0.3 s, for islands [1], which have not"
 
@@ -16,7 +16,7 @@ SAID = "this island has finished; it waits, at most 0.3 s, for islands [1], whic
 @pytest.fixture(autouse=True)
 def short(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(gloo, "LINGER_S", 0.3)
-    monkeypatch.setattr(assembly, "LINGER_S", 0.3)
+    monkeypatch.setattr(quorum, "LINGER_S", 0.3)
     caplog.set_level(logging.INFO)
 
 

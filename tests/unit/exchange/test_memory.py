@@ -1,9 +1,9 @@
 """The simulated network's membership."""
 
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
-from torchtitan_diloco.exchange.protocol import SlotProtocol
-from torchtitan_diloco.outer.merge import Merged
-from torchtitan_diloco.outer.policy import Member
+from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
+from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.quorum import Member
 
 
 def test_nobody_goes_back_to_a_membership_that_another_has_replaced() -> None:

@@ -17,15 +17,19 @@ from tests.helpers.collector import gc_disabled
 from tests.helpers.hub_islands import RUN, HubIsland
 from tests.integration.exchange.conftest import serve
 from tests.integration.exchange.test_gloo_transport import Gateway, leave, together
-from torchtitan_diloco.config.own import LighthouseConfig, TransportConfig
+from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange import chunks, control, deadline, entry, hub_link, taking
-from torchtitan_diloco.hub import service
-from torchtitan_diloco.hub.bulk import chunk_of
-from torchtitan_diloco.hub.dial import AcyclicClient
-from torchtitan_diloco.hub.rules import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.upload import Upload
+from torchtitan_diloco.exchange import deadline
+from torchtitan_diloco.exchange import heal as taking
+from torchtitan_diloco.exchange.gloo import control_plane, rendezvous
+from torchtitan_diloco.exchange.hub_client import http
+from torchtitan_diloco.hub.core.timeouts import Rules
+from torchtitan_diloco.hub.http import routes
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.net import chunks
+from torchtitan_diloco.net.http_body import chunk_of
+from torchtitan_diloco.net.http_client import AcyclicClient
+from torchtitan_diloco.net.receive_buffer import Upload
 
 
 class Download:
@@ -55,15 +59,15 @@ def lighthouse() -> Iterator[LighthouseConfig]:
 def download(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Download]:
     download = Download()
     clock = SimpleNamespace(monotonic=download.monotonic, time=time.time, sleep=time.sleep)
-    monkeypatch.setattr("torchtitan_diloco.exchange.hub.time", clock)
-    for module in (deadline, entry, control):
+    monkeypatch.setattr("torchtitan_diloco.exchange.hub_client.transport.time", clock)
+    for module in (deadline, rendezvous, control_plane):
         monkeypatch.setattr(module, "time", clock)
-    for module in (control, service):
+    for module in (control_plane, routes):
         monkeypatch.setattr(module, "chunk_of", download.serve)
     monkeypatch.setattr(chunks, "CHUNK", 500)
     monkeypatch.setattr(chunks, "SMALLEST_CHUNK", 500)
-    monkeypatch.setattr(control, "STREAMS", 1)
-    monkeypatch.setattr(hub_link, "is_direct", lambda: request.param == "hub-urllib3")
+    monkeypatch.setattr(control_plane, "STREAMS", 1)
+    monkeypatch.setattr(http, "is_direct", lambda: request.param == "hub-urllib3")
     with ExitStack() as stack:
         if request.param == "gloo":
             config = request.getfixturevalue("lighthouse")

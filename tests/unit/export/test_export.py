@@ -20,23 +20,23 @@ from torchtitan.models.llama3.state_dict_adapter import Llama3StateDictAdapter
 from torchtitan.protocols.model_spec import ModelSpec
 
 from tests.helpers import layouts, tiny
-from torchtitan_diloco import cli, cpu
+from torchtitan_diloco import cli
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint import warm_start
-from torchtitan_diloco.checkpoint.manager import IslandCheckpointManager
+from torchtitan_diloco.checkpoint.commit_marker import SEAL, Files, Seal, hashed, step_of, write_seal
 from torchtitan_diloco.checkpoint.outer import write_outer
-from torchtitan_diloco.checkpoint.seal import SEAL, Files, Seal, hashed, step_of, write_seal
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.model import run_model
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export import formats
 from torchtitan_diloco.export.model import BlankModel
 from torchtitan_diloco.island.parameters import canonical_tensors, local_part
 from torchtitan_diloco.outer.fragments import fingerprint
-from torchtitan_diloco.outer.optimizer import OuterSGD
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync.fragments import partition
+from torchtitan_diloco.semi_sync.partition import partition
+from torchtitan_diloco.titan import cpu, warm_start
+from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.model import run_model
 
 MODELS = ["llama3", "qwen3"]
 

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.hub_words import Talker, a_hub, a_run, commit, merge, terms_of
-from torchtitan_diloco.hub.hub import Hub
-from torchtitan_diloco.hub.refusal import Refusal
-from torchtitan_diloco.hub.store import FileStore
+from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.storage.store import FileStore
+from torchtitan_diloco.net.errors import Refusal
 from torchtitan_diloco.outer.amendments import LR, SYNC_EVERY, Amendment
-from torchtitan_diloco.outer.policy import Header
+from torchtitan_diloco.outer.quorum import Header
 
 ASKED = {"1-a": {SYNC_EVERY: [4, 2000], LR: [0.7, 0.1]}}
 AGREED = Amendment("1-a", 2, ASKED["1-a"])  # there are two fragments

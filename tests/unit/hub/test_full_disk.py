@@ -12,12 +12,12 @@ import torch
 from tests.helpers.hub_islands import RUN, HubIsland
 from tests.helpers.hub_words import a_hub, a_run, commit
 from tests.helpers.killed import kill
-from torchtitan_diloco.cli.local import server as local
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.hub import Rules
-from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.slot import Record
-from torchtitan_diloco.hub.store import FileStore
+from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.storage.store import FileStore
+from torchtitan_diloco.launcher import server as local
+from torchtitan_diloco.net.hub_messages import Record
 
 SENTENCE = r"^syncer\.dir: cannot write .*: the disk is full; free some space or set syncer\.dir to a writable folder$"
 

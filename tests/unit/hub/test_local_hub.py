@@ -4,12 +4,12 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.cli.local import server
-from torchtitan_diloco.cli.local.meeting import meeting_place
 from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.launcher import server
+from torchtitan_diloco.launcher.rendezvous import meeting_place
 
 
 def test_it_uses_neither_certificate_nor_tokens(tmp_path: Path) -> None:

@@ -8,8 +8,8 @@ from torch import nn
 from tests.helpers import layouts
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.island.layout import Report
 from torchtitan_diloco.island.parameters import IslandParameters
+from torchtitan_diloco.island.sharding import Report
 
 
 @pytest.fixture(scope="module")

@@ -10,10 +10,10 @@ import torch
 
 from tests.helpers.codec_forms import by_loops, by_torch
 from tests.helpers.codecs import gaussian
-from torchtitan_diloco.outer import compiled
 from torchtitan_diloco.outer.codec import make_codec
 from torchtitan_diloco.outer.codec.registry import Rounding
-from torchtitan_diloco.outer.compiled import warm_up
+from torchtitan_diloco.outer.kernels import jit
+from torchtitan_diloco.outer.kernels.jit import warm_up
 
 NUMEL = 20_001
 WIRES = ["int8", "fp4_e3m0"]
@@ -66,9 +66,9 @@ def test_loops_take_no_memory(wire, monkeypatch):
 @pytest.fixture
 def anew(monkeypatch):
     """As in a process that has encoded nothing yet."""
-    monkeypatch.setattr(compiled, "_wanted", {})
-    monkeypatch.delitem(sys.modules, "torchtitan_diloco.outer.loops", raising=False)
-    monkeypatch.delattr("torchtitan_diloco.outer.loops", raising=False)
+    monkeypatch.setattr(jit, "_wanted", {})
+    monkeypatch.delitem(sys.modules, "torchtitan_diloco.outer.kernels.numba_ops", raising=False)
+    monkeypatch.delattr("torchtitan_diloco.outer.kernels.numba_ops", raising=False)
 
 
 @pytest.mark.usefixtures("anew")
@@ -77,9 +77,9 @@ def test_without_numba_torch_does_it_and_says_so(wire, monkeypatch, caplog):
     expected = through(wire, gaussian(NUMEL))
     warm_up()
     assert through(wire, gaussian(NUMEL)) == expected
-    monkeypatch.setattr(compiled, "_wanted", {})
-    monkeypatch.delitem(sys.modules, "torchtitan_diloco.outer.loops")
-    monkeypatch.delattr("torchtitan_diloco.outer.loops")
+    monkeypatch.setattr(jit, "_wanted", {})
+    monkeypatch.delitem(sys.modules, "torchtitan_diloco.outer.kernels.numba_ops")
+    monkeypatch.delattr("torchtitan_diloco.outer.kernels.numba_ops")
     monkeypatch.setitem(sys.modules, "numba", None)
     with caplog.at_level(logging.INFO):
         make_codec(wire).prepare(NUMEL)
@@ -92,12 +92,12 @@ def test_without_numba_torch_does_it_and_says_so(wire, monkeypatch, caplog):
 def test_where_nothing_can_be_written_loops_are_compiled_for_the_process(monkeypatch):
     """As numba does it: it raises where it finds no folder for its files."""
     monkeypatch.setattr(numba.core.caching.CacheImpl, "_locator_classes", [])
-    assert compiled.want("encode_int8").result() is not None
+    assert jit.want("encode_int8").result() is not None
 
 
 def test_a_process_that_encodes_nothing_asks_for_no_loops(monkeypatch):
-    monkeypatch.setattr(compiled, "_wanted", {})
+    monkeypatch.setattr(jit, "_wanted", {})
     make_codec("fp32").prepare(NUMEL)
     make_codec("int8")
     warm_up()
-    assert compiled._wanted == {}
+    assert jit._wanted == {}

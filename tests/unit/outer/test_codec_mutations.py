@@ -11,7 +11,7 @@ from tests.helpers.codec_forms import by_torch, plant_in_loops
 from tests.helpers.codecs import awkward, check_wire, gaussian, heavy_tailed
 from tests.helpers.faults import Fault, plant
 from torchtitan_diloco.outer.codec import ErrorFeedback, make_codec, noise_seed
-from torchtitan_diloco.outer.optimizer import OuterSGD
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
 
 NUMEL = 20_001
 

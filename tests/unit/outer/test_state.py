@@ -3,8 +3,8 @@
 import torch
 
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.merge import Merged
-from torchtitan_diloco.outer.optimizer import OuterSGD
+from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.config.schema import IslandTable, RunConfig
-from torchtitan_diloco.config.translate import island_folder
-from torchtitan_diloco.island.lease import OVER, Lease
+from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
+from torchtitan_diloco.island.lifecycle.lease import OVER, Lease
 from torchtitan_diloco.preflight import node
 from torchtitan_diloco.preflight.job import job_rows
 from torchtitan_diloco.preflight.rows import Row, look

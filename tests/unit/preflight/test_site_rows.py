@@ -15,7 +15,7 @@ from torchtitan_diloco.cli import preflight
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.data.manifest import FORMAT_VERSION, Counts, FileRecord, Manifest, TokenizerRecord
 from torchtitan_diloco.data.tokenizer import tokenizer_sha256
-from torchtitan_diloco.preflight import room
+from torchtitan_diloco.preflight import disk_space
 from torchtitan_diloco.preflight.rows import Row
 from torchtitan_diloco.preflight.site import site_rows
 from torchtitan_diloco.sites.load import load_site
@@ -233,4 +233,4 @@ def test_lustres_quotas_count(
     )
     monkeypatch.setattr(os, "getuid", lambda: 1000)
     monkeypatch.setattr(Path, "stat", lambda self, **_: os.stat_result((0, 0, 0, 0, 1000, 1000, 0, 0, 0, 0)))
-    assert list(room.left_by_quota(tmp_path)) == [100 * 1024, 400 * 1024]
+    assert list(disk_space.left_by_quota(tmp_path)) == [100 * 1024, 400 * 1024]

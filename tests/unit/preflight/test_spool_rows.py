@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.preflight.network import network_rows
 from torchtitan_diloco.preflight.rows import Probe, Row, look

@@ -9,8 +9,8 @@ import torch
 
 from tests.golden.turns import TurnsTransport
 from tests.helpers.histories import BOTH, Learner, network, together
-from torchtitan_diloco.config.own import OuterConfig, SemiSyncConfig
-from torchtitan_diloco.exchange.messages import Outcome
+from torchtitan_diloco.config.schema.diloco import OuterConfig, SemiSyncConfig
+from torchtitan_diloco.exchange.transport import Outcome
 
 MEAN = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)
 

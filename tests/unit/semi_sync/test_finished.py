@@ -9,7 +9,7 @@ import torch
 
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers.pacer import Pacer
-from torchtitan_diloco.config.own import SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.exchange.transport import Hello, Joined

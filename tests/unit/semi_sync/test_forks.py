@@ -8,9 +8,9 @@ import torch
 
 from tests.helpers import event_schema
 from tests.helpers.histories import BOTH, Learner, go_on, network, sides_of_a_fork, together
+from torchtitan_diloco.checkpoint.commit_marker import Seal, write_seal
 from torchtitan_diloco.checkpoint.outer import read_outer
-from torchtitan_diloco.checkpoint.seal import Seal, write_seal
-from torchtitan_diloco.config.own import SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.state import OuterState
 

@@ -11,12 +11,12 @@ import torch
 
 from tests.helpers.methods import method_of
 from tests.unit.semi_sync.test_field_cases import Bare
-from torchtitan_diloco.config.own import SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
-from torchtitan_diloco.outer.merge import Merged
-from torchtitan_diloco.outer.values import whole
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.outer.kernels.flat_view import whole
+from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 SIZE = 6
 

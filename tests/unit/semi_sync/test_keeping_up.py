@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.histories import Learner, network
-from torchtitan_diloco.config.own import SemiSyncConfig
-from torchtitan_diloco.semi_sync import participant
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.semi_sync import outer_loop
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from torchtitan_diloco.semi_sync import participant
 def test_it_goes_on_beside_the_others_where_they_would_wait_long_for_what_it_makes_again(
     longest_s: float, others: int, steps: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(participant, "LAG_S", longest_s)
+    monkeypatch.setattr(outer_loop, "LAG_S", longest_s)
     turns = network()
     learner = Learner(0, tmp_path, turns, config=SemiSyncConfig(sync_every=10, num_islands=1))
     learner.join()

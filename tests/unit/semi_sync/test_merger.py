@@ -3,13 +3,13 @@
 import pytest
 import torch
 
-from torchtitan_diloco.config.own import CodecConfig, MergeConfig
+from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
 from torchtitan_diloco.outer.codec import make_codec
 from torchtitan_diloco.outer.fragments import TensorSpec, balanced
-from torchtitan_diloco.outer.merge import Contribution
-from torchtitan_diloco.outer.slices import Division
-from torchtitan_diloco.outer.values import Flat
-from torchtitan_diloco.semi_sync.wire import Wire
+from torchtitan_diloco.outer.kernels.flat_view import Flat
+from torchtitan_diloco.outer.merge.mean import Contribution
+from torchtitan_diloco.outer.merge.slices import Division
+from torchtitan_diloco.semi_sync.compression import Wire
 
 ISLANDS = 5
 FRAGMENTS = balanced([TensorSpec("w", (500,), torch.float32), TensorSpec("b", (500,), torch.float32)], 2)

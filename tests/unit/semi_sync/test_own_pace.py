@@ -13,9 +13,9 @@ from tests.golden.compare import rounds
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers.methods import method_of
 from tests.helpers.pacer import Pacer
-from torchtitan_diloco.config.own import MergeConfig, SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import MergeConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.memory import BULK_TIMEOUT_S, MemoryNet, MemoryTransport
-from torchtitan_diloco.semi_sync.diloco import DiLoCo
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 STEPS = 40  # of run progress
 CONFIG = SemiSyncConfig(sync_every=10, num_islands=2)

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from tests.helpers.histories import BOTH, Learner, network, together
-from torchtitan_diloco.config.own import OuterConfig, SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import OuterConfig, SemiSyncConfig
 
 MEAN = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)
 

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.histories import Learner, network
-from torchtitan_diloco.config.own import SemiSyncConfig
-from torchtitan_diloco.semi_sync import participant
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.semi_sync import outer_loop
 
 
 def test_a_late_island_logs_the_steps_it_skips(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(participant, "LAG_S", 0.0)
+    monkeypatch.setattr(outer_loop, "LAG_S", 0.0)
     learner = Learner(0, tmp_path, network(), config=SemiSyncConfig(sync_every=10, num_islands=1))
     learner.join()
     monkeypatch.setattr(learner.transport, "reached", lambda: 6)

@@ -6,12 +6,12 @@ import pytest
 
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers.pacer import Pacer
-from torchtitan_diloco.config.own import SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.exchange.transport import Hello, Joined
 from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync import participant
+from torchtitan_diloco.semi_sync import outer_loop
 
 
 def test_versions_that_would_compute_other_bits_differ_in_a_setting_that_says_so(
@@ -27,7 +27,7 @@ def test_versions_that_would_compute_other_bits_differ_in_a_setting_that_says_so
 
     turns = Turns(MemoryNet())
     for number, arithmetic in enumerate((1, 1, 2)):
-        monkeypatch.setattr(participant, "ARITHMETIC", arithmetic)
+        monkeypatch.setattr(outer_loop, "ARITHMETIC", arithmetic)
         config = SemiSyncConfig(sync_every=2, num_islands=3)
         Pacer(number, turns, tmp_path, config, steps=8, transport=Listening).method.join(0)
     same, other = (differences(hellos[0].settings, hello.settings, ()) for hello in hellos[1:])

@@ -11,7 +11,7 @@ from torch import nn
 
 from tests.helpers import event_schema
 from tests.helpers.methods import method_of
-from torchtitan_diloco.config.own import SemiSyncConfig
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.semi_sync import waiting
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.config.slurm_time import seconds
+from torchtitan_diloco.config.parsing.times import seconds
 from torchtitan_diloco.sites import load_site, site_here
 from torchtitan_diloco.sites.load import CONFIDENCE, SHIPPED
 

@@ -8,8 +8,8 @@ import pytest
 import tomli_w
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.config.fields import kinds
-from torchtitan_diloco.config.schema import SlurmConfig
+from torchtitan_diloco.config.schema.fields import kinds
+from torchtitan_diloco.config.schema.run import SlurmConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.sites.load import load_site
 from torchtitan_diloco.sites.schema import Site

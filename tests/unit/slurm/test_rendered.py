@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.sites import load_site, site_names
 from torchtitan_diloco.slurm import folders, nodes
 from torchtitan_diloco.slurm.job import job_name

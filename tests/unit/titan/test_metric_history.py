@@ -13,10 +13,10 @@ from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 from tests.helpers import islands, tiny
 from tests.helpers.saved import config_of, train
 from tests.helpers.text_data import numbered, text_options
-from torchtitan_diloco.island.validation import IslandValidator
 from torchtitan_diloco.observe.wandb_run import RUN_ID, wandb_variables
-from torchtitan_diloco.semi_sync import wiring
-from torchtitan_diloco.semi_sync.none import NoSync
+from torchtitan_diloco.semi_sync.methods.none import NoSync
+from torchtitan_diloco.titan import method_setup
+from torchtitan_diloco.titan.validation import IslandValidator
 
 
 @pytest.fixture(autouse=True)
@@ -54,7 +54,7 @@ def test_curves_stay_whole_when_a_heal_goes_back(log_freq: int, expected: list[i
 
 def test_wandb_ids_differ_by_run_island_and_rank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     found = [wandb_variables(tmp_path / folder, "job", 0, 2) for folder in "ab"]
-    monkeypatch.setenv(wiring.RUN_ID, "0123456789")
+    monkeypatch.setenv(method_setup.RUN_ID, "0123456789")
     found += [wandb_variables(tmp_path / str(i), "job", i, 2, rank) for i in (0, 1) for rank in (0, 1)]
     assert len({variables["WANDB_RUN_ID"] for variables in found}) == 6
     assert [variables["WANDB_RUN_GROUP"] for variables in found] == 2 * ["job"] + 4 * ["job-01234567"]

@@ -10,7 +10,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torchtitan.components.optimizer import default_adamw
 
 from tests.helpers.saved import train
-from torchtitan_diloco.semi_sync.none import NoSync
+from torchtitan_diloco.semi_sync.methods.none import NoSync
 
 CONSTANT = {"lr_scheduler.min_lr_factor": 1.0}
 

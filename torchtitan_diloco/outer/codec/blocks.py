@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from torchtitan_diloco.outer.codec.codec import Codec
-from torchtitan_diloco.outer.names import LARGEST_BLOCK
+from torchtitan_diloco.outer.registry import LARGEST_BLOCK
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,8 @@ from itertools import accumulate
 
 import torch
 
-from torchtitan_diloco.outer.pieces import PIECE
-from torchtitan_diloco.outer.values import Values
+from torchtitan_diloco.outer.kernels.flat_view import Values
+from torchtitan_diloco.outer.kernels.tiles import PIECE
 
 CACHED_VALUES = PIECE
 """Values a CPU works on at a time."""

@@ -4,7 +4,7 @@ import torch
 
 from torchtitan_diloco.outer.codec.codec import Kernel, Wire
 from torchtitan_diloco.outer.codec.noise import STEP
-from torchtitan_diloco.outer.compiled import MOST_THREADS, Loop, want
+from torchtitan_diloco.outer.kernels.jit import MOST_THREADS, Loop, want
 
 
 def compiled(kernel: Kernel, wire: str, block: int, stochastic: bool, device: torch.device) -> Kernel:

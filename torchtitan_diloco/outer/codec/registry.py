@@ -8,7 +8,7 @@ from torchtitan_diloco.outer.codec.fp4 import Fp4E3M0
 from torchtitan_diloco.outer.codec.integer import Int4, Int8
 from torchtitan_diloco.outer.codec.plain import BFloat16, Float32
 from torchtitan_diloco.outer.codec.topk import TopK
-from torchtitan_diloco.outer.names import WIRE, WIRE_SETTINGS, add, load_declared
+from torchtitan_diloco.outer.registry import WIRE, WIRE_SETTINGS, add, load_declared
 
 Rounding = Literal["nearest", "stochastic"]
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import torch
 
 from torchtitan_diloco.outer.codec.codec import Codec, Plan, check_flat
-from torchtitan_diloco.outer.values import Values
+from torchtitan_diloco.outer.kernels.flat_view import Values
 
 
 @dataclass(frozen=True, slots=True)

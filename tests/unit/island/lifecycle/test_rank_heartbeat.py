@@ -1,0 +1,51 @@
+"""One rank of an island stands still: the gateway knows within a second, and when it is over; a rank that ends does not."""
+
+import threading
+import time
+
+import pytest
+import torch.distributed as dist
+
+from tests.helpers.gateway_process import until
+from torchtitan_diloco.island.lifecycle import rank_heartbeat
+from torchtitan_diloco.island.lifecycle.rank_heartbeat import RollCall
+
+SIZE = 3
+
+
+class Rank:
+    """Its connection, through which nothing goes while it stands still."""
+
+    def __init__(self, port: int, number: int) -> None:
+        self.store = dist.TCPStore("127.0.0.1", port, is_master=False)
+        self.runs = threading.Event()
+        self.runs.set()
+        self.roll = RollCall(number, SIZE, self)  # type: ignore[arg-type]
+
+    def set(self, key: str, value: str) -> None:
+        self.runs.wait()
+        self.store.set(key, value)
+
+    def multi_get(self, keys: list[str]) -> list[bytes]:
+        return self.store.multi_get(keys)
+
+
+@pytest.mark.parametrize("victim", [1, 2])
+def test_the_gateway_knows_of_a_rank_that_stands_still(victim: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rank_heartbeat, "BEAT_S", 0.05)
+    monkeypatch.setattr(rank_heartbeat, "MISSED", 20)
+    server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    ranks = [Rank(server.port, number) for number in range(SIZE)]
+    gateway = ranks[0].roll
+    for rank in ranks:
+        rank.roll.start()
+    assert gateway.awake()
+    ranks[victim].runs.clear()
+    until("a rank that stands still", lambda: not gateway.awake(), 20)
+    ranks[victim].runs.set()
+    until("all ranks awake", gateway.awake, 20)
+    for rank in ranks[1:]:
+        rank.roll.leave()
+    time.sleep(1.5)  # longer than any of them may be silent
+    assert gateway.awake()
+    gateway.leave()

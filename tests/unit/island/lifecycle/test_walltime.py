@@ -1,0 +1,133 @@
+"""An island knows when its job ends, and leaves early enough to save."""
+
+import json
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from torchtitan_diloco.config.schema.diloco import WalltimeConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag
+from torchtitan_diloco.island.lifecycle.walltime import Walltime
+
+START = 1_800_000_000.0
+
+
+class Clock:
+    """now: epoch seconds."""
+
+    def __init__(self) -> None:
+        self.now = START
+
+    def __call__(self) -> float:
+        return self.now
+
+
+def walltime(
+    folder: Path, environment: dict[str, str] | None = None, asked: float | None = None, **settings: Any
+) -> tuple[Walltime, Clock]:
+    clock = Clock()
+    config = WalltimeConfig(**settings)
+    return Walltime(config, folder, environment or {}, clock, lambda job: asked), clock
+
+
+def leaves_at(limit: Walltime, clock: Clock, exchange: bool = False) -> float:
+    """Seconds from the start to the moment from which on the island has to leave."""
+    low, high = 0.0, 1e6
+    while high - low > 0.01:
+        clock.now = START + (low + high) / 2
+        low, high = (low, clock.now - START) if limit.due(exchange) else (clock.now - START, high)
+    return high
+
+
+@pytest.mark.parametrize(
+    "environment, settings",
+    [
+        ({}, {"end": str(int(START + 3600))}),
+        ({"SLURM_JOB_START_TIME": str(int(START))}, {"minutes": 60.0}),
+        ({"SLURM_JOB_END_TIME": str(int(START + 3600))}, {}),
+    ],
+    ids=["end", "minutes", "slurm"],
+)
+def test_the_island_leaves_the_margin_before_the_end(
+    tmp_path: Path, environment: dict[str, str], settings: dict[str, Any]
+) -> None:
+    limit, clock = walltime(tmp_path, environment, margin_s=100.0, **settings)
+    assert leaves_at(limit, clock) == pytest.approx(3500, abs=0.1)
+
+
+def test_without_a_known_end_only_a_signal_makes_it_leave(tmp_path: Path) -> None:
+    limit, clock = walltime(tmp_path)
+    clock.now += 1e9
+    assert limit.due(True) == ""
+
+
+def test_slurm_is_asked_where_it_has_not_said_the_end(tmp_path: Path) -> None:
+    """Slurm 22.05 sets no SLURM_JOB_END_TIME."""
+    limit, _ = walltime(tmp_path, {"SLURM_JOB_ID": "7"}, asked=START + 50, margin_s=100.0)
+    deadline = time.monotonic() + 30
+    while not (why := limit.due(False)):  # the answer comes in a thread
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    assert "(Slurm)" in why
+
+
+def test_the_margin_follows_what_saving_has_taken_in_earlier_starts_too(tmp_path: Path) -> None:
+    events = [
+        {"event": "checkpoint", "step": 1, "durable": True, "seconds": 40.0},
+        {"event": "inner", "t": START, "step": 2, "seconds": 2.0},
+        {"event": "round", "round": 1, "exchange_s": 30.0},
+    ]
+    (tmp_path / "events.jsonl").write_text("".join(json.dumps(event) + "\n" for event in events))
+    limit, clock = walltime(tmp_path, end=str(int(START + 3600)), slack_s=10.0)
+    assert leaves_at(limit, clock) == pytest.approx(3600 - 2 * 40 - 2 - 10, abs=0.1)
+    assert leaves_at(limit, clock, exchange=True) == pytest.approx(3600 - 2 * 40 - 2 - 10 - 30, abs=0.1)
+    limit.learn({"event": "checkpoint", "durable": True, "seconds": 100.0})
+    assert leaves_at(limit, clock) == pytest.approx(3600 - 2 * 100 - 2 - 10, abs=0.1)
+
+
+def test_an_end_that_is_over_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"walltime\.end = .* is over; give the end of this job"):
+        walltime(tmp_path, end=str(int(START - 1)))
+
+
+@pytest.mark.parametrize(
+    "environment, settings, setting",
+    [
+        ({}, {"minutes": 0.9}, "slack_s"),
+        ({}, {"minutes": 0.9, "margin_s": 60.0}, "margin_s"),
+        (
+            {"SLURM_JOB_START_TIME": str(int(START - 4)), "SLURM_JOB_END_TIME": str(int(START + 50))},
+            {},
+            "slack_s",
+        ),
+    ],
+)
+def test_a_job_that_could_only_save_and_leave_is_refused(
+    tmp_path: Path, environment: dict[str, str], settings: dict[str, Any], setting: str
+) -> None:
+    words = rf"^walltime\.{setting}: the whole job lasts 54 s .*; give it more time, or lower walltime\.{setting}$"
+    with pytest.raises(UserError, match=words):
+        walltime(tmp_path, environment, **settings)
+
+
+def test_one_that_starts_late_in_its_job_leaves_and_is_not_refused(tmp_path: Path) -> None:
+    environment = {
+        "SLURM_JOB_START_TIME": str(int(START - 3600)),
+        "SLURM_JOB_END_TIME": str(int(START + 30)),
+    }
+    for settings in ({}, {"minutes": 60.5}, {"end": str(int(START + 30))}):
+        limit, _ = walltime(tmp_path, environment, **settings)
+        assert "the job ends at" in limit.due(False)
+
+
+def test_the_deadline_is_a_reason_to_stop_like_a_signal(tmp_path: Path) -> None:
+    limit, clock = walltime(tmp_path, end=str(int(START + 3600)), margin_s=100.0)
+    flag = DrainFlag()
+    flag.due, flag.doing = limit.due, "inner step"
+    assert not flag.is_set()
+    clock.now += 3550
+    assert flag.is_set()
+    assert "the job ends at" in flag.reason and flag.phase == "inner step"

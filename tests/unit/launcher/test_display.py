@@ -1,0 +1,59 @@
+"""Words of the tables."""
+
+import io
+from pathlib import Path
+
+import pytest
+from rich.console import Console
+
+from torchtitan_diloco.launcher.display import View, print_closing
+from torchtitan_diloco.launcher.supervisor import Island, Phase
+from torchtitan_diloco.observe.reading import anchor_agreement
+
+
+@pytest.mark.parametrize(
+    ("slots", "said"),
+    [
+        ([range(6), range(6)], "anchors are equal at slot 5\n"),
+        ([range(6), range(8)], "anchors are equal at slot 5, the last that all of them hold\n"),
+        (
+            [range(6), range(6), range(0)],
+            "anchors are equal at slot 5, the last that islands 0, 1 hold\n",
+        ),
+    ],
+)
+def test_equal_anchors_are_not_said_of_islands_that_ended_elsewhere(
+    slots: list[range], said: str, tmp_path: Path
+) -> None:
+    islands = [Island(i, 1, tmp_path / f"island-{i}") for i in range(len(slots))]
+    for island, committed in zip(islands, slots, strict=True):
+        island.figures.digests = {slot: f"digest of {slot}" for slot in committed}
+    agreement = anchor_agreement({island.number: island.figures for island in islands})
+    print_closing(Console(file=(out := io.StringIO()), width=110), islands, agreement, tmp_path)
+    assert said in out.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("after_s", "more", "said"),
+    [
+        (15.0, [], "island 0 running: step 2/9, loss 1.0000, 50 tokens/s"),
+        (17.0, [], "island 0 silent 17 s: step 2/9, loss 1.0000, - tokens/s"),
+        (17.0, [{"event": "waiting", "t": 103.0, "for": [1], "why": "slot 3"}], "island 0 running: step 2/9"),
+        (17.0, [{"event": "start", "t": 110.0}], "island 0 running: step 2/9"),
+    ],
+    ids=["not for long", "frozen", "waits for others", "started again"],
+)
+def test_an_island_that_makes_no_steps_and_does_not_say_why_is_called_silent(
+    after_s: float, more: list[dict[str, object]], said: str, tmp_path: Path
+) -> None:
+    island = Island(0, 1, tmp_path, phase=Phase.RUNNING)
+    steps = [
+        {"event": "inner", "t": 100.0 + 2 * i, "step": i + 1, "loss": 1.0, "tokens": 100, "seconds": 2.0}
+        for i in range(2)
+    ]
+    island.figures.add([*steps, *more])
+    now = iter([0.0, 0.0, 102.0 + after_s])
+    out = io.StringIO()
+    clock = lambda: next(now, 102.0 + after_s)
+    View(Console(file=out, width=200), [island], header="", steps={0: 9}, now=clock).refresh()
+    assert said in out.getvalue()

@@ -1,0 +1,287 @@
+"""Keep released import paths and names working after modules move or names change.
+
+An import hook serves the tables below. It imports nothing until an old path or name is used. Paths are relative to the
+package.
+"""
+
+import importlib
+import sys
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import CodeType, ModuleType
+from typing import Any
+
+PREFIX = "torchtitan_diloco."
+
+MOVED: dict[str, tuple[str, ...]] = {
+    "checkpoint.choosing": ("checkpoint.selection",),
+    "checkpoint.manager": ("titan.checkpoint_manager",),
+    "checkpoint.room": ("checkpoint.disk_space",),
+    "checkpoint.seal": ("checkpoint.commit_marker",),
+    "checkpoint.warm_start": ("titan.warm_start",),
+    "cli": ("errors",),
+    "cli.chaos": (),
+    "cli.chaos.kinds": ("launcher.chaos.kinds",),
+    "cli.chaos.levers": ("launcher.chaos.injector",),
+    "cli.chaos.plan": ("launcher.chaos.plan",),
+    "cli.chaos.wire": ("launcher.chaos.proxy",),
+    "cli.hub_folder": ("hub.storage.ownership",),
+    "cli.lighthouse": ("launcher.checks",),
+    "cli.local": ("launcher",),
+    "cli.local.checks": ("launcher.checks",),
+    "cli.local.command": ("launcher.command",),
+    "cli.local.earlier": ("launcher.resume",),
+    "cli.local.folder": ("launcher.folder",),
+    "cli.local.launch": ("launcher.launch",),
+    "cli.local.meeting": ("launcher.rendezvous",),
+    "cli.local.processes": ("launcher.processes",),
+    "cli.local.server": ("launcher.server",),
+    "cli.local.supervisor": ("launcher.supervisor",),
+    "cli.local.table": ("launcher.display",),
+    "cli.output": ("cli.stdio",),
+    "cli.port_file": ("net.port_file",),
+    "cli.stop": ("launcher.signals",),
+    "cli.validate": ("config.dump",),
+    "config.agreement": ("config.validation.consistency",),
+    "config.deferred": ("config.parsing.deferred",),
+    "config.dialect": ("config.schema.titan",),
+    "config.dialect_quantize": ("config.schema.quantize",),
+    "config.dialect_watch": ("config.schema.monitoring",),
+    "config.fault_tolerance": ("config.parsing.fault_tolerance",),
+    "config.fields": ("config.schema.fields",),
+    "config.islands": ("config.parsing.islands",),
+    "config.layers": ("config.parsing.layers",),
+    "config.model": ("titan.model",),
+    "config.moments": ("config.parsing.times",),
+    "config.names": ("config.parsing.suggestions",),
+    "config.notes": ("config.validation.warnings",),
+    "config.overrides": ("config.parsing.overrides",),
+    "config.own": ("config.schema.diloco",),
+    "config.paths": ("config.validation.paths",),
+    "config.problems": ("config.validation.errors",),
+    "config.ranges": ("config.validation.ranges",),
+    "config.reach": ("net.reachability",),
+    "config.reader": ("config.parsing.reader",),
+    "config.refusal": ("titan.errors",),
+    "config.retired": ("config.schema.legacy",),
+    "config.rules": ("config.validation.rules",),
+    "config.schema": ("config.schema.run",),
+    "config.shared": ("config.validation.consistency",),
+    "config.slurm_time": ("config.parsing.times",),
+    "config.table_rules": ("config.validation.table_rules",),
+    "config.toml_lines": ("config.parsing.toml_lines",),
+    "config.translate": ("titan.translate", "config.folders"),
+    "config.upstream": ("config.schema.catalog",),
+    "config.upstream_names": ("config.schema.titan_names",),
+    "config.upstream_table": ("titan.generate_catalog",),
+    "config.values": ("config.parsing.values",),
+    "cpu": ("titan.cpu",),
+    "cpu.adapt": ("titan.cpu.adapt",),
+    "cpu.attention": ("titan.cpu.attention",),
+    "cpu.device": ("titan.cpu.device",),
+    "cpu.init": ("titan.cpu.init",),
+    "data.absent": ("data.missing_corpus",),
+    "data.fits": ("data.compatibility",),
+    "data.loader": ("titan.dataloader",),
+    "exchange.attempt": ("exchange.peer.effects",),
+    "exchange.bulk": ("exchange.gloo.data_plane",),
+    "exchange.chunks": ("net.chunks",),
+    "exchange.control": ("exchange.gloo.control_plane",),
+    "exchange.deal": ("exchange.peer.transfer_plan", "exchange.transport"),
+    "exchange.doubt": ("exchange.hub_client.shutdown",),
+    "exchange.entry": ("exchange.gloo.rendezvous",),
+    "exchange.front": ("exchange.gloo.published_state",),
+    "exchange.gloo": ("exchange.gloo.transport",),
+    "exchange.groups": ("exchange.gloo.process_group",),
+    "exchange.hedge": ("net.hedging",),
+    "exchange.hub": ("exchange.hub_client.transport",),
+    "exchange.hub_link": ("exchange.hub_client.http",),
+    "exchange.hub_refusals": ("exchange.hub_client.retry",),
+    "exchange.hub_words": ("exchange.hub_client.transport",),
+    "exchange.links": ("exchange.gloo.process_group",),
+    "exchange.lockstep": ("exchange.collectives",),
+    "exchange.managed": ("exchange.gloo.ft_manager",),
+    "exchange.membership": ("exchange.gloo.membership",),
+    "exchange.messages": ("exchange.peer.messages", "exchange.transport"),
+    "exchange.pace": ("net.rate_limit",),
+    "exchange.parting": ("exchange.drain_delay",),
+    "exchange.protocol": ("exchange.peer.protocol",),
+    "exchange.pulse": ("exchange.gloo.pause_detector",),
+    "exchange.spool": ("exchange.hub_client.spool",),
+    "exchange.spool_link": ("exchange.hub_client.spool",),
+    "exchange.taking": ("exchange.heal",),
+    "hub.access": ("hub.http.auth",),
+    "hub.awake": ("hub.core.timeouts",),
+    "hub.bulk": ("net.http_body",),
+    "hub.crew": ("hub.workers.pool",),
+    "hub.dial": ("net.http_client",),
+    "hub.direct": ("net.urllib3_transport",),
+    "hub.far": ("hub.workers.remote_tensor",),
+    "hub.hub": ("hub.core.coordinator",),
+    "hub.limits": ("hub.http.limits",),
+    "hub.parts": ("hub.storage.tensor_files",),
+    "hub.recovery": ("hub.core.recovery",),
+    "hub.refusal": ("net.errors",),
+    "hub.rules": ("hub.core.timeouts",),
+    "hub.seats": ("hub.core.membership",),
+    "hub.server": ("hub.http.server",),
+    "hub.service": ("hub.http.routes",),
+    "hub.serving": ("hub.http.listener",),
+    "hub.shelf": ("hub.core.state_transfer",),
+    "hub.slot": ("hub.core.slot", "net.hub_messages"),
+    "hub.spool_files": ("net.spool_files",),
+    "hub.status": ("hub.http.status",),
+    "hub.store": ("hub.storage.store",),
+    "hub.succession": ("hub.storage.incarnations",),
+    "hub.terms": ("net.hub_messages",),
+    "hub.tls": ("net.tls",),
+    "hub.tokens": ("net.auth_tokens",),
+    "hub.upload": ("net.receive_buffer",),
+    "hub.wellformed": ("net.validation",),
+    "hub.worker": ("hub.workers.service",),
+    "hub.worker_process": ("hub.workers.process",),
+    "hub.workshop": ("hub.core.backend",),
+    "island.curves": ("titan.curves",),
+    "island.drain": ("island.lifecycle.drain",),
+    "island.layout": ("island.sharding",),
+    "island.lease": ("island.lifecycle.lease",),
+    "island.metrics": ("titan.metrics",),
+    "island.misfortune": ("island.lifecycle.failures",),
+    "island.rollcall": ("island.lifecycle.rank_heartbeat",),
+    "island.schedule": ("titan.lr_schedule",),
+    "island.settings": ("titan.trainer_config",),
+    "island.trial": ("island.fault_injection",),
+    "island.validation": ("titan.validation",),
+    "island.walltime": ("island.lifecycle.walltime",),
+    "island.watchdog": ("island.lifecycle.watchdog",),
+    "outer.account": ("semi_sync.sync.progress",),
+    "outer.buffers": ("outer.kernels.buffer_pool",),
+    "outer.compiled": ("outer.kernels.jit",),
+    "outer.founding": ("outer.bootstrap",),
+    "outer.history": ("outer.lineage",),
+    "outer.loops": ("outer.kernels.numba_ops",),
+    "outer.meeting": ("semi_sync.sync.election",),
+    "outer.merge": ("outer.merge.mean",),
+    "outer.merger": ("outer.merge.merger",),
+    "outer.names": ("outer.registry",),
+    "outer.optimizer": ("outer.optim.sgd", "outer.optim.lr_schedule"),
+    "outer.pieces": ("outer.kernels.tiles",),
+    "outer.policy": ("outer.quorum",),
+    "outer.shares": ("outer.data_assignment",),
+    "outer.slices": ("outer.merge.slices",),
+    "outer.stream": ("outer.safetensors_io",),
+    "outer.values": ("outer.kernels.flat_view",),
+    "preflight.dial": ("preflight.connections",),
+    "preflight.places": ("preflight.paths",),
+    "preflight.room": ("preflight.disk_space",),
+    "semi_sync": ("titan.method_setup",),
+    "semi_sync.amending": ("semi_sync.live_config",),
+    "semi_sync.assembly": ("semi_sync.sync.quorum",),
+    "semi_sync.beginning": ("titan.method_setup",),
+    "semi_sync.diloco": ("semi_sync.methods.diloco",),
+    "semi_sync.flight": ("semi_sync.pending",),
+    "semi_sync.fragments": ("semi_sync.partition",),
+    "semi_sync.local_sgd": ("semi_sync.methods.local_sgd",),
+    "semi_sync.lockstep": ("semi_sync.sync.connect",),
+    "semi_sync.method": ("semi_sync.base",),
+    "semi_sync.none": ("semi_sync.methods.none",),
+    "semi_sync.participant": ("semi_sync.outer_loop",),
+    "semi_sync.share": ("semi_sync.data_assignment",),
+    "semi_sync.sync": ("semi_sync.sync.method",),
+    "semi_sync.wire": ("semi_sync.compression",),
+    "semi_sync.wiring": ("titan.method_setup",),
+}
+"""Released module -> the modules that now hold its contents."""
+
+RENAMED: dict[str, dict[str, str]] = {}
+"""Current module -> released name (or ``Class.method``) -> current name."""
+
+
+def _homes(module: ModuleType) -> list[ModuleType]:
+    return [
+        importlib.import_module(PREFIX + new) for new in MOVED.get(module.__name__.removeprefix(PREFIX), ())
+    ]
+
+
+def _renamed(module: ModuleType) -> dict[str, str]:
+    return RENAMED.get(module.__name__.removeprefix(PREFIX), {})
+
+
+def _locate(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
+    """Find the module and the current name of a released attribute that ``module`` itself lacks."""
+    if name in _renamed(module):
+        return module, _renamed(module)[name]
+    # `from package import submodule` asks for the attribute first; that must not import anything else.
+    full = f"{module.__name__}.{name}"
+    if name.startswith("__") or full.removeprefix(PREFIX) in MOVED:
+        return None
+    if PathFinder.find_spec(full, vars(module).get("__path__", [])):
+        return None
+    for home in _homes(module):
+        current = _renamed(home).get(name, name)
+        if current in vars(home):
+            return home, current
+    return None
+
+
+class _ForwardingModule(ModuleType):
+    """Forward reads and writes of released names to their current place."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            names = {n for home in (self, *_homes(self)) for n in (*vars(home), *_renamed(home))}
+            return sorted(n for n in names if n.isidentifier() and not n.startswith("_"))
+        if found := _locate(self, name):
+            return getattr(*found)
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name not in vars(self) and (found := _locate(self, name)):
+            setattr(*found, value)
+        else:
+            super().__setattr__(name, value)
+
+
+class _Loader(SourceFileLoader):
+    """Load a module that still exists, then add its released names."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        module.__class__ = _ForwardingModule
+        for old, new in _renamed(module).items():
+            owner, _, method = old.rpartition(".")
+            if owner:
+                setattr(vars(module)[owner], method, vars(vars(module)[owner])[new])
+        if any(old.startswith(f"{self.name.removeprefix(PREFIX)}.") for old in MOVED):
+            vars(module).setdefault("__path__", [])  # it was a package
+
+
+class _AliasLoader(_Loader):
+    """Load a module that no longer has a file."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        new = PREFIX + MOVED[fullname.removeprefix(PREFIX)][0]
+        run = f"__import__('runpy').run_module({new!r}, run_name='__main__')"
+        return compile(
+            f"{run} if __name__ == '__main__' else __import__({new!r})", f"<alias of {new}>", "exec"
+        )
+
+
+class _Finder:
+    @staticmethod
+    def find_spec(
+        name: str, path: Sequence[str] | None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        short = name.removeprefix(PREFIX)
+        if short == name or (short not in MOVED and short not in RENAMED):
+            return None
+        spec = PathFinder.find_spec(name, path)
+        if spec is None or spec.origin is None:  # no origin: a folder left behind with only __pycache__
+            return ModuleSpec(name, _AliasLoader(name, __file__), origin=__file__)
+        spec.loader = _Loader(name, spec.origin)
+        return spec
+
+
+def install() -> None:
+    """Register the import hook."""
+    sys.meta_path.insert(0, _Finder())

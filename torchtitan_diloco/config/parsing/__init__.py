@@ -1,0 +1,1 @@
+"""Parse TOML files and command-line overrides."""

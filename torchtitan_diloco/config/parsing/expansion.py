@@ -1,0 +1,181 @@
+"""Expansion of ``~`` and environment variables in path settings.
+
+One file describes several sites and the hub, so a variable may be unset on a machine that never uses the path. Loading
+keeps such a path as `Unexpanded`. Each command then calls `require_expanded` for the settings that it uses.
+"""
+
+import os
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.config.parsing.shell_words import Undefined, UnsupportedSyntax, escape, expand
+from torchtitan_diloco.config.schema.fields import get, put
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.validation.errors import ConfigError, without_secrets
+
+DUMP_FOLDER = "job.dump_folder"
+ISLAND_OUTPUTS = (
+    "checkpoint.folder",
+    "metrics.save_tb_folder",
+    "profiling.save_traces_folder",
+    "profiling.save_memory_snapshot_folder",
+    "comm.save_traces_folder",
+    "job.save_config_file",
+)
+"""Paths that are relative to the island's folder unless absolute."""
+ISLAND_PATHS = (
+    DUMP_FOLDER,
+    *ISLAND_OUTPUTS,
+    "model.hf_assets_path",
+    "training.dataset_path",
+    "validation.dataset_path",
+    "parallelism.pipeline_parallel_schedule_csv",
+    "checkpoint.initial_load_path",
+    "data.sources",
+    "transport.ca_file",
+    "transport.token_file",
+    "transport.dir",
+)
+HUB_PATHS = (
+    "syncer.cert",
+    "syncer.key",
+    "syncer.tokens",
+    "syncer.dir",
+    "syncer.spools",
+    "syncer.worker_secret",
+)
+SLURM_PATHS = ("slurm.image", "slurm.python")
+PATHS = (*ISLAND_PATHS, *HUB_PATHS, *SLURM_PATHS)
+"""All settings that hold paths. The dump folder is first, because `ISLAND_OUTPUTS` are looked up below it."""
+_SOURCE_PATHS = ("path", "prepare_from")
+
+
+class Unexpanded(str):
+    """A path, as written, that cannot be expanded on this machine."""
+
+    reason = ""
+
+
+class Malformed(Unexpanded):
+    """A path, as written, that cannot be expanded on any machine."""
+
+
+@dataclass(slots=True)
+class Expansion:
+    """The result of `expand_paths`."""
+
+    changed: set[str] = field(default_factory=set)
+    """Settings whose value differs from the written one, for the run or for any island."""
+    notes: list[str] = field(default_factory=list)
+
+
+def expand_paths(config: RunConfig) -> Expansion:
+    """Expand all paths in place, including those in [[islands]] tables.
+
+    Release 0.1 took paths literally. A path that exists under its literal name is kept, so that those runs resume.
+    """
+    result = Expansion()
+
+    def convert(key: str, dump_folder: str, path: str) -> str:
+        expanded = _try_expand(path)
+        if expanded == path and not isinstance(expanded, Unexpanded):
+            return path
+        if _exists_literally(key, path, Path(dump_folder) / config.job.name):
+            note = f'{key}: "{path}" exists under this literal name and is not expanded; move it to use the expanded path'
+            if note not in result.notes:
+                result.notes.append(note)
+            return path
+        if expanded != path:
+            result.changed.add(key)
+        return expanded
+
+    _convert_paths(config, convert)
+    return result
+
+
+def escape_paths(config: RunConfig) -> None:
+    """Escape all paths in place, so that `expand_paths` restores them."""
+    _convert_paths(config, lambda _key, _folder, path: as_written(path))
+
+
+def as_written(path: str) -> str:
+    """Return the text that loads as ``path``."""
+    return str(path) if isinstance(path, Unexpanded) else escape(path)
+
+
+def path_items(config: RunConfig, keys: Collection[str] = PATHS) -> Iterator[tuple[str, str]]:
+    """Yield (setting, path) for each path in ``keys``, ignoring [[islands]] tables."""
+    for key in keys:
+        value = get(config, key)
+        for i, item in enumerate(value if isinstance(value, list) else [value]):
+            if isinstance(item, DataSource):
+                yield from ((f"{key}[{i}].{name}", getattr(item, name)) for name in _SOURCE_PATHS)
+            elif item is not None:
+                yield key, item
+
+
+def unexpanded(config: RunConfig, keys: Collection[str] = PATHS) -> list[str]:
+    """Return one message for each path in ``keys`` that could not be expanded on this machine."""
+    return [
+        without_secrets(f'{key}: cannot expand "{path}": {path.reason}')
+        for key, path in path_items(config, keys)
+        if isinstance(path, Unexpanded)
+    ]
+
+
+def island_paths(config: RunConfig) -> list[str]:
+    """Return the path settings that this island uses."""
+    unused = {
+        "transport.dir": config.transport.kind in ("gloo", "hub"),
+        "validation.dataset_path": not config.validation.enable,
+        "training.dataset_path": bool(config.data.sources),
+    }
+    return [key for key in ISLAND_PATHS if not unused.get(key)]
+
+
+def hub_paths(config: RunConfig) -> list[str]:
+    """Return the path settings that the hub uses."""
+    return [*HUB_PATHS, *([] if config.syncer.dir else [DUMP_FOLDER])]
+
+
+def require_expanded(config: RunConfig, keys: Collection[str] | None = None) -> None:
+    """Raise ConfigError if a path in ``keys`` (default: `island_paths`) could not be expanded on this machine."""
+    if problems := unexpanded(config, island_paths(config) if keys is None else keys):
+        raise ConfigError(problems)
+
+
+def _try_expand(path: str) -> str:
+    try:
+        return expand(path)
+    except (Undefined, UnsupportedSyntax) as error:
+        kept = Unexpanded(path) if isinstance(error, Undefined) else Malformed(path)
+        kept.reason = str(error)
+        return kept
+
+
+def _exists_literally(key: str, path: str, run: Path) -> bool:
+    if key == DUMP_FOLDER:
+        return os.path.isdir(run)
+    if key in ISLAND_OUTPUTS:
+        return os.path.isdir(run) and any(os.path.exists(island / path) for island in run.glob("island-*"))
+    return os.path.exists(path)
+
+
+def _convert_paths(config: RunConfig, convert: Callable[[str, str, str], str]) -> None:
+    """Replace each path with ``convert(setting, dump folder, path)``."""
+    for key in PATHS:
+        put(config, key, _map(partial(convert, key, config.job.dump_folder), get(config, key)))
+        for settings in (table.settings for table in config.islands if key in table.settings):
+            dump_folder = settings.get(DUMP_FOLDER, config.job.dump_folder)
+            settings[key] = _map(partial(convert, key, dump_folder), settings[key])
+
+
+def _map(convert: Callable[[str], str], value: Any) -> Any:
+    if isinstance(value, list):
+        return [_map(convert, item) for item in value]
+    if isinstance(value, DataSource):
+        return replace(value, path=convert(value.path), prepare_from=convert(value.prepare_from))
+    return value and convert(value)

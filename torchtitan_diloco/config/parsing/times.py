@@ -1,0 +1,30 @@
+"""Points in time, as people and Slurm write them."""
+
+import re
+from datetime import datetime
+
+_FORMS = (
+    re.compile(r"(?:(?P<days>\d+)-)?(?P<hours>\d+):(?P<minutes>\d+):(?P<seconds>\d+)"),
+    re.compile(r"(?P<days>\d+)-(?P<hours>\d+)(?::(?P<minutes>\d+))?"),
+    re.compile(r"(?P<minutes>\d+)(?::(?P<seconds>\d+))?"),
+)
+_IN_SECONDS = {"days": 86400, "hours": 3600, "minutes": 60, "seconds": 1}
+
+
+def seconds(text: str) -> int | None:
+    """Of D-HH:MM:SS, D-HH:MM, D-HH, HH:MM:SS, MM:SS or MM (sbatch(1), --time); None for anything else."""
+    for form in _FORMS:
+        if found := form.fullmatch(text):
+            return sum(int(number or 0) * _IN_SECONDS[unit] for unit, number in found.groupdict().items())
+    return None
+
+
+def epoch_seconds(text: str) -> float | None:
+    """Of ``2026-03-01T18:00:00`` (this machine's time unless it names a zone), or of epoch seconds; None of anything else."""
+    text = text.strip()
+    if text.isascii() and text.isdigit() and len(text) > 8:  # with eight it is a date: 20260301
+        return float(text)
+    try:
+        return datetime.fromisoformat(text).timestamp()
+    except (ValueError, OverflowError, OSError):
+        return None

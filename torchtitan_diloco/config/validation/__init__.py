@@ -1,0 +1,1 @@
+"""Check a parsed configuration."""

@@ -1,0 +1,463 @@
+"""How an island enters a run: it founds it with the others, or takes the state of one that is in it.
+
+Nobody trains before this is done, so nobody ever trains on, or contributes, weights that were not agreed on.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import httpx
+
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.deadline import Deadline
+from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
+from torchtitan_diloco.exchange.gloo.membership import CONNECT_S, GONE, Membership, Peer, other_start
+from torchtitan_diloco.exchange.heal import StateTaker
+from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
+from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, Waiting
+from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.outer.amendments import amended, differences
+from torchtitan_diloco.outer.bootstrap import awaited, may_found
+from torchtitan_diloco.outer.lineage import several_ends
+from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.state import OuterState
+
+logger = logging.getLogger(__name__)
+
+View = list[Peer]
+RETRY_S = 0.5
+LOOK_S = 0.05  # the others train on meanwhile
+
+
+def holders(peers: View) -> View:
+    """The islands that hold the run's state."""
+    return [p for p in peers if p.phase in ("founder", "ready")]
+
+
+def in_phase(peers: View, *phases: str) -> View:
+    return [p for p in peers if p.phase in phases]
+
+
+def founders(peers: View) -> View:
+    """The islands that wait for a run to be founded."""
+    return in_phase(peers, "joining", "due")
+
+
+class Entry:
+    """One island's way in. Its calls block; ``stop`` makes them raise Resumable, as does the end of patience.
+
+    A run is founded when all its islands are present, or enough of them once one has no patience left and is "due" (see
+    ``outer.founding``), from the one with the longest history (of equals the lowest id): it becomes the "founder", the
+    others take its state where theirs differs and become "ready", then so does the founder.
+    Whoever comes later takes the state of the furthest member and becomes "ready".
+
+    adopted: called with the state and the step taken from another island. note: called with what is waited for.
+    last_served: returns the ``time.monotonic()`` at which this island last sent a chunk of its state. The timeout counts
+    from the last chunk sent or received.
+    """
+
+    def __init__(
+        self,
+        hello: Hello,
+        membership: Membership,
+        patience_s: float,
+        stop: threading.Event,
+        adopted: Callable[[OuterState, int], None],
+        note: Callable[[Waiting | None], None],
+        last_served: Callable[[], float] = lambda: float("-inf"),
+    ) -> None:
+        self._hello = hello
+        self._membership = membership
+        self._patience_s = patience_s
+        self._stop = stop
+        self._adopted = adopted
+        self._note = note
+        self._last_received = float("-inf")
+        self._deadline = Deadline(patience_s, lambda: max(self._last_received, last_served()))
+        self._taker = StateTaker()
+        self._founding = False
+        self._overdue = False  # the run is founded by fewer islands than it is to have
+
+    def join(self, state: OuterState) -> Joined:
+        """Raises UserError naming the settings in which this island and another differ."""
+        self._deadline.restart()
+        self._claim()
+        joined: Joined | None = None
+        while joined is None:
+            is_founder = self._is_founder(state)
+            joined = self._found(state) if is_founder else self._take(state, whole=True)
+        self._adopted(
+            state, joined.step
+        )  # from here on it answers for the slots before this state, and for no others
+        self._membership.update(phase="ready")
+        self._deadline.restart()
+        # The founder may still be sending its state to another island. Its own timeout bounds this wait.
+        self._wait(
+            "admission",
+            self._is_admitted,
+            press=lambda peers: (
+                self._membership.lost_since is None and bool(in_phase(self._others(), "founder"))
+            ),
+        )
+        self._deadline.restart()
+        if is_founder:
+            # It is late only if it stalled for so long that the others finished a slot without it.
+            slot = state.slot
+            caught_up = self._catch_up(state, joined)
+            if caught_up.heals or state.slot != slot:
+                joined = caught_up
+        elif self._founding:
+            # The others ask again only when they have taken in the view that shows us: the next quorum proves they have.
+            seen = self._membership.quorums
+            self._wait("admission", lambda peers: self._membership.quorums > seen)
+        else:
+            joined = self._catch_up(state, joined)
+        return self._with_present(joined)
+
+    def _claim(self) -> None:
+        """Wait for this island's place in the run, which an earlier start of it may still hold.
+
+        One that does not answer has died, and is replaced at once. Raises UserError where one lives on.
+        """
+        me, since, until = self._hello, time.time(), None
+
+        def held_by(peers: View) -> Peer | None:
+            return other_start(me.member, [p for p in peers if p.phase not in GONE])
+
+        while True:
+            peers = self._wait(
+                "its place in the run",
+                lambda peers: bool(held_by(peers)) or self._membership.seen_as("joining"),
+            )
+            if (holder := held_by(peers)) is None:
+                return
+            until = until or time.monotonic() + self._membership.hold_s
+            if not self._answers(holder):
+                self._membership.update(succeeds=holder.incarnation)
+            elif time.monotonic() > until:
+                begun = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(holder.started))
+                raise UserError(
+                    f"island.id: island {me.island} is in this run already, at {holder.url} since {begun}, and alive; "
+                    "give this one an island.id of its own, or stop that one first"
+                )
+            self._pause(
+                Waiting((me.island,), since, f"an earlier start of this island, at {holder.url}, to end"),
+                RETRY_S,
+            )
+
+    def _answers(self, peer: Peer) -> bool:
+        try:
+            with PeerClient(peer.url, self._hello.run_id, CONNECT_S) as client:
+                client.step()
+            return True
+        except (httpx.HTTPError, ValueError, KeyError):
+            return False
+
+    def _catch_up(self, state: OuterState, joined: Joined) -> Joined:
+        """Take what the run has committed meanwhile, and what it is about to commit without this island.
+
+        The others count on it from now on: it would be behind in its first slot, and have trained a window for nothing.
+        """
+        since = time.time()
+        while (
+            (first := self._first_slot()) is None
+            or first > state.slot
+            or any(p.slot > state.slot for p in self._others())
+        ):
+            later = None if first is None else self._take(state, whole=True)
+            if later is None or not later.heals:
+                others = tuple(p.island for p in self._others()) or "the others"
+                self._pause(Waiting(others, since, "a slot began before this island came"))
+            if later is not None:
+                joined = Joined(later.step, joined.heals + later.heals)
+        self._note(None)
+        return replace(joined, step=max(joined.step, self.reached()), late=True)
+
+    def _first_slot(self) -> int | None:
+        """The first slot that all others can still take this island into; None while one of them does not know.
+
+        Those that do not answer are on their way out.
+        """
+        me, slot = self._hello.member, 0
+        for peer in self._others():
+            with suppress(httpx.HTTPError, ValueError, KeyError):
+                with PeerClient(peer.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
+                    first = client.first_with(me)
+                if first is None:
+                    return None
+                slot = max(slot, first)
+        return slot
+
+    def _pause(self, waiting: Waiting, seconds: float = LOOK_S) -> None:
+        self._note(waiting)
+        if self._stop.wait(seconds):
+            raise Resumable(f"stopped while waiting for {waiting}")
+        if self._deadline.expired:
+            raise Resumable(f"waited {self._patience_s:g} s (lighthouse.patience_s) for {waiting}")
+
+    def _with_present(self, joined: Joined) -> Joined:
+        islands = {p.island for p in holders(self._membership.peers)} | {self._hello.island}
+        return replace(joined, present=tuple(sorted(islands)))
+
+    def progress(self) -> str:
+        """How far the state that is being taken has come, in words; "" while there is none."""
+        return self._taker.progress()
+
+    def heal(self, state: OuterState) -> Joined:
+        """Bring ``state`` up to the furthest member's; waits for one to be there."""
+        self._deadline.restart()
+        while True:
+            self._wait("an island with the run's state", lambda peers: bool(self._others()))
+            joined = self._take(state, whole=False)
+            if joined is not None:
+                return self._with_present(joined)
+
+    def serve(self, behind: Callable[[], list[int]]) -> Joined:
+        """Be a member that has finished, until nobody is ``behind``."""
+        self._deadline.restart()
+        logger.info(
+            "this island has finished; it waits, at most %g s (lighthouse.patience_s), for islands that have not",
+            self._patience_s,
+        )
+        self._wait("islands that have not finished", lambda peers: not behind(), lambda peers: behind())
+        return Joined(self._hello.step)
+
+    def several_ends(self, state: OuterState) -> str:
+        """See ``outer.history.several_ends``; by those who can be asked."""
+        others = {}
+        for peer in self._others():
+            with (
+                suppress(httpx.HTTPError, ValueError, KeyError),
+                PeerClient(peer.url, self._hello.run_id, CONNECT_S) as client,
+            ):
+                others[peer.island] = client.state()["state"]
+        return several_ends(self._hello.island, state.describe(), others)
+
+    # ---- founding --------------------------------------------------------------------------------------------------
+
+    def _is_founder(self, state: OuterState) -> bool:
+        """Wait until the run is there, or complete enough to found; whether others found it from this island's state.
+
+        Raises UserError where this island does not agree with the one that is to found it.
+        """
+        hello = self._hello
+        peers = self._wait(
+            awaited(hello.found, hello.num_islands, self._patience_s),
+            self._is_decided,
+            lambda peers: self._missing(founders(peers)),
+            self._press,
+        )
+        if holders(peers):
+            return False
+        self._overdue = bool(in_phase(peers, "due"))
+        first = max(founders(peers), key=lambda p: (p.tokens_total, p.slot, -p.island))
+        if first.island == self._hello.island:
+            return True
+        with suppress(httpx.HTTPError):
+            try:
+                self._check_settings(first, state)
+            except UserError as disagreement:
+                if not self._is_outvoted(first.member, founders(peers), state):
+                    raise
+                logger.warning(
+                    "most islands agree against island %d, which ends: %s", first.island, disagreement
+                )
+        # Or until the founder is gone again, and another has to be found.
+        self._wait(
+            f"island {first.island} to found",
+            lambda peers: bool(holders(peers)) or all(p.member != first.member for p in peers),
+            lambda peers: [first.island],
+        )
+        return False
+
+    def _is_decided(self, peers: View) -> bool:
+        """Whether the run is there, or can be founded by those who are."""
+        hello, present = self._hello, len(founders(peers))
+        overdue = bool(in_phase(peers, "due"))
+        return bool(holders(peers)) or may_found(hello.found, hello.num_islands, present, overdue)
+
+    def _press(self, peers: View) -> bool:
+        """Patience is over: have the run founded by those who are here, if they are enough for that."""
+        hello, present = self._hello, len(founders(peers))
+        if self._membership.seen_as("due") or not may_found(hello.found, hello.num_islands, present, True):
+            return False
+        logger.warning("founding the run without all of its islands (semi_sync.found = %s)", hello.found)
+        self._deadline.restart()
+        self._membership.update(phase="due")
+        return True
+
+    def _all_are_in(self, peers: View) -> bool:
+        """On the founder: whether those with whom it founds the run have its state."""
+        hello, ready = self._hello, len(in_phase(peers, "ready"))
+        if ready >= hello.num_islands - 1:
+            return True
+        return (
+            self._overdue
+            and not founders(peers)
+            and may_found(hello.found, hello.num_islands, ready + 1, True)
+        )
+
+    def _found(self, state: OuterState) -> Joined | None:
+        """Be the founder; None when another island was lost in the middle of it.
+
+        Islands that do not agree with it end, see ``_is_founder``, and it waits for them to come back. Raises UserError where
+        nobody agrees with it, or more do with one another.
+        """
+        others = [p for p in self._membership.peers if p.island != self._hello.island]
+        disagreements: list[UserError] = []
+        try:
+            for peer in others:
+                try:
+                    self._check_settings(peer, state)
+                except UserError as error:
+                    disagreements.append(error)
+            outvoted = bool(disagreements) and self._is_outvoted(self._hello.member, others, state)
+        except httpx.HTTPError as error:
+            logger.warning("an island was lost while founding: %s", error)
+            time.sleep(RETRY_S)
+            return None
+        if disagreements and (outvoted or len(disagreements) == len(others)):
+            raise disagreements[0]
+        for disagreement in disagreements:
+            logger.warning("the run is founded when all islands agree: %s", disagreement)
+        self._membership.update(phase="founder")
+        self._wait(
+            "the other founders", self._all_are_in, lambda peers: self._missing(in_phase(peers, "ready"))
+        )
+        return Joined(self._hello.step)
+
+    def _is_admitted(self, peers: View) -> bool:
+        return not in_phase(peers, "founder") and self._membership.seen_as("ready")
+
+    def _missing(self, here: View) -> list[int]:
+        """Of the founding islands."""
+        present = {p.island for p in here} | {self._hello.island}
+        return [island for island in range(self._hello.num_islands) if island not in present]
+
+    def _wait(
+        self,
+        what: str,
+        ready: Callable[[View], bool],
+        whom: Callable[[View], list[int]] = lambda peers: [],
+        press: Callable[[View], bool] = lambda peers: False,
+    ) -> View:
+        """Wait until the membership view satisfies ``ready``. whom: the islands that it depends on, where these are known.
+
+        press: at the end of patience; whether there is more of it.
+        """
+        since = time.time()
+        membership = self._membership
+        while True:
+            with membership.changed:
+                membership.changed.wait_for(lambda: ready(membership.peers), timeout=RETRY_S)
+                peers = membership.peers
+            if ready(peers):
+                self._note(None)
+                return peers
+            why = f"islands present: {', '.join(str(p.island) for p in peers) or 'none'}"
+            if membership.lost_since is not None:
+                why += f"; lighthouse.address = {membership.address} does not answer"
+            islands = tuple(whom(peers))
+            self._note(
+                Waiting(islands, since, f"{why}; for {what}") if islands else Waiting(what, since, why)
+            )
+            if self._stop.is_set():
+                raise Resumable(f"stopped while waiting for {what}")
+            if self._deadline.expired and not press(peers):
+                raise Resumable(f"waited {self._patience_s:g} s (lighthouse.patience_s) for {what}; {why}")
+
+    # ---- state of others -------------------------------------------------------------------------------------------
+
+    def _others(self) -> View:
+        return [p for p in holders(self._membership.peers) if p.island != self._hello.island]
+
+    def _take(self, state: OuterState, *, whole: bool) -> Joined | None:
+        """Take the state of the furthest member; None when it could not be had this time."""
+        source = max(
+            self._others(),
+            key=lambda p: (p.tokens_total, p.slot, p.phase == "founder", -p.island),
+            default=None,
+        )
+        if source is None:
+            return None
+        self._founding = source.phase == "founder"  # then all begin at its step
+        last_received = self._last_received
+        try:
+            self._check_settings(source, state)
+            return self._copy(state, source, whole)
+        except (httpx.HTTPError, Unreachable, ValueError) as error:
+            drop_tracebacks(error)
+            if isinstance(error, ValueError):  # a corrupt state is discarded, so it is no progress
+                self._last_received = last_received
+            logger.warning("the state of island %d could not be taken: %s", source.island, error)
+            if self._stop.is_set() or self._deadline.expired:
+                raise Resumable(f"no state to be had from island {source.island}: {error}") from error
+            time.sleep(RETRY_S)
+            return None
+
+    def reached(self) -> int:
+        """Where in run progress the furthest of the others is by now."""
+        step = 0
+        for peer in self._others():
+            with (
+                suppress(httpx.HTTPError, ValueError, KeyError),
+                PeerClient(peer.url, self._hello.run_id, CONNECT_S) as client,
+            ):
+                step = max(step, client.step())
+        return step
+
+    def _copy(self, state: OuterState, source: Peer, whole: bool) -> Joined:
+        """Make ``state`` the source's (all of it, or the fragments that are further there); only what differs travels."""
+        began = time.monotonic()
+        self._note(Waiting((source.island,), time.time(), f"its state, from {source.url}"))
+        with PeerClient(source.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
+            offered = client.state()
+            received = self._taker.take(
+                state,
+                offered,
+                partial(client.fetch, offered["key"], moved=self._received),
+                whole,
+                self._hello.clock,
+            )
+        self._taker.done()
+        self._note(None)
+        step = int(offered["step"])
+        self._adopted(state, step)
+        heal = Heal(source.island, received, time.monotonic() - began, max(s.version for s in state.states))
+        return Joined(step, (heal,) if received else ())
+
+    def _received(self, nbytes: int) -> None:
+        """Record a downloaded chunk. Raises Resumable after a stop request."""
+        self._last_received = time.monotonic()
+        if self._stop.is_set():
+            raise Resumable("stopped while downloading the run's state")
+
+    def _check_settings(self, peer: Peer, state: OuterState) -> None:
+        theirs, changed = self._settings_of(peer)
+        mine = self._hello.settings
+        if keys := differences(mine, theirs, {*changed, *amended(state.amendments)}):
+            shown = "; ".join(f"{k}: {mine.get(k)!r} here, {theirs.get(k)!r} there" for k in keys)
+            raise UserError(f"island {self._hello.island} and island {peer.island} must agree on {shown}")
+
+    def _settings_of(self, peer: Peer) -> tuple[dict[str, Any], list[str]]:
+        """And which of them the run has changed."""
+        with PeerClient(peer.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
+            return client.settings()
+
+    def _is_outvoted(self, founder: Member, peers: View, state: OuterState) -> bool:
+        """Whether more of the founding islands agree with one another than with ``founder``; all of them see the same."""
+        settings, changed = {self._hello.member: self._hello.settings}, amended(state.amendments)
+        for peer in peers:
+            if peer.member != self._hello.member:
+                settings[peer.member], theirs = self._settings_of(peer)
+                changed |= set(theirs)
+        sides = {
+            m: {n for n in settings if not differences(settings[m], settings[n], changed)} for m in settings
+        }
+        return any(founder not in side and len(side) > len(sides[founder]) for side in sides.values())

@@ -1,0 +1,1 @@
+"""Transports that exchange through a hub, over HTTP or a spool folder."""

@@ -1,0 +1,497 @@
+"""Transport for islands that cannot reach one another: every one dials out to the hub, which decides, merges and keeps."""
+
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, fields, replace
+from typing import Any, Literal, TypeVar
+
+import torch
+
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.deadline import Deadline
+from torchtitan_diloco.exchange.drain_delay import Parting
+from torchtitan_diloco.exchange.heal import StateTaker
+from torchtitan_diloco.exchange.hub_client.http import HubLink, Link
+from torchtitan_diloco.exchange.hub_client.retry import Refusals
+from torchtitan_diloco.exchange.hub_client.shutdown import Doubt, goodbye
+from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
+from torchtitan_diloco.exchange.traffic import Traffic
+from torchtitan_diloco.exchange.transport import (
+    Heal,
+    Hello,
+    Joined,
+    Merge,
+    Outcome,
+    Transport,
+    Waiting,
+    register_transport,
+)
+from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.hub_messages import Record, Terms
+from torchtitan_diloco.net.rate_limit import TokenBucket
+from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.bootstrap import may_found
+from torchtitan_diloco.outer.outcome import Settlement
+from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.state import OuterState, OuterStep
+
+
+@dataclass(slots=True)
+class Offer:
+    header: Header
+    payload: torch.Tensor
+    outer_step: OuterStep
+    began: float
+    withdrawn: bool = False
+    merged: Upload | None = None  # as far as it has come
+
+
+HUB_SOURCE = -1
+"""In a heal event, in the place of an island's number."""
+
+
+@dataclass(frozen=True, slots=True)
+class Taken:
+    """settled: what was taken holds all slots that this island takes no part in."""
+
+    joined: Joined
+    settled: bool
+
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+POLL_S = 2.0  # for how long one question for an outcome waits at the hub
+RETRY_S = 0.1
+ASK_AGAIN_S = 0.5  # while the hub has nothing new
+SLOWEST_RETRY_S = 1.0  # once the hub is back, the others wait for this island's header
+SILENCE_S = 2.0  # beyond two heartbeats; on a full link that loses packets an answer has taken up to 0.7 s
+STREAMS = 8  # connections for bulk, where the settings do not say
+PASSES = 3  # how often a joiner takes what the run has committed while it took the state
+
+
+@register_transport("hub")
+class HubTransport(Transport):
+    """One gateway's side. Each open slot has a thread, which says everything again until the hub has answered."""
+
+    passes = PASSES
+    withdraw_s = 5.0  # see Doubt
+
+    def __init__(
+        self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
+    ) -> None:
+        self._config, self._amend = transport, island.amend
+        self._require_address()
+        self._patience_s = lighthouse.patience_s
+        self._beat_s = lighthouse.heartbeat_interval_s
+        self._merge = merge
+        self._traffic = Traffic()
+        self._offers: dict[int, Offer] = {}
+        self._outcomes: dict[int, Outcome] = {}
+        self._fault: BaseException | None = None
+        self._news = threading.Condition()
+        self._joining = threading.RLock()
+        self._stop = threading.Event()
+        self._left = threading.Event()
+        self._waiting: Waiting | None = None
+        self._alive = self._heard = time.monotonic()
+        self._settling = False  # the hub is back, and waits for islands that may have died meanwhile
+        self._last_progress = float("-inf")  # time.monotonic() of the latest transferred chunk of a state
+        self._step = 0
+        self._link: Link | None = None
+        self._joined = False
+        self._parting = Parting()
+        self._overdue = False  # patience is over, and the rule for founding allows fewer islands
+        self._state = StateTaker()
+        self._doubt = Doubt(self.withdraw_s)
+        self._refusals = Refusals(island.id, transport.token_file, self._patience_s)
+
+    def _require_address(self) -> None:
+        if not self._config.urls:
+            raise UserError(
+                "transport.urls is empty: start a hub with `torchtitan-diloco syncer FILE.toml` and give its address "
+                '(["http://HOST:PORT"])'
+            )
+
+    def _connect(self, hello: Hello) -> Link:
+        pace = TokenBucket(self._config.max_rate * 1e6 / 8)
+        return HubLink(self._config, hello.run_id, self._member, self._config.streams or STREAMS, pace)
+
+    # ---- coming and going ------------------------------------------------------------------------------------------
+
+    def join(self, hello: Hello, state: OuterState) -> Joined:
+        self._hello = hello
+        self._member = hello.member
+        self._step = hello.step
+        self._published = state.copy()
+        self._link = self._connect(hello)
+        sizes = tuple(fragment.numel for fragment in state.fragments)
+        # How an island reaches the hub is its own affair.
+        settings = {key: value for key, value in hello.settings.items() if not key.startswith("transport.")}
+        self._terms = Terms(hello.run_id, settings, sizes, state.hand_over)
+        deadline = self._deadline()
+        threading.Thread(target=self._beat, daemon=True, name="hub-beat").start()
+        self._insist(lambda: self._enter(state, deadline), deadline)
+        taken: list[Taken] = []
+        while len(taken) < self.passes and (not taken or taken[-1].joined.heals):
+            taken.append(self._insist(lambda: self._take(state, whole=True), deadline))
+        admit = lambda: self._ask("POST", "/admit", {"slot": state.slot})
+        admitted = self._insist(admit, deadline)
+        self._joined = True
+        # From now on others wait for this island. What is under way without it is over before it offers anything.
+        while self.passes > 1:
+            taken.append(self._insist(lambda: self._take(state, whole=True), deadline))
+            if taken[-1].settled:
+                admitted = self._insist(admit, deadline)  # the others have trained on
+                break
+            self._note(Waiting("the others", time.time(), "a slot began before this island came"))
+            self._pause(RETRY_S)
+        self._state.done()
+        self._note(None)
+        if hello.finished:
+            logger.info("the hub holds the run's last state; no island needs this one's")
+        heals = tuple(heal for each in taken for heal in each.joined.heals)
+        late = admitted.get("late", False)  # by files nobody can tell
+        joined = Joined(int(admitted["step"]), heals, taken[-1].joined.present, late=late)
+        return replace(joined, heals=(joined.as_one_heal(),)) if heals else joined
+
+    def _deadline(self) -> Deadline:
+        return Deadline(self._patience_s, lambda: self._last_progress)
+
+    def _enter(self, state: OuterState, deadline: Deadline) -> None:
+        """Until the hub says that its state is there to be taken, and has this island's, if that is the run's."""
+        began, uploaded = time.time(), float("inf")
+        while True:
+            reply = self._ask("POST", "/join", self._introduction(state))
+            if reply["status"] == "take":
+                return
+            if reply["status"] == "upload":
+                tensors = state.tensors()
+                for name, ranges in reply["missing"].items():
+                    path = reply.get("at", {}).get(name) or f"/state/{name}"
+                    self._put(path, tensors[name].view(torch.uint8), ranges)
+                continue
+            self._note(Waiting(str(reply["why"]), began, "the hub says so"))
+            if reply.get("uploaded", 0) > uploaded:  # by the island that this one waits for
+                self._last_progress = time.monotonic()
+            uploaded = reply.get("uploaded", 0)
+            if deadline.expired:
+                if not self._can_press(reply.get("founders")):
+                    raise Resumable(
+                        f"waited {self._patience_s:g} s (lighthouse.patience_s) for {reply['why']}"
+                    )
+                self._overdue = True
+                deadline.restart()
+                continue
+            self._pause(ASK_AGAIN_S)
+
+    def _can_press(self, founders: int | None) -> bool:
+        """Whether the hub, told that patience is over, may found the run with those who are there (by files it does not say).
+
+        Once only.
+        """
+        hello = self._hello
+        present = hello.num_islands if founders is None else founders
+        fewer = hello.found != "wait_all" and may_found(hello.found, hello.num_islands, present, True)
+        return fewer and not self._overdue
+
+    def _introduction(self, state: OuterState) -> dict[str, Any]:
+        return {
+            "terms": self._terms.to_json(),
+            "step": self._step,
+            "state": state.describe(),
+            "overdue": self._overdue,
+            "amend": self._amend,
+        }
+
+    def _rejoin(self) -> None:
+        """The hub does not know this island (any more): it was started anew, or has not heard of it for too long."""
+        with self._joining:
+            with contextlib.suppress(Refusal):
+                if self._sign_of_life()["member"]:
+                    return
+            logger.warning("joining the hub again")
+            self._enter(self._published, self._deadline())
+            if self._joined:
+                self._ask("POST", "/admit", {"slot": self._published.slot})
+            self._note(None)
+
+    def _beat(self) -> None:
+        """Not only while slots are open: others wait for this island from the moment on that the hub knows it again."""
+        while not self._left.wait(self._beat_s):
+            try:
+                self._sign_of_life()
+            except (Unreachable, UserError) as error:
+                logger.debug("heartbeat: %s", error)
+            except Refusal as refusal:
+                logger.debug("heartbeat: %s", refusal)
+                if self._joined and refusal.kind == "stranger":
+                    # Whatever stands in the way is raised where somebody waits for an outcome.
+                    with contextlib.suppress(Unreachable, Refusal, Resumable):
+                        self._rejoin()
+
+    def _sign_of_life(self) -> dict[str, Any]:
+        assert self._link is not None
+        if not self.awake():
+            raise Unreachable("the hub is told nothing while a rank of this island stands still")
+        idle = max(0.0, time.monotonic() - self._alive)
+        try:
+            answer = self._link.beat({"step": self._step, "slot": self._published.slot, "idle_s": idle})
+        except (Unreachable, Refusal) as error:
+            drop_tracebacks(error)
+            raise
+        self._heard, self._settling = time.monotonic(), answer.get("settling") is True
+        return answer
+
+    @property
+    def is_cut_off(self) -> bool:
+        return self._settling or time.monotonic() - self._heard > SILENCE_S + 2 * self._beat_s
+
+    def publish(self, state: OuterState) -> None:
+        self._published = state.copy()
+        self._live()
+
+    def progress(self, step: int) -> None:
+        self._step = step
+        self._parting.stepped()
+        self._live()
+
+    def reached(self) -> int:
+        with contextlib.suppress(Unreachable, Refusal):
+            return int(self._ask("POST", "/admit", {"slot": self._published.slot})["step"])
+        return 0
+
+    def _live(self) -> None:
+        self._alive = time.monotonic()
+
+    def stop(self) -> None:
+        self._stop.set()
+
+    def leave(self, reason: str) -> str:
+        if self._left.is_set():
+            return ""
+        if reason == "drain" and self._joined and self._hello.num_islands > 1:
+            self._parting.stay()
+        self._left.set()
+        if self._link is not None:
+            goodbye(lambda: self._ask("POST", "/leave", {"reason": reason}), f"the hub at {self._link.url}")
+            self._link.close()
+        return ""
+
+    # ---- state -----------------------------------------------------------------------------------------------------
+
+    def heal(self, state: OuterState) -> Joined:
+        deadline = self._deadline()
+        taken = self._insist(lambda: self._take(state, whole=False), deadline)
+        self._insist(lambda: self._ask("POST", "/admit", {"slot": state.slot}), deadline)
+        self._state.done()
+        self._note(None)
+        return taken.joined
+
+    def _take(self, state: OuterState, whole: bool) -> Taken:
+        """Make ``state`` the hub's: all of it, or the fragments that are further there. Raises Unreachable or Refusal."""
+        began = time.monotonic()
+        self._note(Waiting(f"the hub at {self._url}", time.time(), "its state"))
+        offered = self._ask("GET", "/state")
+        places = offered.get("at", {})
+        get = lambda name, to: self._get(places.get(name) or f"/state/{offered['key']}/{name}", to)
+        last_progress = self._last_progress
+        try:
+            received = self._state.take(state, offered, get, whole, self._hello.clock)
+        except ValueError as error:
+            self._last_progress = last_progress  # a corrupt state is discarded, so it is no progress
+            raise Unreachable(f"the hub's state has come damaged: {error}") from error
+        self.publish(state)
+        heal = Heal(HUB_SOURCE, received, time.monotonic() - began, max(s.version for s in state.states))
+        present = tuple(int(i) for i in offered["present"])
+        joined = Joined(int(offered["step"]), (heal,) if received else (), present)
+        return Taken(joined, bool(offered["settled"]))
+
+    # ---- slots -----------------------------------------------------------------------------------------------------
+
+    def offer(self, header: Header, payload: torch.Tensor, outer_step: OuterStep) -> None:
+        self._live()
+        self._traffic.open(header.slot)
+        offer = self._offers[header.slot] = Offer(header, payload, outer_step, time.monotonic())
+        threading.Thread(target=self._run, args=(offer,), daemon=True, name="hub-slot").start()
+
+    def result(self, slot: int, timeout_s: float) -> Outcome | None:
+        self._live()
+        with self._news:
+            self._news.wait_for(lambda: slot in self._outcomes or self._fault is not None, timeout=timeout_s)
+            if self._fault is not None:
+                raise self._fault
+            return self._outcomes.pop(slot, None) or self._doubt.give_up(slot, self._waiting)
+
+    def withdraw(self) -> None:
+        self._doubt.begin()
+        for offer in list(self._offers.values()):
+            offer.withdrawn = True
+
+    def waiting(self) -> Waiting | None:
+        if (waiting := self._waiting) is None:
+            return None
+        return waiting.more(self._traffic.progress(waiting.slot) or self._state.progress())
+
+    def _run(self, offer: Offer) -> None:
+        """A slot's thread. What ends it early ends the island's training, which would wait for it for ever."""
+        try:
+            outcome = self._insist(lambda: self._carry(offer), None)
+            self._note(None)
+            self._finish(offer, outcome)
+        except BaseException as error:  # noqa: BLE001 - raised in ``result``
+            if self._left.is_set():
+                return
+            with self._news:
+                self._fault = UserError(str(error)) if isinstance(error, Refusal) else error
+                self._news.notify_all()
+
+    def _carry(self, offer: Offer) -> Outcome:
+        """Say and send what the hub lacks until it has settled the slot. All of it may be done again."""
+        slot = offer.header.slot
+        reply: dict[str, Any] = {"status": "unknown"}
+        since = time.time()
+        while True:
+            if offer.withdrawn and reply["status"] in ("unknown", "open"):
+                reply = self._ask("POST", f"/slots/{slot}/withdraw")
+                if reply["status"] == "unknown":
+                    reply = {"status": "withdrawn"}
+                offer.withdrawn = False
+            elif reply["status"] == "unknown":
+                reply = self._ask("POST", f"/slots/{slot}/header", offer.header.to_json())
+            elif reply["status"] == "open":
+                target = tuple(int(i) for i in reply["islands"]) or "the hub"
+                why = f"{reply['phase']} of slot {slot}, through the hub at {self._url}"
+                self._note(Waiting(target, since, why, slot))
+                if reply["missing"]:
+                    self._traffic.expect(slot, sum(stop - start for start, stop in reply["missing"]))
+                    path = reply.get("at") or f"/slots/{slot}/payload"
+                    try:
+                        self._put(path, offer.payload, reply["missing"], slot, of=offer.payload.nbytes)
+                    except Refusal as refusal:
+                        if refusal.kind != "gone":  # all of it has come, or the slot is settled
+                            raise
+                reply = self._ask("GET", f"/slots/{slot}/outcome", wait_s=POLL_S, wait=int(POLL_S))
+            else:
+                return self._outcome(offer, reply)
+
+    def _outcome(self, offer: Offer, reply: dict[str, Any]) -> Outcome:
+        slot = offer.header.slot
+        if reply["status"] == "withdrawn":
+            return Outcome(slot, "withdrawn", reason="asked to stop")
+        if reply["status"] == "behind":
+            return Outcome(slot, "behind", reason=str(reply["reason"]))
+        place = reply.pop("at", "")
+        record = Record.from_json(reply)
+        if record.status == "failed":
+            return Outcome(slot, "failed", reason=record.reason, present=record.present)
+        offer.merged = offer.merged or Upload(record.nbytes)
+        self._traffic.expect(slot, sum(stop - start for start, stop in offer.merged.missing()))
+        try:
+            self._get(place or f"/slots/{slot}/result", offer.merged, slot)
+        except Refusal as refusal:
+            if refusal.kind != "gone":
+                raise
+            return Outcome(slot, "behind", reason=str(refusal))
+        advance = offer.outer_step(self._merge.decode(offer.header.fragment, offer.merged.data))
+        if f"{advance.digest} {advance.merged}" != record.digest:
+            return Outcome(slot, "behind", reason="our bits differ from the hub's")
+        common = {f.name: getattr(record, f.name) for f in fields(Settlement)}
+        return Outcome(**common, advance=advance)
+
+    def _finish(self, offer: Offer, outcome: Outcome) -> None:
+        sent, received = self._traffic.close(outcome.slot)
+        self._offers.pop(outcome.slot, None)
+        outcome = replace(
+            outcome,
+            exchange_s=time.monotonic() - offer.began,
+            bytes_sent=sent,
+            bytes_received=received,
+        )
+        with self._news:
+            self._outcomes[outcome.slot] = outcome
+            self._news.notify_all()
+
+    # ---- requests --------------------------------------------------------------------------------------------------
+
+    def _insist(self, call: Callable[[], T], deadline: Deadline | None) -> T:
+        """Do it until it works. deadline: for the hub to be reachable; without one, a slot's thread waits for ever.
+
+        Raises Resumable, and UserError as ``Refusals``.
+        """
+        pause, since = RETRY_S, time.time()
+        if deadline is not None:
+            deadline.restart()  # the previous request has succeeded
+        while True:
+            self._check()
+            try:
+                try:
+                    return call()
+                except Refusal as refusal:
+                    if refusal.kind != "stranger":
+                        raise
+                    self._rejoin()
+                    continue
+            except Unreachable as error:
+                why = self._refusals.beside(str(error))
+                if deadline is not None and deadline.expired:
+                    raise Resumable(
+                        f"waited {self._patience_s:g} s (lighthouse.patience_s) for the hub: {error}"
+                    ) from error
+            except Refusal as refusal:
+                why = self._refusals.hear(refusal, self._joined)
+            self._note(Waiting(f"the hub at {self._url}", since, why))
+            self._pause(pause)
+            pause = min(2 * pause, SLOWEST_RETRY_S)
+
+    def _check(self) -> None:
+        if self._left.is_set():
+            raise Resumable("this island has left")
+
+    def _pause(self, seconds: float) -> None:
+        self._live()
+        if self._stop.wait(seconds):
+            raise Resumable("stopped while waiting for the hub")
+
+    @property
+    def _url(self) -> str:
+        return self._link.url if self._link else "?"
+
+    def _note(self, waiting: Waiting | None) -> None:
+        self._waiting = waiting
+
+    def _ask(
+        self, method: str, path: str, body: Any = None, wait_s: float = 0.0, **query: int
+    ) -> dict[str, Any]:
+        assert self._link is not None
+        answer = self._link.ask(method, path, body, wait_s=wait_s, **query)
+        self._refusals.over()
+        return answer
+
+    def _put(self, path: str, data: torch.Tensor, ranges: Any, slot: int | None = None, **query: int) -> None:
+        assert self._link is not None
+        self._link.put(path, data, [(int(a), int(b)) for a, b in ranges], self._moved(slot, "sent"), **query)
+
+    def _get(self, path: str, into: Upload, slot: int | None = None) -> None:
+        assert self._link is not None
+        self._link.get(path, into, self._moved(slot, "received"))
+
+    def _moved(self, slot: int | None, which: Literal["sent", "received"]) -> Callable[[int], None]:
+        """Counts bytes of a slot; of a state they are progress, and a stop request raises Resumable."""
+
+        def moved(size: int) -> None:
+            if slot is None:
+                self._live()
+                self._last_progress = time.monotonic()
+                if self._stop.is_set():
+                    raise Resumable("stopped while transferring the run's state")
+            else:
+                self._traffic.add(slot, **{which: size})
+
+        return moved

@@ -1,0 +1,1 @@
+"""Leaderless commit protocol between islands, free of I/O."""

@@ -1,0 +1,1 @@
+"""Worker processes that hold and merge tensors for a hub."""

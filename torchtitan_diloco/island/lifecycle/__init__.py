@@ -1,0 +1,1 @@
+"""Start and stop of an island: lease, walltime, drain and watchdog."""

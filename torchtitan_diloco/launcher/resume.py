@@ -1,0 +1,107 @@
+"""What becomes of a run that the folder already holds: continued, moved aside, or refused."""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.config.load import agreement, load_config
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.launcher.folder import CONFIG, RUN, DataIdentity, Earlier, RunFolder
+from torchtitan_diloco.outer.amendments import differences
+
+
+class Plan(Enum):
+    NEW = auto()
+    CONTINUE = auto()
+    ASIDE = auto()
+    REPLACE = auto()
+    """Nothing was trained, so nothing is kept; else every corrected mistake would leave a folder behind."""
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """What to do, and one clause for people that says why."""
+
+    plan: Plan
+    why: str = ""
+    earlier: Earlier | None = None
+
+
+def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
+    """Compare the folder's content with what is asked for; changes nothing.
+
+    Raises UserError where the earlier run is unfinished, or has fewer steps, and settings that must agree with it do not.
+    """
+    if folder.is_empty():
+        return Decision(Plan.NEW)
+    if fresh:
+        return Decision(Plan.ASIDE, f"{folder.path} holds an earlier run and --fresh is given")
+    earlier = folder.earlier()
+    if earlier is None:
+        raise UserError(
+            f"{folder.path} (job.dump_folder/job.name) is not empty and holds no run; "
+            "give another job.name, or --fresh to move it aside"
+        )
+    if not earlier.begun:
+        return Decision(
+            Plan.REPLACE, f"{folder.path} holds a run that ended before its first inner step", earlier
+        )
+    lost = "" if earlier.data else f"; {RUN} cannot be read, so nothing says which data it was trained on"
+    try:
+        before = load_config(earlier.config_file).config
+    except UserError:  # a torn file; what islands must agree on they compare themselves
+        before, lost = config, f"{lost}; {CONFIG} cannot be read, so the settings given now count"
+    # Of its own number, not of the one asked for now.
+    islands, now = before.semi_sync.num_islands, config.semi_sync.num_islands
+    unfinished = earlier.unfinished(islands)
+    goes_back = config.checkpoint.load_step >= 0
+    if not unfinished and config.training.steps <= before.training.steps and not goes_back:
+        return Decision(
+            Plan.ASIDE, f"{folder.path} holds a run that is done at step {before.training.steps}", earlier
+        )
+    holds = f"{folder.path} holds {'an unfinished' if unfinished else 'a finished'} run"
+    _require_agreement(
+        before, config, holds, earlier.amended | {"transport.streams", "semi_sync.num_islands"}
+    )
+    if unfinished:
+        which = ", ".join(map(str, unfinished))
+        why = f"continuing the unfinished run in {folder.path} (not done: island {which})"
+    elif goes_back:
+        why = f"continuing the finished run in {folder.path}, as checkpoint.load_step asks"
+    else:
+        steps = f"from step {before.training.steps} to {config.training.steps}"
+        why = f"continuing the run in {folder.path} {steps}"
+    if now != islands:
+        why += f" with {now} islands instead of {islands}"
+    return Decision(Plan.CONTINUE, why + lost, earlier)
+
+
+def require_same_data(earlier: Earlier, data: DataIdentity) -> None:
+    """Raise UserError where a run would continue on another corpus than it began with."""
+    if earlier.data is not None and earlier.data.manifests != data.manifests:
+        raise UserError(
+            f"data.sources: the run in {earlier.config_file.parent} was trained on other sequences (manifest digests "
+            f"{_short(earlier.data.manifests)}, now {_short(data.manifests)}); restore that corpus, give --fresh to "
+            "move the run aside, or another --job.name"
+        )
+
+
+def _short(digests: list[str]) -> str:
+    return ", ".join(digest[:10] for digest in digests) or "none"
+
+
+def _require_agreement(before: RunConfig, now: RunConfig, holds: str, but: Collection[str]) -> None:
+    """but: settings that may differ."""
+    old, new = agreement(before), agreement(now)
+    differing = differences(old, new, but)
+    # Islands must agree on these with one another, and do: all of them start again with the new ones.
+    if now.training.steps > before.training.steps:
+        differing.remove("training.steps")
+    if differing:
+        changes = "; ".join(f"{key} was {shown(old.get(key))}, is {shown(new.get(key))}" for key in differing)
+        raise UserError(
+            f"{holds} with other settings ({changes}); set them back, "
+            "give --fresh to move it aside, or another --job.name"
+        )

@@ -1,0 +1,1 @@
+"""Networking code that clients and servers share."""

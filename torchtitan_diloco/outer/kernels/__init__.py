@@ -1,0 +1,1 @@
+"""CPU kernels and buffers for long flat tensors."""

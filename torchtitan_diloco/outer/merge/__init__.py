@@ -1,0 +1,1 @@
+"""Merge the islands' pseudo-gradients into one."""

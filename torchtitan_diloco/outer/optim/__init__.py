@@ -1,0 +1,1 @@
+"""Outer optimizers and their learning-rate schedule."""

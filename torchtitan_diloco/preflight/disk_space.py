@@ -1,0 +1,107 @@
+"""Whether a run's checkpoints fit, quotas included, and whether the site deletes what lies there."""
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import psutil
+
+from torchtitan_diloco.checkpoint.disk_space import no_room, size
+from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.preflight.paths import nearest_there
+from torchtitan_diloco.preflight.rows import Probe, Row
+from torchtitan_diloco.sites.load import Profile
+from torchtitan_diloco.sites.schema import Folder, Site
+
+BYTES_A_PARAMETER = 20
+"""In a checkpoint, in float32: the parameter and Adam's two moments, and of the outer loop anchor and momentum."""
+_ASK_S = 5.0
+
+
+def parameters(config: RunConfig) -> float:
+    """Roughly, by the name of the flavor ("14B", "30B-A3B"); 0 for those that only serve to debug."""
+    named = re.match(r"([\d.]+)b\b", config.model.flavor, re.IGNORECASE)
+    return float(named[1]) * 1e9 if named else 0.0
+
+
+def room_probe(config: RunConfig) -> Probe:
+    """For ``checkpoint.keep_latest_k`` checkpoints and the one that is written meanwhile."""
+    folder = island_folder(config) / config.checkpoint.folder
+    remedy = "ask for a larger quota, keep fewer, or set job.dump_folder to a folder elsewhere"
+
+    def look(until: float) -> list[Row]:
+        if not config.checkpoint.enable:
+            seen = "there are no checkpoints: at its walltime, a job loses what it has done"
+            return [probe.row("warn", seen, "set checkpoint.enable = true")]
+        there = nearest_there(folder)
+        free, limits = shutil.disk_usage(there).free, list(left_by_quota(there))
+        left = min([free, *limits])
+        known = "" if limits else "; a quota that is not Lustre's is not seen"
+        one = int(BYTES_A_PARAMETER * parameters(config))
+        if lacking := no_room(folder, one, config.checkpoint.keep_latest_k, int(left)):
+            return [probe.row("fail", lacking.rpartition(";")[0] + known)]
+        return [probe.row("ok", f"{size(left)} left{known}")]
+
+    probe = Probe("room", "here", str(folder), remedy, look)
+    return probe
+
+
+def left_by_quota(folder: Path) -> Iterator[float]:
+    """Bytes that each of Lustre's quotas (user, group, project) still gives there; nothing for other file systems."""
+    mounts = {part.mountpoint: part.fstype for part in psutil.disk_partitions(all=True)}
+    mount = next(str(place) for place in (folder, *folder.parents) if str(place) in mounts)
+    if mounts[mount] != "lustre":
+        return
+    project = _ask(["lfs", "project", "-d", str(folder)]).split()[:1]
+    accounts = [("-u", str(os.getuid())), ("-g", str(folder.stat().st_gid)), ("-p", *project)]
+    for account in accounts:
+        if account[1:] and account[1] != "0":
+            # The mount may stand on a line of its own; numbers that are not exact stand in brackets.
+            said = _ask(["lfs", "quota", "-q", *account, mount]).replace(mount, "", 1)
+            numbers = [int(number) for number in re.findall(r"(?<!\S)\[?(\d+)\]?\*?(?!\S)", said)[:3]]
+            if len(numbers) == 3 and (limit := numbers[2] or numbers[1]):
+                yield max(0, limit - numbers[0]) * 1024
+
+
+def _ask(command: Sequence[str]) -> str:
+    """What it prints; "" where it is not there or fails."""
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=_ASK_S, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return done.stdout if done.returncode == 0 else ""
+
+
+def purge_probe(config: RunConfig, profile: Profile) -> Probe:
+    """Run folder, corpora and tokenizer where the site deletes old files."""
+    site = profile.site
+    kept = [place.path for place in site.folders if place.purge_days is None and place.holds == "work"]
+    remedy = f"keep them {' or '.join(kept) or 'on storage that stays'}; a queue can be longer than that"
+    paths = [str(island_folder(config).parent), *(source.path for source in config.data.sources)]
+
+    def look(until: float) -> list[Row]:
+        found = {path: place for path in paths if (place := purged(Path(path), site))}
+        rows = [
+            Row(
+                "deletion", "here", path, "warn",
+                f"{profile.name} deletes files in {place.path} after {place.purge_days} days", remedy,
+            )
+            for path, place in found.items()
+        ]  # fmt: skip
+        return rows or [probe.row("ok", f"not where {profile.name} is known to delete files")]
+
+    probe = Probe("deletion", "here", paths[0], remedy, look)
+    return probe
+
+
+def purged(path: Path, site: Site) -> Folder | None:
+    """The site's folder that the path lies in, if files are deleted there."""
+    roots = [(Path(os.path.expandvars(folder.path)), folder) for folder in site.folders]
+    real = path.resolve()
+    above = [(root, f) for root, f in roots if root.is_absolute() and real.is_relative_to(root.resolve())]
+    _, folder = max(above, key=lambda found: len(found[0].parts), default=(None, None))
+    return folder if folder and folder.purge_days else None

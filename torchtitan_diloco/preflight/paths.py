@@ -1,0 +1,131 @@
+"""What a run reads is there, and where it writes can be written, seen from this machine."""
+
+import contextlib
+import os
+from pathlib import Path
+from tempfile import mkstemp
+
+from torchtitan_diloco.checkpoint.disk_space import size
+from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import TEST_SET, is_dataset
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.preflight.rows import Probe, Row
+
+BRING = "copy it here (`torchtitan-diloco data push`), or correct the path"
+
+
+def place_probes(config: RunConfig) -> list[Probe]:
+    """config: of the island."""
+    probes = [_tokenizer(config), *(_corpus(config, i) for i in range(len(config.data.sources)))]
+    for name, path in (
+        ("initial checkpoint", config.checkpoint.initial_load_path),
+        ("dataset", None if config.data.sources else config.training.dataset_path),
+    ):
+        if path and "://" not in path:
+            probes.append(_there(name, path))
+    if not config.data.sources and not config.training.dataset_path and is_dataset(config.training.dataset):
+        probes.append(_dataset(config.training.dataset))
+    return [*probes, _run_folder(config)]
+
+
+def why_not_written(folder: Path) -> str:
+    """Write a file there as runs do, on the disk under another name and then renamed; "" where that goes well."""
+    made = name = None
+    try:
+        descriptor, made = mkstemp(
+            prefix=".preflight-", dir=folder
+        )  # other nodes try this at the same moment
+        with open(descriptor, "wb") as file:
+            file.write(b"preflight\n")
+            file.flush()
+            os.fsync(file.fileno())
+        name = f"{made}.renamed"
+        os.replace(made, name)
+        return "" if Path(name).read_bytes() == b"preflight\n" else "files do not come back whole"
+    except OSError as error:
+        return f"cannot be written: {(error.strerror or str(error)).lower()}"
+    finally:
+        for path in filter(None, (made, name)):
+            with contextlib.suppress(OSError):
+                os.unlink(path)
+
+
+def nearest_there(path: Path) -> Path:
+    """The path itself, or the closest folder above it that exists."""
+    return next(place for place in (path.absolute(), *path.absolute().parents) if place.exists())
+
+
+def _tokenizer(config: RunConfig) -> Probe:
+    path = config.model.hf_assets_path
+
+    def look(until: float) -> list[Row]:
+        tokenizer_folder(path)
+        return [probe.row("ok", "it is there")]
+
+    probe = Probe("tokenizer", "here", path, BRING, look)
+    return probe
+
+
+def _corpus(config: RunConfig, number: int) -> Probe:
+    """Sizes, not contents: to read all of a corpus takes longer than anybody waits here."""
+    source, setting = config.data.sources[number], f"data.sources[{number}].path"
+
+    def look(until: float) -> list[Row]:
+        # Here, since it takes a while on a slow file system, and nobody waits for a probe for long.
+        from torchtitan_diloco.data.compatibility import check_fits
+        from torchtitan_diloco.data.manifest import verify_sizes
+        from torchtitan_diloco.data.megatron import check_megatron, is_megatron
+
+        path = Path(source.path)
+        if is_megatron(path):
+            index = check_megatron(path, setting=setting)
+            return [probe.row("ok", f"{index.tokens} tokens; index and size agree")]
+        if source.prepare_from and not path.exists():
+            seen = f"the first job prepares it from {source.prepare_from}, while its GPUs wait"
+            return [probe.row("warn", seen, "run `torchtitan-diloco data prepare` before")]
+        manifest = verify_sizes(path, setting=setting)
+        check_fits(manifest, path, config.model.hf_assets_path, config.training.seq_len)
+        nbytes = size(sum(record.bytes for record in manifest.files))
+        return [probe.row("ok", f"{nbytes}, no file cut off; digest {manifest.digest[:12]}")]
+
+    probe = Probe("corpus", "here", source.path, BRING, look)
+    return probe
+
+
+def _dataset(name: str) -> Probe:
+    """That of TorchTitan's own loader, which a file without corpora gets."""
+    remedy = "name a corpus in [[data.sources]], made with `torchtitan-diloco data prepare`"
+
+    def look(until: float) -> list[Row]:
+        if name.lower() != "c4_test":
+            return [probe.row("warn", "it is downloaded while the island trains")]
+        there = Path(TEST_SET).exists()
+        return [probe.row("ok" if there else "fail", "it is there" if there else f"no {TEST_SET} is here")]
+
+    probe = Probe("dataset", "here", name, remedy, look)
+    return probe
+
+
+def _there(name: str, path: str) -> Probe:
+    def look(until: float) -> list[Row]:
+        there = Path(path).exists()
+        return [probe.row("ok" if there else "fail", "it is there" if there else "nothing is there")]
+
+    probe = Probe(name, "here", path, BRING, look)
+    return probe
+
+
+def _run_folder(config: RunConfig) -> Probe:
+    folder = island_folder(config)
+    remedy = (
+        "set job.dump_folder to a folder that this account may write, and that all nodes of the island see"
+    )
+
+    def look(until: float) -> list[Row]:
+        there = nearest_there(folder)
+        problem = why_not_written(there) if there.is_dir() else f"{there} is a file"
+        return [probe.row("fail", problem)] if problem else [probe.row("ok", "files can be written there")]
+
+    probe = Probe("run folder", "here", str(folder), remedy, look)
+    return probe

@@ -1,0 +1,1 @@
+"""Semi-synchronous algorithms, one per module."""

@@ -1,0 +1,1 @@
+"""The ``sync`` baseline: all-reduce gradients across islands at every step."""

@@ -1,0 +1,301 @@
+"""TorchTitan's checkpoint manager, with what makes a folder of files a checkpoint that one can rely on.
+
+``step-N/`` holds TorchTitan's DCP files (this island's model, inner optimizer, schedule and data position; read only by
+this island), the outer part (``outer.json`` and safetensors; canonical, the same on every island) and the seal.
+"""
+
+import logging
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.state_dict_saver import AsyncSaveResponse
+from torchtitan.components.checkpointer import MODEL, OPTIMIZER, TRAIN_STATE, CheckpointManager
+from torchtitan.components.checkpointer.dcp import AsyncMode
+from torchtitan.tools import filesystem
+
+from torchtitan_diloco.checkpoint.disk_space import no_room
+from torchtitan_diloco.checkpoint.outer import OuterParts, State
+from torchtitan_diloco.checkpoint.saving import Ranks, Save, Saving
+from torchtitan_diloco.checkpoint.selection import Choice, choose, require_none_before
+from torchtitan_diloco.checkpoint.staging import KeptCopy, local
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.titan.warm_start import WarmStart
+
+logger = logging.getLogger(__name__)
+
+OUTER = "outer"
+"""The outer part, beside TorchTitan's names of states."""
+
+
+class IslandCheckpointManager(WarmStart):
+    """The trainer sets these once it is built: ``outer_state``, what to save (empty on ranks that hold none); ``taken``, how
+    often the island has taken another's state; ``trace``."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(CheckpointManager.Config):
+        """TorchTitan's own fields, and these."""
+
+        load: Literal["auto", "required", "optional"] = "auto"
+        """Go on from the newest complete checkpoint; without one refuse to begin anew ("required"), do so ("optional"), or
+        refuse if the island has saved some ("auto")."""
+
+        allow_missing: list[str] = field(default_factory=list)
+        """States that may be missing in a checkpoint that is loaded."""
+
+        slow_save_s: float = 300.0
+        """Seconds after which a save that is not on the disk is reported, with the ranks that still write."""
+
+    def __init__(self, config: Config, **arguments: Any) -> None:
+        self.outer_state: Callable[[], State] = lambda: ({}, {})
+        self.taken: Callable[[], int] = lambda: 0
+        self.trace: Trace | None = None
+        self._drain_at: int | None = None
+        self._saved = (0, 0)  # the last step that was, and ``taken`` then
+        self._step = 0  # of the last call of ``save``, or loaded
+        self._last = False
+        super().__init__(config, **arguments)
+        if not self.enable:
+            return
+        if filesystem.is_remote(self.folder):
+            raise UserError("checkpoint.folder: has to be a folder of a file system, not a URL")
+        self._config = config
+        self._asked = {"load_step": -1, "exclude_from_loading": sorted(config.exclude_from_loading)}
+        self._choice = Choice(None, True)
+        self._ranks, self._parts = Ranks(), OuterParts()
+        self.pg = self._ranks.group  # TorchTitan's own gives up after half an hour
+        self._saving = Saving(
+            self._ranks,
+            self._parts,
+            keep=self.keep_latest_k,
+            slow_s=config.slow_save_s,
+            delete=self._delete,
+            event=lambda event, **fields: self.trace.event(event, **fields) if self.trace else None,
+        )
+        self._finisher = ThreadPoolExecutor(1, "checkpoint")
+        if self.async_mode == AsyncMode.ASYNC:
+            self.stager = KeptCopy()
+
+    # ---- saving ----------------------------------------------------------------------------------------------------
+
+    def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
+        if curr_step == 0 or self._saved == (curr_step, self.taken()):  # a step that was not taken after all
+            return False
+        # An island that catches up with the run may jump over the step at which it would have saved.
+        due = curr_step // self.interval > self._step // self.interval or curr_step == self._drain_at
+        return bool(super()._should_save(curr_step, last_step)) or (due and not self.load_only)
+
+    def save(self, curr_step: int, last_step: bool = False) -> bool:
+        saved = bool(super().save(curr_step, last_step))
+        self._step = curr_step
+        return saved
+
+    def _save(self, curr_step: int, last_step: bool = False) -> bool:
+        if not self._should_save(curr_step, last_step):
+            return False
+        self.maybe_wait_for_saving()  # the save before this one speaks over the same group
+        if not self._is_finite():
+            # Older checkpoints are pruned for newer ones: this one would cost the last from which the island can go on.
+            logger.warning("step %d is not saved: the model has values that are not finite", curr_step)
+            return False
+        self._last = last_step
+        try:
+            saved = bool(super()._save(curr_step, last_step))
+        except OSError:
+            if not self._saving.made_room:
+                raise
+            saved = bool(super()._save(curr_step, last_step))
+        self._saved = curr_step, self.taken()
+        return saved
+
+    def dcp_save(
+        self,
+        state_dict: dict[str, Any],
+        checkpoint_id: str,
+        async_mode: AsyncMode,
+        enable_garbage_collection: bool = False,
+        to_hf: bool = False,
+    ) -> Any:
+        """As upstream, into another folder, which becomes the checkpoint once all of it is on the disk.
+
+        What it returns is done then. Raises OSError where the disk refuses the run's last checkpoint.
+        """
+        state = self.outer_state()
+        there = [name for name in self.states if name in state_dict]
+        save = Save(
+            step=int(checkpoint_id.rpartition("-")[2]),
+            target=Path(checkpoint_id),
+            state=state,
+            states=(MODEL, *there, *([OUTER] if state[0] else [])),
+            readers=self._readers(),
+            asked=self._asked,
+            last=self._last,
+        )
+        self._saving.begin(save)
+        written: Future[Any] = Future()
+        try:
+            if async_mode == AsyncMode.ASYNC:  # with a stager of ours
+                upstream: Any = dcp.async_save(
+                    state_dict,
+                    checkpoint_id=str(save.folder),
+                    process_group=self.pg,
+                    async_stager=self.stager,
+                )
+            else:
+                upstream = super().dcp_save(
+                    state_dict, str(save.folder), async_mode, enable_garbage_collection, to_hf
+                )
+        except CheckpointException as error:  # on all ranks alike
+            written.set_exception(error)
+        else:
+            if isinstance(upstream, AsyncSaveResponse):
+                durable = self._finisher.submit(self._saving.finish, save, upstream.upload_completion)
+                return AsyncSaveResponse(upstream.staging_completion, durable)
+            if isinstance(upstream, Future):
+                return self._finisher.submit(self._saving.finish, save, upstream)
+            written.set_result(upstream)
+        self._saving.finish(save, written)
+        return None
+
+    def _purge_stale_checkpoints(self) -> None:
+        """Not here: a save that is under way may fail yet."""
+
+    def _delete(self, path: Path) -> None:
+        if self.purge_thread is not None and self.purge_thread.is_alive():
+            self.purge_queue.put(str(path))
+        else:
+            filesystem.rmtree(path)
+
+    def _readers(self) -> int:
+        """Ranks that read data of their own."""
+        dims = getattr(self.states[TRAIN_STATE], "parallel_dims", None)
+        return self._ranks.size // (dims.tp * dims.pp) if dims is not None else self._ranks.size
+
+    @torch.no_grad()
+    def _is_finite(self) -> bool:
+        """Whether all parameters, buffers and moments are, on all ranks; the same answer on each."""
+        tensors = [t for part in self.states[MODEL].model for t in (*part.parameters(), *part.buffers())]
+        for optimizer in self.states[OPTIMIZER].optimizers:
+            tensors += [t for state in optimizer.state.values() for t in state.values() if torch.is_tensor(t)]
+        held = [t for t in map(local, tensors) if t.is_floating_point() and t.numel()]
+        # A finite sum has finite terms; one look at the device for all of them.
+        sums = [t.sum(dtype=torch.float32) for t in held]
+        finite = bool(torch.stack([s.to(sums[0].device) for s in sums]).isfinite().all()) if sums else True
+        return all(self._ranks.collect(finite or all(bool(t.isfinite().all()) for t in held)))
+
+    def save_for_drain(self, step: int) -> str:
+        """Save ``step`` now, whatever the interval, and wait until it is on the disk. Returns why it is not; "" if it is."""
+        if not self.enable or self.load_only:
+            return "checkpoint.load_only is on" if self.enable else "checkpoint.enable is off"
+        self._drain_at = step
+        self.save(step)  # unless that was done
+        self.maybe_wait_for_saving()
+        if self._saved != (step, self.taken()):
+            return "the model has values that are not finite"
+        if self._saving.durable != step and self._saving.made_room:
+            self._saved = (0, 0)
+            self.save(step)
+            self.maybe_wait_for_saving()
+        return "" if self._saving.durable == step else self._saving.refusal
+
+    def _close(self) -> None:
+        finisher = getattr(self, "_finisher", None)
+        if finisher is not None:
+            finisher.shutdown()  # waits for the save that is under way
+        super()._close()
+
+    # ---- loading ---------------------------------------------------------------------------------------------------
+
+    def _load(self, step: int = -1) -> bool:
+        """As upstream; ``step`` and ``exclude_from_loading`` are obeyed by the first start that has them.
+
+        Raises UserError naming what a checkpoint lacks, or why there is none to go on from.
+        """
+        self._asked["load_step"] = step
+        folder = Path(self.folder)
+        self._choice = choice = choose(
+            folder, self._asked, self._config.load == "required", self._ranks, self._delete
+        )
+        if choice.seal is None and self._config.load == "auto" and self.trace is not None:
+            require_none_before(folder, self.trace.folder, self._ranks)
+        if choice.seal is not None and choice.goes_back and self.trace is not None:
+            self.trace.event("rewind", step=choice.seal.step)
+        self.exclude_from_loading = list(self._config.exclude_from_loading) if choice.excludes else []
+        if choice.seal is not None and choice.seal.step > 0:
+            self.exclude_from_loading += self._lacking(choice.seal.step, choice.seal.states)
+        if self._ranks.rank == 0 and not self.load_only:
+            weights = sum(
+                p.numel() * p.element_size() for part in self.states[MODEL].model for p in part.parameters()
+            )
+            # With two moments; anchor and momentum of the outer loop.
+            if words := no_room(folder, 5 * weights, self.keep_latest_k):
+                logger.warning("%s", words)
+        loaded = bool(super()._load(-1))
+        self._step = 0 if choice.seal is None else choice.seal.step
+        trainer = self.states[TRAIN_STATE]
+        if choice.seal is not None and hasattr(trainer, "ntokens_seen"):  # counted by each of them
+            trainer.ntokens_seen = trainer.ntokens_seen * choice.seal.readers // self._readers()
+        return loaded
+
+    def _find_load_step(self, folder: str = "") -> int:
+        if folder:
+            return int(super()._find_load_step(folder))
+        return -1 if self._choice.seal is None else self._choice.seal.step
+
+    def _lacking(self, step: int, there: tuple[str, ...]) -> list[str]:
+        """TorchTitan's states that the checkpoint does not have. Raises UserError where that is not allowed."""
+        lacking = [name for name in self.states if name not in (*there, *self.exclude_from_loading)]
+        self._allow(step, lacking)
+        return lacking
+
+    def _allow(self, step: int, lacking: list[str]) -> None:
+        refused = [name for name in lacking if name not in self._config.allow_missing]
+        if refused:
+            names = ", ".join(f'"{name}"' for name in refused)
+            raise UserError(
+                f"checkpoint.folder: the checkpoint of step {step} lacks {names}; set checkpoint.allow_missing = [{names}] "
+                "to go on without, or choose another job.name, or another checkpoint.load_step"
+            )
+        for name in lacking:
+            logger.warning("the checkpoint of step %d lacks %r, which begins anew", step, name)
+
+    def dcp_load(self, state_dict: dict[str, Any], checkpoint_id: str, *arguments: Any, **named: Any) -> None:
+        """As upstream. Raises UserError, on all ranks, where it is of another model, optimizer or data."""
+        try:
+            super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
+        except CheckpointException as error:
+            rank, (reason, _) = min(error.failures.items(), key=lambda failure: failure[0])
+            what = (str(reason).strip() or type(reason).__name__).splitlines()[0]
+            raise UserError(
+                f"checkpoint.folder: {checkpoint_id} does not fit this model, optimizer and data (rank {rank}: {what}); set "
+                "back what has changed, or choose another job.name"
+            ) from error
+
+    def restore_outer(
+        self,
+        step: int,
+        restore: Callable[[dict[str, Any], dict[str, torch.Tensor]], None],
+        tensors: bool,
+        required: bool,
+    ) -> None:
+        """Call ``restore`` with the outer part of ``step`` (and its tensors, where this rank needs them).
+
+        Raises UserError where that does not fit, is damaged, or is missing though ``required``.
+        """
+        saved = self._parts.read(Path(self._create_checkpoint_id(step)), tensors) if self.enable else None
+        if saved is None:
+            if required:
+                self._allow(step, [OUTER])
+            return
+        try:
+            restore(*saved)
+        except (ValueError, KeyError) as error:
+            raise UserError(
+                f"checkpoint.folder: the outer state of step-{step} does not fit: {error}"
+            ) from error

@@ -1,0 +1,82 @@
+"""What a method works with, taken from a built trainer."""
+
+import os
+from functools import partial
+from pathlib import Path
+
+from torchtitan.components.checkpointer import LR_SCHEDULER
+from torchtitan.trainer import Trainer
+
+from torchtitan_diloco.data.ledger import Ledger
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.exchange import make_transport
+from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag
+from torchtitan_diloco.island.parameters import IslandParameters
+from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.semi_sync.base import SemiSync, Setup
+from torchtitan_diloco.semi_sync.methods.none import NoSync
+from torchtitan_diloco.semi_sync.sync.connect import open_lockstep
+from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
+from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.lr_schedule import move_schedule
+from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
+
+RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
+"""Environment variable by which a launcher names the run; without it `job.name` does."""
+
+
+def setup_of(trainer: Trainer, group: IslandGroup, trace: Trace, drain: DrainFlag, started: float) -> Setup:
+    """Called on all ranks together. started: epoch seconds at which this incarnation began."""
+    config: IslandTrainerConfig = trainer.config
+    folder = Path(config.dump_folder)
+    network = config.island, config.lighthouse, config.transport
+    feed = trainer.dataloader if isinstance(trainer.dataloader, CorpusDataLoader) else None
+    one_history = config.semi_sync.method != "none" or config.semi_sync.num_islands == 1
+    keeps_ledger = feed is not None and group.is_gateway and one_history
+    return Setup(
+        config=config.semi_sync,
+        steps=config.training.steps,
+        island=config.island.id,
+        incarnation=trace.incarnation,
+        started=started,
+        run_id=os.environ.get(RUN_ID, config.run_name),
+        group=group,
+        parameters=IslandParameters(trainer.model_parts, group),
+        trace=trace,
+        drain=drain,
+        make_transport=partial(make_transport, *network),
+        sync_every=config.island.own_sync_every,
+        settings=config.agreement,
+        feed=feed,
+        ledger=Ledger(folder, config.island.id) if keeps_ledger else None,
+        dump_sends=folder / "sends" if config.dump_sends else None,
+        make_lockstep=partial(open_lockstep, *network),
+        replica=Replica(
+            trainer.model_parts, trainer.optimizers.optimizers, trainer.gradient_accumulation_steps
+        ),
+    )
+
+
+def take_up(
+    checkpoints: IslandCheckpointManager, method: SemiSync, step: int, last: int, gateway: bool
+) -> int:
+    """Bring ``method`` to where the trainer is, which has loaded ``step``. last: the island's last step.
+
+    Returns the step of the island, on which all ranks agree. Raises UserError.
+    """
+    if checkpoints.began_with is not None:
+        own = method.begin(step)
+        if own >= last:
+            raise UserError(
+                f"training.steps: {checkpoints.began_with} is at step {step} already; raise it, or begin at step 0 with "
+                "its weights only (checkpoint.initial_load_model_only = true)"
+            )
+        # The optimizer's state brings the rate of a schedule that may have been another.
+        move_schedule(checkpoints.states[LR_SCHEDULER], step)
+        return own
+    if step > 0:
+        required = not isinstance(method, NoSync)
+        checkpoints.restore_outer(step, method.restore, gateway, required)
+    return step

@@ -1,0 +1,113 @@
+"""TorchTitan's metrics with what a run of several islands needs: events, the last step, one TensorBoard folder."""
+
+import math
+import os
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torchtitan.components.metrics import (
+    BaseLogger,
+    LoggerContainer,
+    MetricsProcessor,
+    _get_metrics_rank,
+)
+from torchtitan.tools import utils
+
+from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.observe.wandb_run import exported, wandb_variables
+from torchtitan_diloco.titan.curves import Curves
+from torchtitan_diloco.titan.pipeline import last_stage_loss
+
+
+class IslandMetrics(MetricsProcessor):
+    """Also logs the last step, and writes an ``inner`` event for every step it logs.
+
+    The trainer sets ``trace``, ``last_step``, ``has_last_stage`` and ``tokens_per_step`` once it is built.
+    """
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(MetricsProcessor.Config):
+        """TorchTitan's own fields."""
+
+    def __init__(self, config: Config, **arguments: Any) -> None:
+        self.trace: Trace | None = None
+        self.last_step = 0
+        self.tokens_per_step = 0
+        self.has_last_stage: bool | None = None  # None without a pipeline
+        self._pending: dict[str, Any] | None = None
+        self._seconds = 0.0
+        self._steps = 0
+        self._curves: Curves | None = None
+        super().__init__(config, **arguments)
+
+    def should_log(self, step: int) -> bool:
+        return bool(super().should_log(step)) or step == self.last_step
+
+    def _build_metric_logger(self, *, config: Config, **arguments: Any) -> BaseLogger:
+        # Upstream names TensorBoard's folder by the minute of the start, so that every restart begins another curve.
+        quiet: Any = replace(config, enable_tensorboard=False)  # type: ignore[call-arg]
+        rank = dist.get_rank()
+        chosen = _get_metrics_rank(
+            parallel_dims=arguments["parallel_dims"], pp_schedule=arguments["pp_schedule"]
+        )
+        writes = config.save_for_all_ranks or rank == chosen
+        variables, run = {}, arguments.get("config_dict") or {}
+        if config.enable_wandb and writes and "island" in run:
+            variables = wandb_variables(
+                Path(arguments["dump_folder"]),
+                run["run_name"],
+                run["island"]["id"],
+                run["semi_sync"]["num_islands"],
+                rank if config.save_for_all_ranks else None,
+            )
+        with exported(variables):
+            logger = super()._build_metric_logger(config=quiet, **arguments)
+        if not (config.enable_tensorboard and writes):
+            return logger
+        folder = os.path.join(arguments["dump_folder"], config.save_tb_folder)
+        if config.save_for_all_ranks:
+            folder = os.path.join(folder, f"rank_{rank}")
+        container = logger if isinstance(logger, LoggerContainer) else LoggerContainer()
+        self._curves = Curves(folder, arguments.get("tag"))
+        container.add_logger(self._curves)
+        return container
+
+    def log(
+        self,
+        step: int,
+        global_avg_loss: float,
+        global_max_loss: float,
+        grad_norm: float,
+        extra_metrics: dict[str, Any] | None = None,
+    ) -> None:
+        self.begin_step(step)
+        super().log(step, global_avg_loss, global_max_loss, grad_norm, extra_metrics)
+        rates = [value for name, value in (extra_metrics or {}).items() if name.startswith("lr")]
+        self._pending = {
+            "step": step,  # the island may go on from another
+            "loss": global_avg_loss if math.isfinite(global_avg_loss) else None,
+            "tokens": self.tokens_per_step,
+            "lr": rates[0] if rates else None,
+        }
+
+    def log_validation(self, loss: float, step: int, extra_metrics: dict[str, Any] | None = None) -> None:
+        if self.has_last_stage is not None:
+            local = torch.tensor(loss, device=utils.device_type)
+            loss = float(last_stage_loss(local, self.parallel_dims, self.has_last_stage))
+        super().log_validation(loss, step, extra_metrics)
+
+    def begin_step(self, step: int) -> None:
+        """``step`` is about to be trained, perhaps for the second time."""
+        if self._curves is not None:
+            self._curves.begin_step(step)
+
+    def end_step(self, seconds: float) -> None:
+        """An inner step is over, with its exchange, after ``seconds`` of wall time; its event can be written."""
+        self._seconds += seconds
+        self._steps += 1
+        if self._pending is not None and self.trace is not None:
+            self.trace.event("inner", **self._pending, seconds=self._seconds / self._steps)
+            self._pending, self._seconds, self._steps = None, 0.0, 0

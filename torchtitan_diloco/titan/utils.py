@@ -1,0 +1,27 @@
+"""TorchTitan helpers for the lower layers, imported on first use because TorchTitan takes seconds to load."""
+
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import torch
+
+
+def canonical_fqn(name: str) -> str:
+    """Remove wrapper prefixes from a parameter name."""
+    from torchtitan.components.checkpointer import utils
+
+    return utils.canonical_fqn(name)
+
+
+def init_optim_state(optimizer: "torch.optim.Optimizer") -> None:
+    """Allocate the optimizer's state without changing the parameters."""
+    from torchtitan.components.optimizer import utils
+
+    utils.init_optim_state(optimizer)
+
+
+def tokenizer_class() -> Any:
+    """Return TorchTitan's wrapper of Hugging Face tokenizers."""
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
+
+    return HuggingFaceTokenizer

@@ -1,0 +1,74 @@
+"""TorchTitan's validation, made interruptible and safe for ranks with unequal amounts of data."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from torch import nn
+from torchtitan.components.validate import Validator
+from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
+
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.lifecycle.drain import outlast_signals
+from torchtitan_diloco.observe.logs import without_message
+from torchtitan_diloco.titan.even_batches import even_batches, pad_rows
+from torchtitan_diloco.titan.partition import Reader, partition
+
+
+class _BrokenOff(Exception):
+    """Raised on all ranks, where they would take their next batch."""
+
+
+class IslandValidator(Validator):
+    """The trainer sets ``stops``, which is asked before every batch, on all ranks together."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(Validator.Config):
+        """TorchTitan's own fields."""
+
+    dl_config: Any
+
+    def __init__(self, config: Config, **arguments: Any) -> None:
+        with without_message("Setting validation steps to -1 might cause hangs"):
+            super().__init__(config, **arguments)
+        self.stops: Callable[[], bool] = lambda: False
+        self._loader, self.dl_config = (
+            self.dl_config,
+            self,
+        )  # upstream has it build a loader for every validation
+
+    def build(self, **arguments: Any) -> Iterator[Any]:
+        """The batches of one validation, equally many on all ranks. Raises UserError if there are none."""
+        dims, rows = self.parallel_dims, arguments["local_batch_size"]
+        batches = self._open(arguments)
+        if dims.pp_enabled:
+            batches = (pad_rows(batch, rows) for batch in batches)
+        mesh = dims.get_mesh("batch") if dims.dp_enabled else None
+        empty = True
+        for batch in even_batches(batches, mesh, self.local_batch_size // rows):
+            if self.stops():
+                raise _BrokenOff
+            empty = False
+            yield batch
+        if empty:
+            raise UserError(
+                f"validation.dataset_path: no rank has enough text for one sequence of {self.seq_len} tokens; use a "
+                "larger dataset, or set validation.enable = false"
+            )
+
+    def _open(self, arguments: dict[str, Any]) -> Any:
+        """This rank's loader. Every island validates on the whole set."""
+        text = type(self._loader) is HuggingFaceTextDataLoader.Config
+        loader = self._loader.build(**(arguments | {"dp_world_size": 1, "dp_rank": 0} if text else arguments))
+        outlast_signals(loader)
+        if text:
+            partition(loader, loader, Reader(rank=self.dp_rank, ranks=self.dp_world_size), "validation")
+        return loader
+
+    def validate(self, model_parts: Sequence[nn.Module], step: int) -> None:
+        """Where it is broken off it gives no loss, which would be one of fewer samples than the others."""
+        with suppress(_BrokenOff):
+            super().validate(model_parts, step)
+        for part in model_parts:
+            part.train()

@@ -1,0 +1,170 @@
+"""A run that begins with what was trained elsewhere: a checkpoint of plain TorchTitan, or Hugging Face weights.
+
+TorchTitan loads it, by its own ``checkpoint.initial_load_*`` settings, where the island has no checkpoint of its own. Here
+mistakes become sentences, and the position in the data is kept wherever it means something.
+"""
+
+import json
+import logging
+import pickle
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint._storage_utils import _storage_setup
+from torch.distributed.checkpoint.api import CheckpointException
+from torchtitan.components.checkpointer import DATALOADER, MODEL, TRAIN_STATE, CheckpointManager
+from torchtitan.components.checkpointer.utils import canonical_fqn
+
+from torchtitan_diloco.checkpoint.commit_marker import SEAL, broken, read_seal
+from torchtitan_diloco.checkpoint.saving import Ranks
+from torchtitan_diloco.errors import Absent, UserError
+
+logger = logging.getLogger(__name__)
+
+PATH = "checkpoint.initial_load_path"
+
+
+class WarmStart(CheckpointManager):
+    """TorchTitan's checkpoint manager, as far as its ``initial_load_*`` settings go."""
+
+    _ranks: Ranks
+
+    began_with: str | None = None
+    """The checkpoint with which this start has begun the run; None where it has gone on, or begun with random weights."""
+
+    def _load(self, step: int = -1) -> bool:
+        path = self.initial_load_path or (self.sd_adapter.hf_assets_path if self.initial_load_in_hf else None)
+        if step == -1 and path and self._find_load_step() == -1:
+            if "://" not in path:
+                require_checkpoint(Path(path), self.initial_load_in_hf)
+                if not self.initial_load_in_hf:
+                    require_undamaged(Path(path), self._ranks)
+            self.began_with = path
+        return bool(super()._load(step))
+
+    def dcp_load(self, state_dict: dict[str, Any], checkpoint_id: str, *arguments: Any, **named: Any) -> None:
+        """As upstream. Raises UserError, on all ranks, where the initial checkpoint does not hold what is wanted of it."""
+        if self.began_with is None:
+            super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
+            return
+        if self.initial_load_in_hf:
+            self._require_names(state_dict)
+        held = set() if self.initial_load_in_hf else names_in(checkpoint_id)
+        if TRAIN_STATE in state_dict and f"{TRAIN_STATE}.step" not in held:
+            raise UserError(
+                f"{PATH}: {checkpoint_id} holds the model only, as a last checkpoint may; take that with "
+                "checkpoint.initial_load_model_only = true, or give an earlier one"
+            )
+        loader = state_dict.pop(DATALOADER, None)
+        try:
+            super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
+        except CheckpointException as error:
+            _, (reason, _) = min(error.failures.items(), key=lambda failure: failure[0])
+            what = (str(reason).strip() or type(reason).__name__).splitlines()[0].rstrip(".")
+            raise UserError(
+                f"{PATH}: {checkpoint_id} is damaged, or not of the model that [model] names ({what})"
+            ) from error
+        if loader is not None and (why := go_on_reading(loader, checkpoint_id, held)):
+            logger.warning("%s: the data is read from its beginning, since %s", PATH, why)
+
+    def _require_names(self, state_dict: Mapping[str, torch.Tensor]) -> None:
+        """Raises UserError where parameters would stay random, since TorchTitan does not know their names there."""
+        buffers = {canonical_fqn(n) for part in self.states[MODEL].model for n, _ in part.named_buffers()}
+        if lost := [name for name in unknown_to_hf(self.sd_adapter, state_dict) if name not in buffers]:
+            raise UserError(
+                f"checkpoint.initial_load_in_hf: TorchTitan does not know what Hugging Face calls {some(lost)} of this "
+                "model; give a checkpoint of TorchTitan"
+            )
+
+
+def some(names: Sequence[str]) -> str:
+    """The first, and how many there are beside it."""
+    return names[0] + (f" and {len(names) - 1} more" if len(names) > 1 else "")
+
+
+def require_checkpoint(folder: Path, in_hf: bool) -> None:
+    """Raises UserError, saying what to give instead, where ``folder`` is no checkpoint of the kind that is expected."""
+    if not folder.is_dir():
+        raise Absent(
+            f"{PATH}: {folder} does not exist on this island; copy it there, or set it for an island that has it only (in "
+            "its [[islands]] table), and the others take its weights"
+        )
+    if in_hf:
+        if not any(folder.glob("*.safetensors")):
+            raise UserError(
+                f"{PATH}: {folder} holds no safetensors; without them, initial_load_in_hf has to be false"
+            )
+    elif not (folder / ".metadata").is_file():
+        steps = [path.parent for path in folder.glob("step-*/.metadata") if path.parent.name[5:].isdigit()]
+        if steps:
+            instead = f"it holds checkpoints: give one of them, {max(steps, key=lambda s: int(s.name[5:]))} for instance"
+        elif any(folder.glob("*.safetensors")):
+            instead = "it holds safetensors: set checkpoint.initial_load_in_hf = true"
+        else:
+            instead = "it has no .metadata, which is written last"
+        raise UserError(f"{PATH}: {folder} is no whole checkpoint of TorchTitan; {instead}")
+
+
+def require_undamaged(folder: Path, ranks: Ranks) -> None:
+    """Raises UserError where one of our own checkpoints is not as it was written: nothing else notices a flipped bit.
+
+    TorchTitan's have no hashes. On all ranks, which share the reading.
+    """
+    why = ""
+    try:
+        files = read_seal(folder).files if (folder / SEAL).exists() else {}
+        names = [name for name in sorted(files) if not name.endswith(".safetensors")]  # those are not loaded
+        why = broken(folder, files, names[ranks.rank :: ranks.size])
+    except ValueError as error:
+        why = str(error)
+    if damage := next(filter(None, ranks.collect(why)), ""):
+        raise UserError(f"{PATH}: {folder} is damaged: {damage}; copy it again, or give another one")
+
+
+def unknown_to_hf(adapter: Any, state_dict: Mapping[str, torch.Tensor]) -> list[str]:
+    """The names that an adapter of TorchTitan loses on the way to Hugging Face and back: it passes over them in silence."""
+    blank = {name: torch.empty(tensor.shape, device="meta") for name, tensor in state_dict.items()}
+    known = adapter.from_hf(adapter.to_hf(blank))
+    return [name for name in state_dict if name not in known]
+
+
+def names_in(folder: str) -> set[str]:
+    """What a checkpoint of TorchTitan holds, by its flat names. Raises UserError where it does not say."""
+    reader: Any = _storage_setup(None, folder, reader=True)  # TorchTitan takes remote addresses too
+    try:
+        return set(reader.read_metadata().state_dict_metadata)
+    except (OSError, EOFError, pickle.UnpicklingError) as error:
+        raise UserError(f"{PATH}: {folder}/.metadata cannot be read ({error})") from error
+
+
+def go_on_reading(loader: Any, folder: str, held: set[str]) -> str:
+    """Have a data loader go on where a checkpoint says. Returns why it cannot, "" where it does. On all ranks together."""
+    there = {name.partition(".")[2] for name in held if name.startswith(f"{DATALOADER}.")}
+    state = loader.state_dict()
+    ranks = state.get("world_size")  # each rank of TorchTitan's own loader saves a state of its own
+    if there != ({"world_size", *(f"dp_rank_{rank}" for rank in range(ranks))} if ranks else set(state)):
+        before = sum(name.startswith("dp_rank_") for name in there)
+        if ranks and before:
+            return f"TorchTitan's loader was saved for {before} data-parallel ranks, and there are {ranks}"
+        return f"{folder} does not say where this data loader was"
+    assign = getattr(loader, "assign", None)
+    begin: dict[str, int] = loader.positions() if assign else {}
+    try:
+        dcp.load({DATALOADER: loader}, checkpoint_id=folder)
+    except UserError as error:  # it counts in another corpus, or in another order
+        return str(error)
+    if assign is not None:
+        assign(begin | read_by_all(Path(folder)) | loader.positions())
+    return ""
+
+
+def read_by_all(folder: Path) -> dict[str, int]:
+    """How far a whole run had read, by stream, where the checkpoint is of an island of one."""
+    try:
+        description = json.loads((folder / "outer.json").read_text())
+    except FileNotFoundError:
+        return {}
+    return dict(description.get("outer", description).get("positions", {}))
