@@ -43,10 +43,10 @@ from paired import machine
 
 from torchtitan_diloco.cli.chaos import WITHOUT_END
 from torchtitan_diloco.cli.run import request_of
-from torchtitan_diloco.launcher.chaos.injector import Chaos, run_folder
+from torchtitan_diloco.launcher.chaos.injector import FaultInjector, run_folder
 from torchtitan_diloco.launcher.chaos.plan import load_plan
 from torchtitan_diloco.launcher.command import Launch, torchrun_command
-from torchtitan_diloco.launcher.launch import Edges, launch
+from torchtitan_diloco.launcher.launch import Dependencies, launch
 from torchtitan_diloco.launcher.signals import stop_requests
 from torchtitan_diloco.observe.goodput import measure
 from torchtitan_diloco.observe.reading import Event, EventTail
@@ -122,8 +122,8 @@ def torchft(file: str, plan_file: str, overrides: Sequence[str]) -> None:
     )  # fmt: skip
     job, stop = request.config.job, stop_requests()
     folder = run_folder(job.dump_folder, job.name)
-    chaos = Chaos(load_plan(Path(plan_file), request.ranks), folder, stop)
-    launch(request, Edges(stop=stop, command=upstream_command, companion=chaos))
+    chaos = FaultInjector(load_plan(Path(plan_file), request.ranks), folder, stop)
+    launch(request, Dependencies(stop=stop, command=upstream_command, companion=chaos))
     if chaos.began is None or chaos.ended is None:
         return
     events = {i: list(EventTail(folder / f"island-{i}" / "events.jsonl").read()) for i in request.ranks}

@@ -214,13 +214,13 @@ class Ours(Island):
 
 def watch(clock: Clock) -> None:
     """Time the parts of our slot."""
-    from torchtitan_diloco.exchange.gloo.data_plane import GlooBulk
+    from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
     from torchtitan_diloco.island.parameters import IslandParameters
     from torchtitan_diloco.outer import state
-    from torchtitan_diloco.semi_sync.compression import Wire
+    from torchtitan_diloco.semi_sync.compression import Compressor
 
-    clock.watch(Wire, "encode", "snapshot, delta and encoding")
-    clock.watch(GlooBulk, "exchange", "wire")
+    clock.watch(Compressor, "encode", "snapshot, delta and encoding")
+    clock.watch(GlooDataPlane, "exchange", "wire")
     clock.watch(state, "_advance", "merge, outer step and digests")
     clock.watch(IslandParameters, "scatter", "scatter")
 

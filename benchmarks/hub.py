@@ -31,7 +31,7 @@ sys.path.insert(0, str(REPO))
 from tests.helpers.hub_islands import RUN, HubIsland, together  # noqa: E402
 from torchtitan_diloco.config.schema.diloco import TransportConfig  # noqa: E402
 from torchtitan_diloco.exchange.hub_client.http import HubLink  # noqa: E402
-from torchtitan_diloco.net.hub_messages import Record  # noqa: E402
+from torchtitan_diloco.net.hub_messages import SlotRecord  # noqa: E402
 from torchtitan_diloco.net.rate_limit import TokenBucket  # noqa: E402
 from torchtitan_diloco.net.receive_buffer import Upload  # noqa: E402
 from torchtitan_diloco.outer.digest import link as link_of  # noqa: E402
@@ -139,7 +139,7 @@ class Ours:
             reply = link.ask("GET", f"/slots/{slot}/outcome", wait_s=20, wait=20)
         assert reply["status"] == "committed", reply
         link.get(reply.pop("at", "") or f"/slots/{slot}/result", Upload(self.payload.numel()), nothing)
-        record = Record.from_json(reply)
+        record = SlotRecord.from_json(reply)
         digest = record.digest.split()[0]
         lineage = link_of(lineage, slot, fragment, digest, list(record.participants), record.members)
         self.held[island][fragment] = (version + 1, digest, lineage, tokens + record.tokens)

@@ -11,6 +11,8 @@ after a refused write, whose own error is lost where ranks tell each other."""
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 FULL = (*NO_ROOM, errno.EFBIG)
 
+EXIT_DONE, EXIT_FAILED, EXIT_USAGE, EXIT_RESUMABLE, EXIT_INTERRUPTED = 0, 1, 2, 75, 130
+
 
 class UserError(Exception):
     """Wrong usage or configuration: the message names the setting and the remedy; commands print it and exit 2."""

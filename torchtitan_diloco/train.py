@@ -22,8 +22,8 @@ from torchtitan_diloco.config.load import Resolved, load_config, take_config_fil
 from torchtitan_diloco.config.timeouts import timeouts
 from torchtitan_diloco.errors import Unanswered, UserError, may_pass
 from torchtitan_diloco.island.accelerator import UnusableAccelerator, require_allocated_gpus
-from torchtitan_diloco.island.lifecycle.failures import misfortune
-from torchtitan_diloco.island.lifecycle.lease import Held, Lease
+from torchtitan_diloco.island.lifecycle.failures import classify_failure
+from torchtitan_diloco.island.lifecycle.lease import Lease, LeaseHeld
 from torchtitan_diloco.island.lifecycle.watchdog import watched
 from torchtitan_diloco.net.reachability import await_lighthouse
 from torchtitan_diloco.observe.events import INCARNATION, Trace
@@ -81,7 +81,7 @@ def find_lighthouse(resolved: Resolved) -> None:
 
 
 def hold(resolved: Resolved) -> Lease | None:
-    """The island is this start's until it is released; on its first rank. Raises Held while another start of it lives."""
+    """The island is this start's until it is released; on its first rank. Raises LeaseHeld while another start of it lives."""
     if int(os.environ["RANK"]) != 0:
         return None
     config = resolved.config
@@ -117,7 +117,7 @@ def report(error: Exception, resolved: Resolved | None, kind: str, message: str)
     of_node = isinstance(error, UnusableAccelerator) and os.environ.get("LOCAL_RANK") == "0"
     if first or of_node or kind != "config":
         say(f"error: {message}")
-    if first and resolved is not None and not isinstance(error, Held):  # its folder is another's
+    if first and resolved is not None and not isinstance(error, LeaseHeld):  # its folder is another's
         with suppress(OSError):  # of a folder that cannot be written
             trace = Trace(
                 Path(island_folder(resolved.config)),
@@ -214,7 +214,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         report(error, resolved, "config", str(error))
         code = 2
     except Exception as error:
-        what = misfortune(error, island_folder(resolved.config)) if resolved is not None else None
+        what = classify_failure(error, island_folder(resolved.config)) if resolved is not None else None
         if what is None:
             raise
         report(error, resolved, what.kind, what.sentence)

@@ -21,9 +21,9 @@ from torchtitan.trainer import Trainer
 from torchtitan_diloco import semi_sync
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
-from torchtitan_diloco.island.fault_injection import Trial
+from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.island.lifecycle.drain import heard, outlast_signals
+from torchtitan_diloco.island.lifecycle.drain import drain_flag, outlast_signals
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.observe.logs import without_message
@@ -31,7 +31,7 @@ from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
 from torchtitan_diloco.titan.lr_schedule import apply_schedule, hold_at_end, move_schedule
-from torchtitan_diloco.titan.method_setup import setup_of, take_up
+from torchtitan_diloco.titan.method_setup import build_setup, restore_method
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 from torchtitan_diloco.titan.train_timeout import TrainTimeout
@@ -62,7 +62,7 @@ class DiLoCoTrainer(Trainer):
 
     def __init__(self, config: Config) -> None:
         self.started = time.time()
-        self.drain = heard()
+        self.drain = drain_flag()
         self.drained = self.finished = False
         require_allocated_gpus()
         cpu.adapt_config(config, config.written)
@@ -74,10 +74,10 @@ class DiLoCoTrainer(Trainer):
         keep_hyperparameters(self.optimizers.optimizers)
         self.train_timeout = TrainTimeout(config.comm.train_timeout_seconds, self.parallel_dims)
         self.group = IslandGroup(GROUP_TIMEOUT_S)
-        self.incarnation = self.group.tell(os.environ.get(INCARNATION) or uuid.uuid4().hex[:12])
+        self.incarnation = self.group.broadcast(os.environ.get(INCARNATION) or uuid.uuid4().hex[:12])
         folder = Path(config.dump_folder)
         self.trace = Trace(folder if self.group.rank == 0 else None, config.island.id, self.incarnation)
-        self.trial = Trial(config.pace_step_seconds, folder if config.inject_faults else None)
+        self.trial = StepInjector(config.pace_step_seconds, folder if config.inject_faults else None)
         self.trace.event("start")
         self.trace.state("running")
         dims, training = self.parallel_dims, config.training
@@ -87,7 +87,9 @@ class DiLoCoTrainer(Trainer):
             self.trace,
             self.tokens_per_step,
         )
-        self.method = semi_sync.make_method(setup_of(self, self.group, self.trace, self.drain, self.started))
+        self.method = semi_sync.make_method(
+            build_setup(self, self.group, self.trace, self.drain, self.started)
+        )
         # The schedule is built, for the run's steps; from here on the loop counts the island's.
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
         training.steps = self.method.last_step() or training.steps
@@ -115,7 +117,7 @@ class DiLoCoTrainer(Trainer):
         apply_schedule(self.lr_schedulers)
         if isinstance(self.checkpointer, IslandCheckpointManager):
             where = self.step, self.config.training.steps, self.group.is_gateway
-            self.step = take_up(self.checkpointer, self.method, *where)
+            self.step = restore_method(self.checkpointer, self.method, *where)
         saved = self._is_complete()
         try:
             if self.group.any(self.drain.is_set()):
@@ -209,7 +211,7 @@ class DiLoCoTrainer(Trainer):
 
     def _stop_early(self, saved: bool = False) -> None:
         """All ranks: say why, leave the other islands, and save, unless that is ``saved`` from which this start went on."""
-        asked = self.group.collect((self.drain.reason, self.drain.phase))
+        asked = self.group.all_gather((self.drain.reason, self.drain.phase))
         reason, phase = next(one for one in asked if one[0])
         self.drained = True
         self.trace.event("drain", reason=reason, phase=phase, deadline=self.walltime and self.walltime.end)

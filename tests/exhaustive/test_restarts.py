@@ -55,7 +55,7 @@ def straight(corpus: Path, tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
-def test_fr_05_a_run_that_is_stopped_twice_ends_with_the_bits_of_one_that_was_not(
+def test_a_run_that_is_stopped_twice_ends_with_the_bits_of_one_that_was_not(
     moment: Moment, straight: Run, corpus: Path, tmp_path: Path
 ) -> None:
     """H = 4, P = 2, tau = 1: a slot is due after step 10, whose result is applied after 11. The second time the islands come

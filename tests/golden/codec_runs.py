@@ -2,7 +2,7 @@
 
 from tests.golden.island import Case, Plan
 from tests.golden.memory_run import MemoryRun
-from torchtitan_diloco.exchange.memory import Boundary, Fate
+from torchtitan_diloco.exchange.memory import Boundary, Delivery
 
 PLANS = [Plan(8, 17), Plan(10, 21, rows=3), Plan(9, 19, rows=1)]
 SHORT = [Plan(2, 5), Plan(3, 7, rows=3), Plan(2, 5, rows=1)]
@@ -15,8 +15,8 @@ WIDE = [Plan(4, 9, width=40), Plan(5, 11, rows=3, width=40), Plan(4, 9, rows=1, 
 def lose(*slots: int) -> dict:
     """As arguments of MemoryRun: these slots lose their bulk in all tries."""
 
-    def script(boundary: Boundary) -> Fate:
-        return Fate(delays=()) if boundary.kind == "bulk" and boundary.slot in slots else Fate()
+    def script(boundary: Boundary) -> Delivery:
+        return Delivery(delays=()) if boundary.kind == "bulk" and boundary.slot in slots else Delivery()
 
     return {"script": script, "failed": slots}
 

@@ -14,7 +14,7 @@ from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Merge
 from torchtitan_diloco.hub.core.coordinator import Rules
 from torchtitan_diloco.hub.http.server import HubServer
-from torchtitan_diloco.hub.workers.process import Crewed
+from torchtitan_diloco.hub.workers.process import PoolConfig
 
 
 def settings_of(case: Case, plan: Plan, islands: int) -> dict[str, Any]:
@@ -39,7 +39,9 @@ class HubRun:
         """Do it below ``folder``; raises Mismatch unless it is the reference's, local parameters included."""
         count = len(self.plans)
         settings = settings_of(self.case, self.plans[0], count)
-        server = HubServer("127.0.0.1", 0, "golden", Rules(), folder / "syncer", crewed=Crewed(self.workers))
+        server = HubServer(
+            "127.0.0.1", 0, "golden", Rules(), folder / "syncer", crewed=PoolConfig(self.workers)
+        )
         serving = server.in_thread()
 
         def transport(island: int, merge: Merge) -> HubTransport:

@@ -5,10 +5,10 @@ import math
 import socket
 import threading
 
-from torchtitan_diloco.exchange.gloo.data_plane import GlooBulk
+from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
 
 
-def cut_gloo(bulk: GlooBulk, at_most: float = math.inf) -> int:
+def cut_gloo(bulk: GlooDataPlane, at_most: float = math.inf) -> int:
     """Shut down the connections of the attempts that a thread is in, with the other members' if they are of this process.
 
     at_most: end after so many. Returns how many.

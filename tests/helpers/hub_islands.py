@@ -20,7 +20,7 @@ from torchtitan_diloco.outer.kernels.flat_view import Flat
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync.compression import Wire
+from torchtitan_diloco.semi_sync.compression import Compressor
 
 RUN = "run"
 
@@ -85,7 +85,7 @@ class HubIsland:
         self.state = OuterState.found(
             fragments, OuterSGD(0.7, 0.9, True), anchors, self.islands, hand_over=False
         )
-        self.wire = Wire(self.codec, MergeConfig(), fragments, RUN, self.island, self.islands)
+        self.wire = Compressor(self.codec, MergeConfig(), fragments, RUN, self.island, self.islands)
         transport = self.transport_config or TransportConfig(kind="hub", urls=self.urls, streams=2)
         self.transport_kind = transport.kind
         self.transport = self.transport_class(

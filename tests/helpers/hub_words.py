@@ -9,7 +9,7 @@ from tests.helpers.hub_islands import RUN, delta_of, fragments_of, settings_of
 from torchtitan_diloco.config.schema.diloco import CodecConfig
 from torchtitan_diloco.hub.core.coordinator import Hub, Rules
 from torchtitan_diloco.hub.storage.store import Store
-from torchtitan_diloco.net.hub_messages import Hello, Terms
+from torchtitan_diloco.net.hub_messages import Hello, RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header, Member
@@ -33,9 +33,9 @@ def write(upload: Upload, offset: int, chunk: bytes | memoryview) -> None:
         upload.add(offset, offset + len(chunk))
 
 
-def terms_of(islands: int = 2, sizes: tuple[int, ...] = SIZES, **changed: Any) -> Terms:
+def terms_of(islands: int = 2, sizes: tuple[int, ...] = SIZES, **changed: Any) -> RunSpec:
     settings = settings_of(islands, CodecConfig(), 4000) | changed
-    return Terms(RUN, settings, sizes, False)
+    return RunSpec(RUN, settings, sizes, False)
 
 
 def fresh_state(islands: int = 2, sizes: tuple[int, ...] = SIZES) -> OuterState:
@@ -50,7 +50,9 @@ class Talker:
         self.hub, self.member = hub, Member(island, incarnation)
         self.state = fresh_state()
 
-    def hello(self, terms: Terms | None = None, overdue: bool = False, amend: bool = False) -> dict[str, Any]:
+    def hello(
+        self, terms: RunSpec | None = None, overdue: bool = False, amend: bool = False
+    ) -> dict[str, Any]:
         state = self.state.describe()
         return self.hub.join(Hello(self.member, terms or terms_of(), 0, state, overdue, amend))
 

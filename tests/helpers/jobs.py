@@ -16,7 +16,7 @@ from tests.helpers import tiny
 from tests.helpers.struck import Struck, strike
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
-from torchtitan_diloco.exchange.memory import Boundary, Fate, MemoryNet
+from torchtitan_diloco.exchange.memory import Boundary, Delivery, MemoryNet
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag, Phase
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.titan import method_setup
@@ -96,11 +96,11 @@ class Cluster:
         self.struck: dict[int, Struck] = {}
         self.latest: dict[int, DiLoCoTrainer] = {}  # of each island
 
-    def _boundary(self, boundary: Boundary) -> Fate:
+    def _boundary(self, boundary: Boundary) -> Delivery:
         for drain in self.struck.values():
             if callable(drain.doing):  # how far its slot is
                 drain.look()
-        return Fate()
+        return Delivery()
 
     def strike(self, trainer: DiLoCoTrainer, phase: Phase, nth: int, kills: bool = False) -> None:
         """A signal comes when it is in the phase for the nth time. kills: SIGKILL, to all islands."""

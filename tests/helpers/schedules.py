@@ -29,8 +29,8 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.data_assignment import split
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
-from torchtitan_diloco.outer.kernels.flat_view import Flat, Strung, whole
-from torchtitan_diloco.outer.lineage import have_parted, tokens_of
+from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, whole
+from torchtitan_diloco.outer.lineage import have_diverged, tokens_of
 from torchtitan_diloco.semi_sync import Setup
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
@@ -53,7 +53,7 @@ class Weights:
     def __init__(self) -> None:
         self.local = torch.zeros(2)
 
-    def present(self, fragment: Fragment) -> Strung:
+    def present(self, fragment: Fragment) -> Concatenated:
         (piece,) = fragment.pieces
         return Flat(self.local[piece.start : piece.stop].clone())
 
@@ -178,7 +178,7 @@ class Actor:
         now = method.outer.describe()
         if method.hand_over:  # unless what it had missed had failed: then it goes on with its own weights
             return self.pending if now["fragments"] == outer["fragments"] else []
-        if method.entries != entries or have_parted(outer, now):
+        if method.entries != entries or have_diverged(outer, now):
             return []
         if now["fragments"] != outer["fragments"]:
             # What an earlier start of it had read further counts as that one's.

@@ -26,7 +26,7 @@ from torchtitan_diloco.exchange.gloo import data_plane
 from torchtitan_diloco.exchange.gloo import transport as gloo
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
-from torchtitan_diloco.exchange.peer.effects import Bulk
+from torchtitan_diloco.exchange.peer.effects import Transfer
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterStep
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
@@ -102,7 +102,7 @@ class CutIsland:
         transport.offer = noted  # type: ignore[method-assign]
         exchange = transport._bulk.exchange
 
-        def counted(me: Any, effect: Bulk, store: str) -> Any:
+        def counted(me: Any, effect: Transfer, store: str) -> Any:
             self.bulks[effect.attempt[0]] += 1
             return exchange(me, effect, store)
 
@@ -177,7 +177,7 @@ def cut_bulk(times: int) -> tuple[Callable[[list[CutIsland]], None], list[int]]:
 
 
 @pytest.mark.parametrize("overlap", [0, 1])
-def test_fr_35_a_bulk_cut_once_is_tried_again_and_both_commit_the_same_bits(lighthouse, overlap, tmp_path):
+def test_a_bulk_cut_once_is_tried_again_and_both_commit_the_same_bits(lighthouse, overlap, tmp_path):
     plant, cuts = cut_bulk(1)
     islands = run(lighthouse, tmp_path, overlap, plant)
     assert len(cuts) == 1 and cuts[0] >= 1
@@ -189,7 +189,7 @@ def test_fr_35_a_bulk_cut_once_is_tried_again_and_both_commit_the_same_bits(ligh
 
 
 @pytest.mark.parametrize("overlap", [0, 1])
-def test_fr_35_a_bulk_cut_in_every_try_changes_nothing_on_either_island(lighthouse, overlap, tmp_path):
+def test_a_bulk_cut_in_every_try_changes_nothing_on_either_island(lighthouse, overlap, tmp_path):
     plant, cuts = cut_bulk(1000)
     islands = run(lighthouse, tmp_path, overlap, plant)
     assert len(cuts) == 3 and min(cuts) >= 1, "three tries are all a slot gets"
@@ -207,7 +207,7 @@ def test_fr_35_a_bulk_cut_in_every_try_changes_nothing_on_either_island(lighthou
 
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("sides", [(0, 1), (0,)], ids=["both ways", "one way"])
-def test_fr_35_a_confirmation_that_is_cut_off_still_ends_alike_on_both_islands(
+def test_a_confirmation_that_is_cut_off_still_ends_alike_on_both_islands(
     lighthouse, overlap, sides, tmp_path
 ):
     """The link is away for two seconds from the moment an island has merged and is about to say so."""
@@ -240,7 +240,7 @@ def test_fr_35_a_confirmation_that_is_cut_off_still_ends_alike_on_both_islands(
     assert max(first[SLOT]["exchange_s"], second[SLOT]["exchange_s"]) > 1.0, "nothing was cut"
 
 
-def test_fr_34_a_tensor_larger_than_what_moves_at_once_is_exchanged_whole(lighthouse, tmp_path):
+def test_a_tensor_larger_than_what_moves_at_once_is_exchanged_whole(lighthouse, tmp_path):
     islands = run(lighthouse, tmp_path, 0, lambda islands: None)
     first, _ = check_same_bits(islands)
     assert any(event["committed"] for event in first)

@@ -38,7 +38,7 @@ def held(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_fr_06_every_shard_of_both_islands_is_the_further_one_s(name: str, held: Path) -> None:
+def test_every_shard_of_both_islands_is_the_further_one_s(name: str, held: Path) -> None:
     """A mix would show as two values of one parameter, shards of two sources as different ranks."""
     run = RUNS[name]
     slots = max(run.slots)

@@ -48,7 +48,7 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, in
 @pytest.mark.parametrize(
     "moment", ["founding", "window alone", "window with a peer", "serving a heal", "receiving a heal"]
 )
-def test_fr_55_no_moment_needs_more_memory_than_is_written(moment, setting, measured):
+def test_no_moment_needs_more_memory_than_is_written(moment, setting, measured):
     written = documented()[moment][setting == "streaming"]
     found = measured[setting][moment] / (MEGABYTES * 2**20)
     assert found <= MARGIN * written, f"{found:.2f} times the parameters, {written} are written"

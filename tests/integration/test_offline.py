@@ -68,7 +68,7 @@ with open(os.environ["GUARD_LOG"] + ".loaded", "a") as log:
 
 
 @pytest.mark.timeout(240)
-def test_fr_23_without_a_network_everything_starts_and_nothing_is_dialled(tmp_path: Path) -> None:
+def test_without_a_network_everything_starts_and_nothing_is_dialled(tmp_path: Path) -> None:
     """Proxies at a closed port, Hugging Face offline; a mixture of a fresh corpus and a Megatron one, to the end."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -109,7 +109,7 @@ def test_fr_23_without_a_network_everything_starts_and_nothing_is_dialled(tmp_pa
     assert abs(consumed["kjv"] - 18) <= 2  # three to one
 
 
-def test_fr_23_a_missing_corpus_is_one_message_with_its_path_and_the_command(tmp_path: Path) -> None:
+def test_a_missing_corpus_is_one_message_with_its_path_and_the_command(tmp_path: Path) -> None:
     (tmp_path / "run.toml").write_text(CONFIG.replace('prepare_from = "bundled:kjv"', ""))
     command = [sys.executable, "-m", "torchtitan_diloco", "run", "run.toml", "--islands", "2", "--ranks", "2"]
     done = subprocess.run(

@@ -175,7 +175,7 @@ def _first(events: list[dict[str, Any]], kind: str) -> dict[str, Any]:
     return next(event for event in events if event["event"] == kind)
 
 
-def test_fr_42_a_sigterm_before_the_first_exchange_leaves_a_checkpoint_from_which_each_island_goes_on(
+def test_a_sigterm_before_the_first_exchange_leaves_a_checkpoint_from_which_each_island_goes_on(
     story: Story,
 ) -> None:
     # The first to be back goes on from its own checkpoint; the other may find that the run has moved on meanwhile.
@@ -189,7 +189,7 @@ def test_fr_42_a_sigterm_before_the_first_exchange_leaves_a_checkpoint_from_whic
     assert min(resumed_at) == 0
 
 
-def test_fr_42_each_island_starts_again_from_its_own_storage_and_who_is_behind_heals_first(
+def test_each_island_starts_again_from_its_own_storage_and_who_is_behind_heals_first(
     story: Story,
 ) -> None:
     killed, survivor = story.last
@@ -208,14 +208,14 @@ def test_fr_42_each_island_starts_again_from_its_own_storage_and_who_is_behind_h
     assert abs(_first(killed, "inner")["step"] - _first(survivor, "inner")["step"]) < 2 * SYNC_EVERY
 
 
-def test_fr_42_all_anchors_are_equal_and_no_slot_has_two(story: Story) -> None:
+def test_all_anchors_are_equal_and_no_slot_has_two(story: Story) -> None:
     first, second = (cluster.one.digests(cluster.island) for cluster in story.clusters if cluster.one)
     common = first.keys() & second.keys()
     assert len(common) >= 4
     assert {slot: first[slot] for slot in common} == {slot: second[slot] for slot in common}
 
 
-def test_fr_42_no_path_has_two_writers(story: Story) -> None:
+def test_no_path_has_two_writers(story: Story) -> None:
     paths: list[set[Path]] = []
     for cluster in story.clusters:
         assert cluster.one is not None
@@ -229,7 +229,7 @@ def test_fr_42_no_path_has_two_writers(story: Story) -> None:
     assert not paths[0] & paths[1]
 
 
-def test_fr_42_whatever_happens_state_and_events_are_whole_and_no_stack_trace_is_ours(story: Story) -> None:
+def test_whatever_happens_state_and_events_are_whole_and_no_stack_trace_is_ours(story: Story) -> None:
     for cluster, (state, saved) in zip(story.clusters, story.ended, strict=True):
         assert state["state"] == "resume" and saved == state["step"]
         assert cluster.one is not None

@@ -89,7 +89,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[P
     server.shutdown()
 
 
-def test_fr_50_sharded_dimensions_that_two_ranks_do_not_divide_resume_to_the_bit(folder: Path) -> None:
+def test_sharded_dimensions_that_two_ranks_do_not_divide_resume_to_the_bit(folder: Path) -> None:
     for straight, resumed in zip(facts(folder, "straight"), facts(folder, "resumed"), strict=True):
         assert resumed["logged"] == straight["logged"][4:] and resumed["weights"] == straight["weights"]
     ends = [read_outer(folder / name / "checkpoint" / "step-8") for name in ("straight", "resumed")]
@@ -97,7 +97,7 @@ def test_fr_50_sharded_dimensions_that_two_ranks_do_not_divide_resume_to_the_bit
     assert all(torch.equal(tensor, ends[1][1][name]) for name, tensor in ends[0][1].items())
 
 
-def test_fr_45_saves_in_every_step_while_slots_are_exchanged_take_no_more_and_more(folder: Path) -> None:
+def test_saves_in_every_step_while_slots_are_exchanged_take_no_more_and_more(folder: Path) -> None:
     """FR-43 as well: no more files than those of two checkpoints, one that is written, one that goes, and four others."""
     of_one = len(list((folder / "busy" / "checkpoint" / f"step-{BUSY}").iterdir()))
     for rank in facts(folder, "busy"):
@@ -110,7 +110,7 @@ def test_fr_45_saves_in_every_step_while_slots_are_exchanged_take_no_more_and_mo
     assert all(event["durable"] for event in saved) and events(folder / "busy", "error") == []
 
 
-def test_fr_04_the_seal_of_two_ranks_names_the_files_of_both(folder: Path) -> None:
+def test_the_seal_of_two_ranks_names_the_files_of_both(folder: Path) -> None:
     (checkpoint,) = (
         one for one in checkpoints(folder / "straight" / "checkpoint") if one.path.name == "step-8"
     )
@@ -120,7 +120,7 @@ def test_fr_04_the_seal_of_two_ranks_names_the_files_of_both(folder: Path) -> No
 
 
 @pytest.mark.parametrize("where", KILLS)
-def test_fr_04_killed_in_an_async_save(where: str, folder: Path) -> None:
+def test_killed_in_an_async_save(where: str, folder: Path) -> None:
     saved, expected = folder / where / "checkpoint", KILLS[where][2]
     choice = choose(saved, {"load_step": -1, "exclude_from_loading": []}, True, Ranks(), shutil.rmtree)
     assert choice.seal is not None and choice.seal.step == expected
@@ -129,7 +129,7 @@ def test_fr_04_killed_in_an_async_save(where: str, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", RESUMED)
-def test_fr_16_saved_by_2_islands_of_2_and_resumed_by(name: str, folder: Path) -> None:
+def test_saved_by_2_islands_of_2_and_resumed_by(name: str, folder: Path) -> None:
     ranks, run = RESUMED[name], folder / name
     facts(folder, "saved")
     assert [fact["steps"] for fact in facts(folder, name)] == [STEPS] * sum(ranks)

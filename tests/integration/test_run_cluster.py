@@ -162,7 +162,7 @@ def test_audit_of_their_clusters_accounts_for_every_sample(
     assert report["problems"] == [] and report["notes"] == []
 
 
-def test_fr_66_touching_dump_in_an_islands_folder_writes_the_stacks_of_each_of_its_ranks(
+def test_touching_dump_in_an_islands_folder_writes_the_stacks_of_each_of_its_ranks(
     islands: list[HandStarted],
 ) -> None:
     """Without a debugger; and it trains on."""

@@ -113,7 +113,7 @@ def test_every_drained_island_says_resume_and_has_saved_the_step_it_names(
     assert [state["state"] for state in parts[1][3].states] == ["done", "done"]
 
 
-def test_fr_41_a_second_copy_of_an_island_is_told_who_holds_it_and_changes_nothing(
+def test_a_second_copy_of_an_island_is_told_who_holds_it_and_changes_nothing(
     parts: tuple[LocalRun, list[Part]], copies: list[subprocess.CompletedProcess[str]]
 ) -> None:
     """That the first goes on as if nothing had happened, the other tests of this file see."""

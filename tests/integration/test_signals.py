@@ -21,7 +21,7 @@ STOPS = int(os.environ.get("DILOCO_STOPS", "20"))
     "count", [4, pytest.param(STOPS, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
 )
 @replayed_by(f"DILOCO_SEED={SEED}")
-def test_fr_18_a_signal_at_any_moment_leaves_a_checkpoint_to_go_on_from(
+def test_a_signal_at_any_moment_leaves_a_checkpoint_to_go_on_from(
     count: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Half of them get it twice, 10 ms apart."""

@@ -77,7 +77,7 @@ def test_the_other_island_goes_on_all_the_while(everything: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_fr_03_a_signal_to_the_loader_s_processes_costs_no_checkpoint(workers: int, folder: Path) -> None:
+def test_a_signal_to_the_loader_s_processes_costs_no_checkpoint(workers: int, folder: Path) -> None:
     (jobs,) = facts(folder, f"{workers} workers")
     for job in jobs:
         assert job["code"] == 0 and (job["state"], job["reason"]) == ("resume", "SIGTERM"), job
@@ -86,7 +86,7 @@ def test_fr_03_a_signal_to_the_loader_s_processes_costs_no_checkpoint(workers: i
     assert [s for job in jobs for s in job["steps"]] == list(range(1, jobs[-1]["saved"] + 1))
 
 
-def test_fr_19_whatever_warning_comes_or_none_the_next_job_goes_on_from_the_last_durable_step(
+def test_whatever_warning_comes_or_none_the_next_job_goes_on_from_the_last_durable_step(
     folder: Path,
 ) -> None:
     """Three of them in a row are killed."""
@@ -125,7 +125,7 @@ def test_where_torchrun_does_not_wait_so_long_the_last_complete_checkpoint_count
 
 
 @pytest.mark.parametrize("phase", ONE_RANK)
-def test_fr_17_a_signal_to_one_rank_stops_all_at_the_same_step(phase: Phase, folder: Path) -> None:
+def test_a_signal_to_one_rank_stops_all_at_the_same_step(phase: Phase, folder: Path) -> None:
     ranks = facts(folder, phase)
     assert ranks[0] == ranks[1] and ranks[0]["drained"]
     state = read_state(folder / phase)

@@ -69,7 +69,7 @@ def test_every_job_goes_on_where_the_one_before_has_saved(chain: Chain) -> None:
     assert chain.run.reached(chain.jobs[3]) == STEPS and chain.run.state(0)["state"] == "done"
 
 
-def test_fr_01_a_warned_or_cancelled_job_saves_the_step_it_is_at(chain: Chain) -> None:
+def test_a_warned_or_cancelled_job_saves_the_step_it_is_at(chain: Chain) -> None:
     assert chain.saved[:2] == [chain.run.reached(job) for job in chain.jobs[:2]]
     assert chain.ends[0] == ("FAILED", "75:0")
     assert chain.run.log(chain.jobs[0]).endswith(f"ended at step {chain.saved[0]}\n")
@@ -87,7 +87,7 @@ def test_what_a_crash_costs_is_bounded_by_the_checkpoint_interval(chain: Chain) 
     )  # some steps may pass until the kill
 
 
-def test_fr_23_all_of_this_happens_without_a_way_out(chain: Chain) -> None:
+def test_all_of_this_happens_without_a_way_out(chain: Chain) -> None:
     assert {chain.environment[f"{kind}_proxy"] for kind in ("http", "https", "all")} == {CLOSED}
     assert chain.environment["HF_HUB_OFFLINE"] == chain.environment["HF_DATASETS_OFFLINE"] == "1"
 
@@ -103,7 +103,7 @@ def test_the_job_that_finishes_the_run_cancels_the_rest(chain: Chain) -> None:
         assert chain.run.end_of(job)[0] == "CANCELLED" and chain.run.log(job) == ""
 
 
-def test_fr_41_a_second_copy_of_the_island_is_refused(chain: Chain) -> None:
+def test_a_second_copy_of_the_island_is_refused(chain: Chain) -> None:
     """By `submit`, and where somebody takes sbatch, by the island that runs; which goes on."""
     assert f"island 0 of chain has jobs already ({chain.jobs[1]}, " in chain.refused
     assert chain.second == ("FAILED", "2:0")

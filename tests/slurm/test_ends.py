@@ -12,7 +12,7 @@ echo "<nvidia_smi_log><gpu>$rows</gpu></nvidia_smi_log>"
 """
 
 
-def test_fr_20_a_bad_data_path_ends_the_chain_with_the_reason(login: LoginNode) -> None:
+def test_a_bad_data_path_ends_the_chain_with_the_reason(login: LoginNode) -> None:
     """After some tries, since it may only not be mounted."""
     settings = ("--data.sources", '[{"path": "nowhere"}]', "--slurm.tries", "2")
     jobs = login.submit("bad-data", *settings, chain=3)
@@ -33,7 +33,7 @@ def test_fr_20_a_bad_data_path_ends_the_chain_with_the_reason(login: LoginNode) 
     login.cluster("scancel", str(again))
 
 
-def test_fr_20_jobs_that_leave_no_checkpoint_are_not_repeated_for_ever(login: LoginNode) -> None:
+def test_jobs_that_leave_no_checkpoint_are_not_repeated_for_ever(login: LoginNode) -> None:
     jobs = login.submit("no-python", "--slurm.python", "/nowhere/python", "--slurm.tries", "2", chain=4)
     run = login.run("no-python")
     assert [run.end_of(job) for job in jobs[:2]] == [("FAILED", "1:0")] * 2
@@ -66,7 +66,7 @@ def test_a_chain_is_not_used_up_while_its_folder_or_the_others_are_away(login: L
     login.slurm("cancel", "--run", "away")
 
 
-def test_fr_19_a_job_that_requeues_itself_or_is_requeued_goes_on(login: LoginNode) -> None:
+def test_a_job_that_requeues_itself_or_is_requeued_goes_on(login: LoginNode) -> None:
     (job,) = login.submit("requeue", "--slurm.requeue", "--training.steps", "30")
     run, cluster = login.run("requeue"), login.cluster
     commands = (("scancel", "--batch", "--signal=USR1"), ("scontrol", "requeue"))

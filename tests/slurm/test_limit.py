@@ -72,7 +72,7 @@ def test_without_any_notice_the_steps_since_the_last_checkpoint_are_lost(limits:
     assert second[0] % 5 == 1 and 0 <= first[-1] + 1 - second[0] <= 5  # killed while it saves at the latest
 
 
-def test_fr_01_after_slurms_own_warning_the_island_saves_and_leaves(limits: Limits) -> None:
+def test_after_slurms_own_warning_the_island_saves_and_leaves(limits: Limits) -> None:
     assert limits.ends[1] == ("FAILED", "75:0")
     assert limits.run.cluster.job(limits.warned)["NumNodes"] == "2"
     step = limits.run.reached(limits.warned)

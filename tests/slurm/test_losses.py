@@ -71,7 +71,7 @@ def losses(tmp_path_factory: pytest.TempPathFactory, corpus) -> Iterator[Losses]
         cluster.stop()
 
 
-def test_fr_41_what_lives_on_saves_and_leaves_before_the_next_job_trains(losses: Losses) -> None:
+def test_what_lives_on_saves_and_leaves_before_the_next_job_trains(losses: Losses) -> None:
     """The trainer outlives its job, once with its node's daemon gone, once without anybody to read what it says."""
     for job, saved in zip(losses.jobs, losses.saved[:2], strict=False):
         assert saved == losses.run.reached(job), losses.run.log(job + 1)[-3000:]

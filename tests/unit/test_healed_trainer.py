@@ -92,7 +92,7 @@ def healed(tmp_path_factory: pytest.TempPathFactory) -> Seen:
         return run(tmp_path_factory.mktemp("healed"))
 
 
-def test_fr_14_from_the_first_step_after_a_heal_on_the_learning_rate_is_the_schedule_s_and_the_source_s(
+def test_from_the_first_step_after_a_heal_on_the_learning_rate_is_the_schedule_s_and_the_source_s(
     straight: tuple[Seen, Path], healed: Seen
 ) -> None:
     there = straight[0].rates
@@ -102,7 +102,7 @@ def test_fr_14_from_the_first_step_after_a_heal_on_the_learning_rate_is_the_sche
         assert rates == healed.scheduled[step] == there[step], step
 
 
-def test_fr_14_so_it_is_after_a_resume_from_disk(straight: tuple[Seen, Path], tmp_path: Path) -> None:
+def test_so_it_is_after_a_resume_from_disk(straight: tuple[Seen, Path], tmp_path: Path) -> None:
     there, folder = straight
     (tmp_path / "checkpoint").mkdir()
     (folder / "checkpoint" / f"step-{STOPPED_AT}").rename(tmp_path / "checkpoint" / f"step-{STOPPED_AT}")
@@ -113,16 +113,14 @@ def test_fr_14_so_it_is_after_a_resume_from_disk(straight: tuple[Seen, Path], tm
         assert rates == resumed.scheduled[step] == there.rates[step], step
 
 
-def test_fr_14_the_outer_learning_rate_is_a_function_of_the_slot_which_a_heal_and_a_resume_take_over() -> (
-    None
-):
+def test_the_outer_learning_rate_is_a_function_of_the_slot_which_a_heal_and_a_resume_take_over() -> None:
     optimizer = OuterSGD(0.7, 0.9, True, Schedule("cosine", 0.1, SlotClock(1, 40)))
     assert len({optimizer.at(slot).lr for slot in range(40)}) == 40
     again = OuterSGD(0.7, 0.9, True, Schedule("cosine", 0.1, SlotClock(1, 40)))
     assert [again.at(slot).lr for slot in (9, 3, 39)] == [optimizer.at(slot).lr for slot in (9, 3, 39)]
 
 
-def test_fr_30_the_first_forward_of_a_joiner_is_on_the_run_s_weights(
+def test_the_first_forward_of_a_joiner_is_on_the_run_s_weights(
     straight: tuple[Seen, Path], healed: Seen
 ) -> None:
     assert healed.first is not None and healed.anchor is not None

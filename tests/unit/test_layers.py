@@ -230,7 +230,7 @@ class A:
 def f():
     from torchtitan_diloco.exchange import gloo
 """
-    seen = {(i.name, i.at_start) for i in imports_of(source, "torchtitan_diloco.outer.merge.mean")}
+    seen = {(i.name, i.at_start) for i in imports_of(source, "torchtitan_diloco.outer.state")}
     assert ("torch.distributed", True) in seen
     assert ("torchtitan_diloco.outer.sibling", True) in seen
     assert ("torchtitan", False) in seen

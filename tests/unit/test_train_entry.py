@@ -38,7 +38,7 @@ def test_without_torchrun_it_gives_the_command(tmp_path: Path) -> None:
         (("semi_sync.method", "diloco"), ""),  # without an address of a Lighthouse
     ],
 )
-def test_fr_20_a_trainer_says_what_ends_it_and_whether_another_start_may_find_that_in_order(
+def test_a_trainer_says_what_ends_it_and_whether_another_start_may_find_that_in_order(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -71,7 +71,7 @@ def test_fr_20_a_trainer_says_what_ends_it_and_whether_another_start_may_find_th
 @pytest.mark.parametrize(
     "nodes, said, interface", [("2", "", "lo"), ("2", "ib0", "ib0"), ("1", "", "")], ids=str
 )
-def test_fr_11_gloo_meets_other_nodes_where_torchrun_has_and_not_where_the_hosts_name_leads(
+def test_gloo_meets_other_nodes_where_torchrun_has_and_not_where_the_hosts_name_leads(
     monkeypatch: pytest.MonkeyPatch, nodes: str, said: str, interface: str
 ) -> None:
     monkeypatch.setenv("GROUP_WORLD_SIZE", nodes)

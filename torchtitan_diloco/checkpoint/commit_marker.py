@@ -28,7 +28,7 @@ Files = Mapping[str, tuple[int, str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seal:
+class CommitMarker:
     """number: of the save, through all starts of the island; the newest has the highest, whatever its step. states: what was
     saved, by TorchTitan's names, and "outer". readers: ranks that read data of their own. asked: what the start that saved
     it was asked to load; it is asked only once."""
@@ -55,7 +55,7 @@ class Found:
     """A folder that is, or was to be, a checkpoint. why_not: what is wrong with one that has no seal."""
 
     path: Path
-    seal: Seal | None
+    seal: CommitMarker | None
     why_not: str = ""
 
 
@@ -71,13 +71,13 @@ def hashed(path: Path) -> tuple[int, str]:
     return size, state.hexdigest()
 
 
-def write_seal(folder: Path, seal: Seal) -> None:
+def write_marker(folder: Path, seal: CommitMarker) -> None:
     """Once this returns, the folder's files count. Raises OSError."""
     content = {"format": FORMAT, **asdict(seal)}
     write_whole(folder / SEAL, [json.dumps({**content, "checksum": _checksum(content)}, indent=1).encode()])
 
 
-def read_seal(folder: Path) -> Seal:
+def read_marker(folder: Path) -> CommitMarker:
     """Raises ValueError saying what is wrong with the folder."""
     try:
         content = json.loads((folder / SEAL).read_bytes())
@@ -86,7 +86,7 @@ def read_seal(folder: Path) -> Seal:
         if content.pop("format") != FORMAT:
             raise ValueError
         files = {name: (size, digest) for name, (size, digest) in content.pop("files").items()}
-        return Seal(**content | {"files": files, "states": tuple(content["states"])})
+        return CommitMarker(**content | {"files": files, "states": tuple(content["states"])})
     except FileNotFoundError:
         raise ValueError(f"it has no {SEAL}, which is written last") from None
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
@@ -120,7 +120,7 @@ def checkpoints(folder: Path) -> list[Found]:
     for path in folder.iterdir() if folder.is_dir() else ():
         if re.fullmatch(rf"({UNFINISHED})?step-\d+", path.name) and path.is_dir():
             try:
-                found.append(Found(path, read_seal(path)))
+                found.append(Found(path, read_marker(path)))
             except ValueError as error:
                 found.append(Found(path, None, str(error)))
     return sorted(

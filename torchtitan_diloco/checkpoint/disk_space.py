@@ -6,7 +6,7 @@ from pathlib import Path
 from torchtitan_diloco.checkpoint.commit_marker import checkpoints
 
 
-def no_room(folder: Path, nbytes: int, keep: int, free: int | None = None) -> str:
+def space_shortage(folder: Path, nbytes: int, keep: int, free: int | None = None) -> str:
     """What to say where ``keep`` checkpoints and the one being written do not fit; "" where they do.
 
     nbytes: of one, where none is there to go by. keep: 0 = all, of which one is looked for. free: bytes on the disk, which is

@@ -21,12 +21,12 @@ from torch.distributed.checkpoint.api import CheckpointException
 
 from torchtitan_diloco.checkpoint.commit_marker import (
     UNFINISHED,
-    Seal,
+    CommitMarker,
     checkpoints,
     hashed,
     publish,
     set_aside,
-    write_seal,
+    write_marker,
 )
 from torchtitan_diloco.checkpoint.outer import OuterParts, State
 from torchtitan_diloco.errors import NO_ROOM, refused_by_disk, unwritable
@@ -166,7 +166,7 @@ class Saving:
             return None
         try:
             newest = max((one.seal.number for one in checkpoints(save.target.parent) if one.seal), default=0)
-            seal = Seal(
+            seal = CommitMarker(
                 step=save.step,
                 number=newest + 1,
                 files={name: entry for of_one in files for name, entry in sorted(of_one.items())},
@@ -174,7 +174,7 @@ class Saving:
                 readers=save.readers,
                 asked=save.asked,
             )
-            write_seal(save.folder, seal)
+            write_marker(save.folder, seal)
             if replaced := publish(save.folder, save.target):
                 self._delete(replaced)
         except OSError as error:

@@ -11,8 +11,8 @@ from torchtitan_diloco.checkpoint.commit_marker import (
     DELETED,
     SEAL,
     UNFINISHED,
+    CommitMarker,
     Found,
-    Seal,
     broken,
     checkpoints,
     publish,
@@ -30,7 +30,7 @@ class Choice:
     """seal: of the checkpoint to load; None: the island has none. excludes: whether ``exclude_from_loading`` has yet to be
     obeyed. goes_back: whether ``load_step`` gives up what the island has saved since."""
 
-    seal: Seal | None
+    seal: CommitMarker | None
     excludes: bool
     goes_back: bool = False
 

@@ -6,8 +6,16 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.cli.stdio import dispensable_output, to_nowhere
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.cli.stdio import best_effort_output, to_nowhere
+from torchtitan_diloco.errors import (
+    EXIT_DONE,
+    EXIT_FAILED,
+    EXIT_INTERRUPTED,
+    EXIT_RESUMABLE,
+    EXIT_USAGE,
+    Resumable,
+    UserError,
+)
 from torchtitan_diloco.launcher.signals import stop_requests
 
 COMMANDS = {
@@ -27,8 +35,6 @@ COMMANDS = {
 
 DRAINING = frozenset({"run", "chaos"})
 """Commands that handle stop signals themselves and keep running when their output is closed."""
-
-EXIT_DONE, EXIT_FAILED, EXIT_USAGE, EXIT_RESUMABLE, EXIT_INTERRUPTED = 0, 1, 2, 75, 130
 
 
 def usage() -> str:
@@ -64,7 +70,7 @@ def dispatch(argv: list[str]) -> int:
         return EXIT_USAGE
     if argv[0] in DRAINING:
         stop_requests()
-        with dispensable_output():
+        with best_effort_output():
             return _command(argv)
     try:
         code = _command(argv)

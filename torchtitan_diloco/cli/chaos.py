@@ -17,9 +17,9 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.chaos import proxy
-from torchtitan_diloco.launcher.chaos.injector import Chaos, run_folder
+from torchtitan_diloco.launcher.chaos.injector import FaultInjector, run_folder
 from torchtitan_diloco.launcher.chaos.plan import Plan, load_plan
-from torchtitan_diloco.launcher.launch import Edges, launch
+from torchtitan_diloco.launcher.launch import Dependencies, launch
 from torchtitan_diloco.launcher.signals import stop_requests
 from torchtitan_diloco.observe.goodput import Goodput, measure
 from torchtitan_diloco.observe.reading import EventTail
@@ -84,14 +84,14 @@ def main(argv: Sequence[str]) -> int:
             "that dial one another have no wire that could be cut here"
         )
     folder = run_folder(config.job.dump_folder, config.job.name)
-    edges = Edges(stop=stop_requests())
-    chaos = Chaos(plan, folder, edges.stop)
-    launch(request, Edges(stop=edges.stop, console=edges.console, companion=chaos))
+    edges = Dependencies(stop=stop_requests())
+    chaos = FaultInjector(plan, folder, edges.stop)
+    launch(request, Dependencies(stop=edges.stop, console=edges.console, companion=chaos))
     return _report(edges.console, config, plan, chaos, folder, list(request.ranks))
 
 
 def _report(
-    console: Console, config: RunConfig, plan: Plan, chaos: Chaos, folder: Path, islands: list[int]
+    console: Console, config: RunConfig, plan: Plan, chaos: FaultInjector, folder: Path, islands: list[int]
 ) -> int:
     if chaos.began is None or chaos.ended is None:
         console.print("the run ended before every island had committed a slot: nothing was measured")
@@ -108,7 +108,7 @@ def _report(
     return 1 if found.problems or chaos.left_over else 0
 
 
-def _print(console: Console, found: Goodput, chaos: Chaos, plan: Plan) -> None:
+def _print(console: Console, found: Goodput, chaos: FaultInjector, plan: Plan) -> None:
     table = Table("fault", "times", "islands stood still", "longest pause of the others", box=None)
     for kind, times in sorted(found.faults.items()):
         down, gap = found.downtime_s.get(kind), found.gap_s.get(kind)

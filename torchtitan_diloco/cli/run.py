@@ -14,7 +14,7 @@ from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.launch import Edges, Request, launch
+from torchtitan_diloco.launcher.launch import Dependencies, Request, launch
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S
 
 
@@ -109,7 +109,7 @@ def request_of(
     return request
 
 
-def main(argv: Sequence[str], edges: Edges | None = None) -> int:
+def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
     """The sub-command; returns the exit code. Raises UserError for wrong usage or configuration."""
     own, overrides = split_overrides(argv)
     options = tyro.cli(RunOptions, args=own, prog="torchtitan-diloco run")
@@ -126,4 +126,4 @@ def main(argv: Sequence[str], edges: Edges | None = None) -> int:
         fresh=options.fresh,
         drain_limit_s=options.drain_limit,
     )
-    return launch(request, edges or Edges())
+    return launch(request, edges or Dependencies())

@@ -18,7 +18,7 @@ from torchtitan_diloco.config.parsing.expansion import SLURM_PATHS, require_expa
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.paths import absent_paths
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.net.reachability import nowhere_to_meet
+from torchtitan_diloco.net.reachability import missing_rendezvous
 from torchtitan_diloco.observe.reading import read_island, read_state
 from torchtitan_diloco.sites.load import Profile, load_site, site_here, site_names
 from torchtitan_diloco.sites.network import broken_transport, kind_at, sites_of
@@ -138,7 +138,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     for absent in (*absent_paths(config), *unexpanded(config, SLURM_PATHS)):
         warn(f"{absent}; if its jobs do not find it either, they will end")
     kind = kind_at(config, profile)
-    lacks = nowhere_to_meet(replace(config, transport=replace(config.transport, kind=kind)))
+    lacks = missing_rendezvous(replace(config, transport=replace(config.transport, kind=kind)))
     refused = []
     for why, sure in [*job.refusals(), *([(lacks, True)] if lacks else [])]:
         if sure and not options.dry_run:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TextIO
 
 
-class Dispensable:
+class BestEffortStream:
     """A text stream that never raises OSError: from the first failure on, what is written is dropped.
 
     Every other attribute is that of the stream itself.
@@ -57,14 +57,14 @@ def to_nowhere(stream: TextIO) -> None:
 
 
 @contextlib.contextmanager
-def dispensable_output() -> Iterator[None]:
+def best_effort_output() -> Iterator[None]:
     """Inside, losing the reader of stdout or stderr neither ends nor harms the command.
 
     Libraries must see it too: rich, told by the stream that its reader has gone, exits the process with 1.
     """
     before = sys.stdout, sys.stderr
     # A stream that was closed from the start (`>&-`) is None, and print takes that.
-    inside = [Dispensable(stream) if stream is not None else None for stream in before]
+    inside = [BestEffortStream(stream) if stream is not None else None for stream in before]
     sys.stdout, sys.stderr = inside  # type: ignore[assignment]
     try:
         yield

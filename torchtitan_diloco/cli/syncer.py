@@ -63,7 +63,7 @@ def main(argv: Sequence[str]) -> int:
 
 def serve_as_worker(config: RunConfig, port_file: Path | None) -> None:
     with quick_imports():
-        from torchtitan_diloco.hub.workers.process import Place, WorkerServer
+        from torchtitan_diloco.hub.workers.process import WorkerEndpoint, WorkerServer
         from torchtitan_diloco.net.auth_tokens import read_secret
 
     syncer = config.syncer
@@ -74,7 +74,9 @@ def serve_as_worker(config: RunConfig, port_file: Path | None) -> None:
     host, _, port = syncer.bind.rpartition(":")
     folder = str(folder_of(config) / "parts")
     run_id = os.environ.get(RUN_ID, config.job.name)
-    place = Place(host.strip("[]"), int(port), run_id, folder, syncer.tokens, syncer.cert, syncer.key)
+    place = WorkerEndpoint(
+        host.strip("[]"), int(port), run_id, folder, syncer.tokens, syncer.cert, syncer.key
+    )
     server = WorkerServer(place, read_secret(syncer.worker_secret))
     warn_of_readers(host, syncer.cert, server.url)
     logging.info("a worker of the hub of run %s listens on %s", config.job.name, server.url)
@@ -92,16 +94,16 @@ def warn_of_readers(host: str, cert: str, url: str) -> None:
 
 def serve(config: RunConfig, port_file: Path | None, resume_together: bool = False) -> None:
     with quick_imports():
-        from torchtitan_diloco.hub.core.timeouts import HOUR_S, WINDOWS, Rules
+        from torchtitan_diloco.hub.core.timeouts import HOUR_S, WINDOWS, Timeouts
         from torchtitan_diloco.hub.http.auth import Access
         from torchtitan_diloco.hub.http.server import HubServer
         from torchtitan_diloco.hub.storage.store import Fenced
-        from torchtitan_diloco.hub.workers.process import Crewed
+        from torchtitan_diloco.hub.workers.process import PoolConfig
         from torchtitan_diloco.net.auth_tokens import read_tokens
 
     host, _, port = config.syncer.bind.rpartition(":")
     wait_s = config.syncer.wait_s
-    rules = Rules(
+    rules = Timeouts(
         config.syncer.heartbeat_timeout_s,
         config.syncer.hang_timeout_s,
         HOUR_S if wait_s is None else wait_s,
@@ -123,7 +125,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
         key=config.syncer.key,
         spools=[Path(folder) for folder in config.syncer.spools],
         spool_timeout_s=config.syncer.spool_timeout_s,
-        crewed=Crewed(
+        crewed=PoolConfig(
             config.syncer.workers,
             config.syncer.worker_port,
             config.syncer.worker_urls,

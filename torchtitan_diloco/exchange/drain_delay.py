@@ -14,7 +14,7 @@ MOST_S = 8.0
 """torchrun kills 30 s after its SIGTERM, and a checkpoint is to be written in that time."""
 
 
-class Parting:
+class DrainDelay:
     """Of one island: how long it stays a member once it is to stop."""
 
     def __init__(self) -> None:

@@ -5,18 +5,18 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.exchange.traffic import Moving
+from torchtitan_diloco.exchange.traffic import TransferProgress
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, to_hold
 
 
-class StateTaker:
+class StateDownloader:
     """What has come is kept, so that a heal that breaks off goes on where it was, from whoever it is to be had next."""
 
     def __init__(self) -> None:
         self._coming: dict[str, Upload] = {}  # by tensor and history
-        self._moving: Moving | None = None
+        self._moving: TransferProgress | None = None
 
     def done(self) -> None:
         """Nothing of what has come is needed any more."""
@@ -62,7 +62,9 @@ class StateTaker:
                     parts.append((name, coming[key]))
         self._coming = coming  # what was begun of other versions is of no use any more
         self._moving = (
-            Moving(sum(upload.nbytes for upload in coming.values()), _here(coming)) if parts else None
+            TransferProgress(sum(upload.nbytes for upload in coming.values()), _here(coming))
+            if parts
+            else None
         )
         for name, upload in parts:
             if not upload.complete:

@@ -16,7 +16,7 @@ import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.peer.effects import Abandon, Bulk, Effect, Finished, Renew, Send, Stage
+from torchtitan_diloco.exchange.peer.effects import Abandon, Effect, Finished, Renew, Send, Stage, Transfer
 from torchtitan_diloco.exchange.peer.messages import Epoch, Message
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.exchange.traffic import Traffic
@@ -24,15 +24,15 @@ from torchtitan_diloco.exchange.transport import (
     Heal,
     Hello,
     Joined,
+    LineageSuperseded,
     Merge,
     Outcome,
-    Outranked,
     Transport,
     Waiting,
     register_transport,
 )
-from torchtitan_diloco.outer.bootstrap import awaited, may_found
-from torchtitan_diloco.outer.lineage import is_outranked, several_ends
+from torchtitan_diloco.outer.bootstrap import awaited, may_bootstrap
+from torchtitan_diloco.outer.lineage import is_superseded, several_ends
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep, to_hold
@@ -59,7 +59,7 @@ class Boundary:
 
 
 @dataclass(frozen=True, slots=True)
-class Fate:
+class Delivery:
     """What happens at a boundary: deliveries (delays in seconds; none = dropped) and crashes of either side."""
 
     delays: tuple[float, ...] = (0.01,)
@@ -67,7 +67,7 @@ class Fate:
     crash_first: bool = False
 
 
-Script = Callable[[Boundary], Fate]
+Script = Callable[[Boundary], Delivery]
 Meeting = tuple[tuple[int, str], Stage]
 """Attempt and stage of a bulk."""
 
@@ -81,14 +81,14 @@ class MemoryNet:
         self.patience_s, self.overdue = patience_s, False
         self.founders: dict[int, MemoryTransport] = {}
         self.door = threading.Condition()  # one comes in at a time
-        self.script = script or (lambda boundary: Fate())
+        self.script = script or (lambda boundary: Delivery())
         self.nodes: dict[int, MemoryTransport] = {}
         self.boundaries = itertools.count()
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._epochs = itertools.count()
         self._told: dict[Member, int] = {}  # of which epoch last: nobody goes back to an older one
-        self._bulks: dict[Meeting, dict[Member, Bulk]] = {}
+        self._bulks: dict[Meeting, dict[Member, Transfer]] = {}
         self.on_crash: Callable[[int], None] = lambda island: None
 
     def at(self, delay: float, action: Callable[[], None]) -> None:
@@ -156,7 +156,7 @@ class MemoryNet:
             self.at(delay, lambda: self._deliver(sender, send.to, send.message))
         self._crash(fate)
 
-    def _crash(self, fate: Fate) -> None:
+    def _crash(self, fate: Delivery) -> None:
         for island in fate.crash:
             self.crash(island)
 
@@ -165,7 +165,7 @@ class MemoryNet:
         if node is not None and node.me == to:
             node.perform(node.protocol.receive(sender, message))
 
-    def bulk(self, me: Member, bulk: Bulk) -> None:
+    def bulk(self, me: Member, bulk: Transfer) -> None:
         """A member has reached a stage of the bulk; when all have, each gets its parts, unless the script loses some."""
         meeting = (bulk.attempt, bulk.stage)
         arrived = self._bulks.setdefault(meeting, {})
@@ -192,12 +192,12 @@ class MemoryNet:
             for fate in fates:
                 self._crash(fate)
 
-    def _end_bulk(self, to: Member, bulk: Bulk, parts: dict[int, torch.Tensor] | None) -> None:
+    def _end_bulk(self, to: Member, bulk: Transfer, parts: dict[int, torch.Tensor] | None) -> None:
         node = self.nodes.get(to.island)
         if node is not None and node.me == to:
             node.end_bulk(bulk, parts, "lost")
 
-    def _give_up(self, me: Member, bulk: Bulk) -> None:
+    def _give_up(self, me: Member, bulk: Transfer) -> None:
         meeting = (bulk.attempt, bulk.stage)
         if self._bulks.get(meeting, {}).get(me) is bulk:
             self._break(meeting, "timed out")
@@ -250,11 +250,11 @@ class MemoryTransport(Transport):
             while not net.nodes:
                 here = net.founders
                 self.awaited = Waiting(what, since, f"islands present: {', '.join(map(str, sorted(here)))}")
-                if may_found(rule, islands, len(here), net.overdue):
+                if may_bootstrap(rule, islands, len(here), net.overdue):
                     if self is max(here.values(), key=lambda n: (*n.rank(), -n.me.island)):
                         return
                 elif net.now - since > patience_s:
-                    if not may_found(rule, islands, len(here), True):
+                    if not may_bootstrap(rule, islands, len(here), True):
                         why = f"for {what}; {self.awaited.why}"
                         raise Resumable(f"waited {patience_s:g} s (lighthouse.patience_s) {why}")
                     net.overdue = True
@@ -288,11 +288,11 @@ class MemoryTransport(Transport):
     def _look_around(self) -> None:
         if self.net.nodes.get(self.me.island) is self and not self.outranked:
             others = [node.rank()[::-1] for node in self._others()]
-            self.outranked = is_outranked(self.rank()[::-1], others)
+            self.outranked = is_superseded(self.rank()[::-1], others)
 
     def heal(self, state: OuterState) -> Joined:
         if self.outranked:
-            raise Outranked("the others went on from a history with more tokens")
+            raise LineageSuperseded("the others went on from a history with more tokens")
         return self._take(state, whole=False)
 
     def _take(self, state: OuterState, whole: bool) -> Joined:
@@ -376,7 +376,7 @@ class MemoryTransport(Transport):
         others = {node.me.island: node.state.describe() for node in self._others() if node.state is not None}
         return several_ends(self.me.island, self.state.describe(), others)
 
-    def end_bulk(self, bulk: Bulk, parts: dict[int, torch.Tensor] | None, reason: str) -> None:
+    def end_bulk(self, bulk: Transfer, parts: dict[int, torch.Tensor] | None, reason: str) -> None:
         if parts is None:
             self.perform(self.protocol.bulk_failed(bulk.attempt, reason))
             return
@@ -390,7 +390,7 @@ class MemoryTransport(Transport):
                 return  # crashed in the middle
             if isinstance(effect, Send):
                 self.net.send(self.me, effect)
-            elif isinstance(effect, Bulk):
+            elif isinstance(effect, Transfer):
                 self.traffic.expect(effect.attempt[0], sum(effect.traffic(self.me)))
                 self.net.bulk(self.me, effect)
             elif isinstance(effect, Abandon):

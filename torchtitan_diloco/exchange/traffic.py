@@ -7,7 +7,7 @@ from collections.abc import Callable
 QUIET_S = 5.0  # a pause in a transfer that is worth a word
 
 
-class Moving:
+class TransferProgress:
     """How far a transfer of ``total`` bytes has come; in words, in MB (1e6 bytes) and MB/s. before: how many were there."""
 
     def __init__(self, total: int, before: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
@@ -39,7 +39,7 @@ class Traffic:
         self._lock = threading.Lock()
         self._open: dict[int, list[int]] = {}  # slot -> bytes sent, bytes received
         self._moving: dict[
-            int, tuple[Moving, int]
+            int, tuple[TransferProgress, int]
         ] = {}  # slot -> its latest transfer, bytes moved before that
 
     def open(self, slot: int) -> None:
@@ -50,7 +50,7 @@ class Traffic:
         """A transfer begins that moves ``total`` bytes, both ways together."""
         with self._lock:
             if slot in self._open:
-                self._moving[slot] = (Moving(total, clock=self._clock), sum(self._open[slot]))
+                self._moving[slot] = (TransferProgress(total, clock=self._clock), sum(self._open[slot]))
 
     def add(self, slot: int, sent: int = 0, received: int = 0) -> None:
         """A slot that is not open is none of ours any more: an attempt that was given up may come to its end late."""

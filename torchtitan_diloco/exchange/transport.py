@@ -12,11 +12,11 @@ import torch
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.merge.mean import Contribution, Merged
-from torchtitan_diloco.outer.outcome import Settlement
+from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.registry import TRANSPORT, add, load_declared
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import Advance, OuterState, OuterStep
+from torchtitan_diloco.outer.state import OuterState, OuterStep, OuterStepResult
 
 
 class Merge(Protocol):
@@ -38,7 +38,7 @@ class Merge(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome(Settlement):
+class Outcome(SlotResult):
     """How a slot ended for this island.
 
     committed: ``advance`` is in force. failed: nothing changed, try at the next slot. behind: others
@@ -47,7 +47,7 @@ class Outcome(Settlement):
     """
 
     status: Literal["committed", "failed", "behind", "withdrawn", "open"]
-    advance: Advance | None = None
+    advance: OuterStepResult | None = None
     exchange_s: float = 0.0
     bytes_sent: int = 0
     bytes_received: int = 0
@@ -70,7 +70,7 @@ class Outcome(Settlement):
             state.fail(self.slot)
 
 
-class Outranked(Exception):
+class LineageSuperseded(Exception):
     """While this island was cut off the others have gone on from another history, which has fewer slots but more tokens."""
 
 

@@ -23,7 +23,7 @@ import xxhash
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import SPOOL
 from torchtitan_diloco.hub.http.routes import STATUS, Service
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_client import CHECKSUM, INCARNATION, ISLAND, RUN, as_header
 from torchtitan_diloco.net.spool_files import (
     NOTE,
@@ -167,7 +167,7 @@ class SpoolReader:
         try:
             await self._ask(sender.member, "POST", "/beat", note.body.get("beat"))
             sender.stranger = ""
-        except Refusal as refusal:
+        except RequestError as refusal:
             if refusal.kind == "stranger":
                 sender.stranger = str(refusal)
         except Unanswered as error:
@@ -193,7 +193,7 @@ class SpoolReader:
             return True
         try:
             return await handle(sender, message, int(number or 0))
-        except Refusal as refusal:
+        except RequestError as refusal:
             await self._give_up(message)
             await self._answer(message, {"refusal": {"kind": refusal.kind, "error": str(refusal)}})
             return True
@@ -212,7 +212,7 @@ class SpoolReader:
         if message.name.kind.startswith("slot-"):
             try:
                 await self._ask(message.member, "POST", f"/slots/{message.name.kind[5:]}/withdraw")
-            except (Refusal, Unanswered) as error:
+            except (RequestError, Unanswered) as error:
                 logger.debug("%s: %s", message.name, error)
 
     # ---- requests --------------------------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ class SpoolReader:
         for label, path in message.parts.items():
             try:
                 await self._put(message.member, f"/state/{label}", path, [(0, path.stat().st_size)])
-            except Refusal as refusal:
+            except RequestError as refusal:
                 logger.info("%s: %s", message.name, refusal)  # it is asked for them again, then
         reply = await self._ask(message.member, "POST", "/join", message.body)
         self._hub.seats[message.member].lease_s = self._lease_s
@@ -249,7 +249,7 @@ class SpoolReader:
         sender.done.add(str(message.name))
         try:
             await self._ask(message.member, "POST", "/admit", message.body)
-        except Refusal as refusal:
+        except RequestError as refusal:
             logger.info("%s: %s", message.name, refusal)
         return True
 
@@ -268,7 +268,7 @@ class SpoolReader:
         if reply["status"] == "unknown":
             try:
                 reply = await self._ask(member, "POST", f"/slots/{slot}/header", body.get("header"))
-            except Refusal as refusal:
+            except RequestError as refusal:
                 if refusal.kind != "stranger" or not body.get("admit"):
                     raise
                 await self._ask(
@@ -278,7 +278,7 @@ class SpoolReader:
             sender.announced = {*sender.announced, name} & self._inbox.listed
         if reply["status"] == "open":
             if reply["missing"] and path is None:
-                raise Refusal("malformed", f"the message has no payload for slot {slot}")
+                raise RequestError("malformed", f"the message has no payload for slot {slot}")
             if reply["missing"] and path is not None:
                 await self._put(
                     member, f"/slots/{slot}/payload", path, reply["missing"], of=path.stat().st_size
@@ -288,7 +288,7 @@ class SpoolReader:
         if reply["status"] == "committed":
             try:
                 parts = {"result": self._hub.payload(member, slot)}
-            except Refusal as refusal:
+            except RequestError as refusal:
                 reply = {"status": "behind", "reason": str(refusal)}
         content: dict[str, Any] = {"reply": reply}
         if reply["status"] == "behind":
@@ -306,7 +306,7 @@ class SpoolReader:
         sender.done.add(str(message.name))
         try:
             await self._ask(message.member, "POST", "/leave", message.body)
-        except Refusal as refusal:
+        except RequestError as refusal:
             logger.info("%s: %s", message.name, refusal)
         # Its files may come again: from a backup, or by a mirror.
         self._hub.seats.succession.end(message.member)
@@ -384,7 +384,7 @@ class SpoolReader:
     async def _put(
         self, member: Member, path: str, file: Path, ranges: Sequence[Sequence[int]], **query: int
     ) -> None:
-        """Raises Refusal, Damaged or OSError."""
+        """Raises RequestError, Damaged or OSError."""
         data = buffer_pool.empty(file.stat().st_size, torch.uint8)
         values = data.numpy().data
         await asyncio.to_thread(read_into, file, values)
@@ -397,11 +397,11 @@ class SpoolReader:
     async def _ask(
         self, member: Member, method: str, path: str, body: Any = None, **query: int
     ) -> dict[str, Any]:
-        """Raises Refusal, Unanswered."""
+        """Raises RequestError, Unanswered."""
         try:
             content = None if method == "GET" else json.dumps({} if body is None else body).encode()
         except RecursionError:
-            raise Refusal("malformed", "the message is nested too deeply") from None
+            raise RequestError("malformed", "the message is nested too deeply") from None
         return dict((await self._send(member, method, path, query, {}, content)).json())
 
     async def _send(
@@ -414,12 +414,12 @@ class SpoolReader:
         if response.is_success:
             return response
         if response.status_code in (404, 405):
-            raise Refusal("malformed", f"there is no {method} {path}")
+            raise RequestError("malformed", f"there is no {method} {path}")
         if response.status_code not in STATUS.values():
             raise Unanswered(f"{method} {path} answers {response.status_code}: {response.text[:200]}")
         try:
             answer = response.json()
-            raise Refusal(answer["kind"], str(answer["error"]))
+            raise RequestError(answer["kind"], str(answer["error"]))
         except (ValueError, KeyError, TypeError):
             raise Unanswered(f"{method} {path} answers {response.status_code}") from None
 

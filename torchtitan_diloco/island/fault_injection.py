@@ -11,7 +11,7 @@ from torch.distributed.tensor import DTensor
 from torchtitan_diloco.observe.injection import INJECT
 
 
-class Trial:
+class StepInjector:
     """Of one rank. pace_s: seconds that a step lasts at least. folder: where ``INJECT`` is looked for; None: nowhere."""
 
     def __init__(self, pace_s: float, folder: Path | None) -> None:

@@ -50,7 +50,7 @@ class IslandGroup:
         dist.all_reduce(value, op=dist.ReduceOp.MAX, group=self._group)
         return bool(value.item())
 
-    def tell(self, value: Any = None) -> Any:
+    def broadcast(self, value: Any = None) -> Any:
         """The gateway's (small, picklable) value, on every rank. All ranks must call it.
 
         Within one job the ranks trust one another: this is the only place that pickles, and nothing of it leaves the island.
@@ -61,7 +61,7 @@ class IslandGroup:
         dist.broadcast_object_list(box, src=GATEWAY, group=self._group)
         return box[0]
 
-    def collect(self, value: Any) -> list[Any]:
+    def all_gather(self, value: Any) -> list[Any]:
         """Every rank's value, on every rank, in rank order."""
         if self.size == 1:
             return [value]

@@ -19,7 +19,7 @@ from torchtitan_diloco.island.sharding import Box, Layout, Report, UnsupportedLa
 from torchtitan_diloco.island.staging import Staging
 from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.kernels.flat_view import Flat, Strung
+from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat
 from torchtitan_diloco.titan.utils import canonical_fqn
 
 
@@ -67,7 +67,7 @@ class IslandParameters:
                 holdings[name] = (tuple(tensor.shape), tensor.dtype, box_of(tensor))
             except UnsupportedLayout as problem:
                 problems.append(f"{name} {problem}")
-        reports: list[Report] = group.collect(Report.of(holdings, problems))
+        reports: list[Report] = group.all_gather(Report.of(holdings, problems))
         layout = Layout.of(reports)
         if layout.problems:
             shown, more = layout.problems[:3], len(layout.problems) - 3
@@ -111,13 +111,13 @@ class IslandParameters:
                     shard.inside.of(views[shard.piece]).copy_(values)
         return flat
 
-    def present(self, fragment: Fragment) -> Strung | None:
+    def present(self, fragment: Fragment) -> Concatenated | None:
         """The fragment's present values, on the gateway only; to be read before training goes on.
 
         Where one rank holds all of them in memory that the CPU reads, they are read where they are, else gathered first.
         """
         if self.group.size == 1 and not self._staging.staged:
-            return Strung([self._held(shard).reshape(-1) for shard in self._shards(fragment, GATEWAY)])
+            return Concatenated([self._held(shard).reshape(-1) for shard in self._shards(fragment, GATEWAY)])
         flat = self.snapshot(fragment, buffer_pool.empty(fragment.numel) if self.group.is_gateway else None)
         return None if flat is None else Flat(flat)
 

@@ -40,7 +40,7 @@ class DataIdentity:
 
 
 @dataclass(frozen=True, slots=True)
-class Earlier:
+class PreviousRun:
     """What an earlier run left behind."""
 
     run_id: str
@@ -87,7 +87,7 @@ class RunFolder:
         """Whether it holds nothing but the lock."""
         return all(entry.name == LOCK for entry in self.path.iterdir())
 
-    def earlier(self) -> Earlier | None:
+    def earlier(self) -> PreviousRun | None:
         """The run that this folder holds, if any; without run.json one that has trained goes on under a new id.
 
         Raises UserError where islands have left nothing to go on from, and nothing says that they are a run's.
@@ -111,14 +111,14 @@ class RunFolder:
             data = DataIdentity(manifests=list(run["digests"]["data"]), tokenizer=run["digests"]["tokenizer"])
             run_id, created = str(run["run_id"]), str(run["created"])
             if begun or config.is_file():
-                return Earlier(run_id, created, config, data, states, begun, frozenset(amended))
+                return PreviousRun(run_id, created, config, data, states, begun, frozenset(amended))
         except FileNotFoundError:
             if not states and not config.exists():
                 return None
         except (ValueError, KeyError, TypeError):
             pass
         if begun:
-            return Earlier(
+            return PreviousRun(
                 str(uuid.uuid4()), utc(self._now()), config, None, states, begun, frozenset(amended)
             )
         raise UserError(
@@ -230,7 +230,7 @@ def run_record(
     config_text: str,
     data: DataIdentity,
     ranks: Sequence[int],
-    earlier: Earlier | None,
+    earlier: PreviousRun | None,
     now: float,
 ) -> dict[str, Any]:
     """The content of run.json; `run_id` and `created` are those of `earlier` where a run is continued."""

@@ -9,12 +9,11 @@ from typing import Protocol
 
 from rich.console import Console
 
-from torchtitan_diloco.cli import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE
 from torchtitan_diloco.config.load import to_toml
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
 from torchtitan_diloco.hub.storage.ownership import folder_of, set_aside
 from torchtitan_diloco.launcher.checks import require_free_port, require_full_batches, require_hub_files
 from torchtitan_diloco.launcher.command import (
@@ -27,7 +26,7 @@ from torchtitan_diloco.launcher.command import (
 from torchtitan_diloco.launcher.display import View, make_console, print_closing, say
 from torchtitan_diloco.launcher.folder import CONFIG, DataIdentity, RunFolder, run_record
 from torchtitan_diloco.launcher.processes import Child, sweep
-from torchtitan_diloco.launcher.rendezvous import meeting_place
+from torchtitan_diloco.launcher.rendezvous import rendezvous_of
 from torchtitan_diloco.launcher.resume import Decision, Plan, decide, require_same_data
 from torchtitan_diloco.launcher.server import LocalServer, is_loopback
 from torchtitan_diloco.launcher.signals import StopRequests, stop_requests
@@ -77,7 +76,7 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
     return DataIdentity(manifests=list(manifests.values()), tokenizer=tokenizer)
 
 
-class Companion(Protocol):
+class RunHooks(Protocol):
     """Goes along with a run and has its hands on it. All calls come from the launcher's main thread."""
 
     def route(self, island: int, address: str, folder: Path) -> str:
@@ -98,17 +97,17 @@ class Companion(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Edges:
+class Dependencies:
     """Where the launcher meets what it does not own; tests put other things there."""
 
     command: Callable[[Launch], list[str]] = torchrun_command
     prepare: Callable[[RunConfig, dict[int, int]], DataIdentity] = prepare_data
     console: Console = field(default_factory=make_console)
     stop: StopRequests = field(default_factory=stop_requests)
-    companion: Companion | None = None
+    companion: RunHooks | None = None
 
 
-def launch(request: Request, edges: Edges) -> int:
+def launch(request: Request, edges: Dependencies) -> int:
     """Run all islands to their end and return the exit code.
 
     Raises UserError for what the user can put right: before anything was started, and nothing is left behind then; or
@@ -119,7 +118,7 @@ def launch(request: Request, edges: Edges) -> int:
     stop.check()
     require_free_port(config)
     require_hub_files(config, request.ranks)
-    meeting = meeting_place(config)
+    meeting = rendezvous_of(config)
     if meeting is not None:
         meeting.check()
     folder = RunFolder(Path(config.job.dump_folder) / config.job.name)
@@ -171,7 +170,7 @@ def _settle(
 
 def _settle_hub(config: RunConfig, run_id: str, decision: Decision) -> str:
     """What an earlier run's hub has left outside of the run folder must not become this run's. Returns words for people."""
-    meeting = meeting_place(config)
+    meeting = rendezvous_of(config)
     if meeting is None or meeting.name != "hub":
         return ""
     if meeting.address:
@@ -185,11 +184,11 @@ def _settle_hub(config: RunConfig, run_id: str, decision: Decision) -> str:
     return set_aside(folder_of(config), known, time.time())
 
 
-def _supervise(folder: Path, request: Request, run_id: str, edges: Edges) -> int:
+def _supervise(folder: Path, request: Request, run_id: str, edges: Dependencies) -> int:
     config, console, companion = request.config, edges.console, edges.companion
     adopt_orphans()
     server, address = None, ""
-    meeting = meeting_place(config)
+    meeting = rendezvous_of(config)
     if meeting is not None:
         address = meeting.address
         if not address:

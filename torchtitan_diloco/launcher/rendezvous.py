@@ -12,7 +12,7 @@ from torchtitan_diloco.launcher.checks import require_torchft
 
 
 @dataclass(frozen=True, slots=True)
-class Meeting:
+class Rendezvous:
     """setting: the key that tells islands the address. address: "" where `run` is to start one, of that kind.
 
     check: raises UserError where that, or the address, is of no use.
@@ -25,7 +25,7 @@ class Meeting:
     check: Callable[[], None]
 
 
-def meeting_place(config: RunConfig) -> Meeting | None:
+def rendezvous_of(config: RunConfig) -> Rendezvous | None:
     """None where the islands train on their own."""
     if config.semi_sync.method == "none":
         return None
@@ -34,7 +34,7 @@ def meeting_place(config: RunConfig) -> Meeting | None:
     return _lighthouse(config)
 
 
-def _hub(config: RunConfig) -> Meeting:
+def _hub(config: RunConfig) -> Rendezvous:
     urls = config.transport.urls
 
     def check() -> None:
@@ -49,10 +49,10 @@ def _hub(config: RunConfig) -> Meeting:
         if len(urls) == 1 and not getproxies():
             server.require_reachable(urls[0], "transport.urls", "syncer FILE.toml --syncer.bind")
 
-    return Meeting("hub", "transport.urls", ",".join(urls), server.hub, check)
+    return Rendezvous("hub", "transport.urls", ",".join(urls), server.hub, check)
 
 
-def _lighthouse(config: RunConfig) -> Meeting:
+def _lighthouse(config: RunConfig) -> Rendezvous:
     address = config.lighthouse.address
 
     def kind(folder: Path) -> server.Kind:
@@ -66,7 +66,7 @@ def _lighthouse(config: RunConfig) -> Meeting:
         else:
             require_torchft()
 
-    return Meeting("Lighthouse", "lighthouse.address", address, kind, check)
+    return Rendezvous("Lighthouse", "lighthouse.address", address, kind, check)
 
 
 def join_timeout_s(config: RunConfig) -> float:

@@ -8,7 +8,7 @@ from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import agreement, load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.folder import CONFIG, RUN, DataIdentity, Earlier, RunFolder
+from torchtitan_diloco.launcher.folder import CONFIG, RUN, DataIdentity, PreviousRun, RunFolder
 from torchtitan_diloco.outer.amendments import differences
 
 
@@ -26,7 +26,7 @@ class Decision:
 
     plan: Plan
     why: str = ""
-    earlier: Earlier | None = None
+    earlier: PreviousRun | None = None
 
 
 def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
@@ -78,7 +78,7 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
     return Decision(Plan.CONTINUE, why + lost, earlier)
 
 
-def require_same_data(earlier: Earlier, data: DataIdentity) -> None:
+def require_same_data(earlier: PreviousRun, data: DataIdentity) -> None:
     """Raise UserError where a run would continue on another corpus than it began with."""
     if earlier.data is not None and earlier.data.manifests != data.manifests:
         raise UserError(

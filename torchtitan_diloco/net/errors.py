@@ -12,7 +12,7 @@ OTHER_RUN = "this hub serves run"
 """So begins the reason where the island is of another one."""
 
 
-class Refusal(Exception):
+class RequestError(Exception):
     """The reason, in words for the island's user."""
 
     def __init__(self, kind: Kind, reason: str) -> None:
@@ -20,7 +20,7 @@ class Refusal(Exception):
         self.kind = kind
 
 
-class Busy(Refusal):
+class Busy(RequestError):
     """To be asked again after some seconds."""
 
     def __init__(self, reason: str, retry_s: float) -> None:

@@ -7,7 +7,7 @@ import xxhash
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_client import CHECKSUM
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import whole
@@ -18,29 +18,29 @@ REASON_LIMIT = 2000  # characters
 
 
 def length_of(request: Request, limit: int) -> int:
-    """Of the body, which is not read yet. Raises Refusal."""
+    """Of the body, which is not read yet. Raises RequestError."""
     length = whole(request.headers.get("content-length", ""), "the length of the body")
     if length > limit:
-        raise Refusal("malformed", f"a body of this request has at most {limit} bytes, not {length}")
+        raise RequestError("malformed", f"a body of this request has at most {limit} bytes, not {length}")
     return length
 
 
 async def body_of(request: Request, limit: int) -> bytes:
-    """All of it, or nothing: a body that was cut off is none. Raises Refusal."""
+    """All of it, or nothing: a body that was cut off is none. Raises RequestError."""
     length, body = length_of(request, limit), bytearray()
     async for chunk in request.stream():
         body += chunk
         if len(body) > length:
             break
     if len(body) != length:
-        raise Refusal("malformed", f"the body has not the {length} bytes that it says, but {len(body)}")
+        raise RequestError("malformed", f"the body has not the {length} bytes that it says, but {len(body)}")
     return bytes(body)
 
 
 async def take_chunk(request: Request, where: Callable[[], Upload]) -> None:
     """A chunk of bulk. It goes where it belongs piece by piece, and counts once all of it is here and right.
 
-    Raises Refusal.
+    Raises RequestError.
     """
     offset, size = query(request, "offset"), length_of(request, CHUNK_LIMIT)
     at = offset
@@ -53,20 +53,22 @@ async def take_chunk(request: Request, where: Callable[[], Upload]) -> None:
             # Asked again with every piece: the same chunk may have come another way, and be in use.
             where().put(at - len(piece), piece)
         if at != offset + size:
-            raise Refusal("malformed", f"the body has not the {size} bytes that it says, but {at - offset}")
+            raise RequestError(
+                "malformed", f"the body has not the {size} bytes that it says, but {at - offset}"
+            )
         # Of what lies there: a damaged copy of this chunk may have come over another connection meanwhile.
         if where().checksum(offset, at) != request.headers.get(CHECKSUM):
-            raise Refusal("malformed", f"the chunk at {offset} does not match its checksum")
+            raise RequestError("malformed", f"the chunk at {offset} does not match its checksum")
         where().add(offset, at)
     except ValueError as error:
-        raise Refusal("malformed", str(error)) from None
+        raise RequestError("malformed", str(error)) from None
 
 
 def chunk_of(request: Request, data: torch.Tensor) -> Response:
-    """The bytes ``offset`` to ``offset + size``, with their checksum. Raises Refusal."""
+    """The bytes ``offset`` to ``offset + size``, with their checksum. Raises RequestError."""
     offset, size = query(request, "offset"), query(request, "size")
     if not 0 < size <= CHUNK_LIMIT or offset + size > data.numel():
-        raise Refusal("malformed", f"{size} bytes from {offset} of {data.numel()} are none, or too many")
+        raise RequestError("malformed", f"{size} bytes from {offset} of {data.numel()} are none, or too many")
     chunk = data.numpy().data[offset : offset + size]
     headers = {CHECKSUM: xxhash.xxh3_64_hexdigest(chunk), "content-length": str(size)}
     return StreamingResponse(in_pieces(chunk), media_type="application/octet-stream", headers=headers)
@@ -79,7 +81,7 @@ async def in_pieces(chunk: memoryview) -> AsyncIterator[memoryview]:
 
 
 def query(request: Request, name: str) -> int:
-    """Raises Refusal unless it is a natural number."""
+    """Raises RequestError unless it is a natural number."""
     return whole(request.query_params.get(name, ""), name)
 
 

@@ -75,7 +75,7 @@ def make_client(
         ) from None
 
 
-def way_to(url: str) -> str:
+def route_to(url: str) -> str:
     """The address for people, with the proxy that the environment names for it."""
     parts, named = urlsplit(url), getproxies()
     host = parts.hostname or ""

@@ -6,7 +6,7 @@ from typing import Any, Literal, get_args
 
 import torch
 
-from torchtitan_diloco.net.errors import OTHER_RUN, Busy, Refusal
+from torchtitan_diloco.net.errors import OTHER_RUN, Busy, RequestError
 from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.outer.codec import Codec, make_codec
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
@@ -15,7 +15,7 @@ from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.slices import count_for
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
-from torchtitan_diloco.outer.outcome import Settlement
+from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.registry import Shape
 from torchtitan_diloco.outer.slots import SlotClock
@@ -29,7 +29,7 @@ HUB = -1
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class RunSpec:
     """What all islands of a run have agreed on.
 
     settings: dotted key -> JSON value, as islands compare them. sizes: values of each fragment. hand_over: see
@@ -96,7 +96,7 @@ class Terms:
             self.fragments(), self.optimizer(), states, members=members, hand_over=self.hand_over
         )
 
-    def prolong(self, other: "Terms") -> bool:
+    def prolong(self, other: "RunSpec") -> bool:
         """Whether these are the other terms with more steps."""
         only_steps = self.differences(other) == ["training.steps"]
         return only_steps and self.clock().steps > other.clock().steps
@@ -125,7 +125,7 @@ class Terms:
         }
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> "Terms":
+    def from_json(cls, data: Mapping[str, Any]) -> "RunSpec":
         """Raises ValueError when something is missing, or no hub could merge by it."""
         try:
             terms = cls(
@@ -156,7 +156,7 @@ class Terms:
             raise ValueError(f"the run's settings are malformed: {error!r}") from error
         return terms
 
-    def disagreement(self, other: "Terms", but: Collection[str] = ()) -> str:
+    def disagreement(self, other: "RunSpec", but: Collection[str] = ()) -> str:
         """Why an island with the other terms cannot be in this run; empty when it can. but: settings that do not matter."""
         if other.run_id != self.run_id:
             return f"{OTHER_RUN} {self.run_id}, not {other.run_id}"
@@ -166,7 +166,7 @@ class Terms:
         ]
         return f"the islands of a run must agree on {'; '.join(shown)}" if shown else ""
 
-    def differences(self, other: "Terms", but: Collection[str] = ()) -> list[str]:
+    def differences(self, other: "RunSpec", but: Collection[str] = ()) -> list[str]:
         """Keys in which islands of this and of the other terms cannot be in one run."""
         return differences(self.settings, other.settings, but) or (
             [] if (self.sizes, self.hand_over) == (other.sizes, other.hand_over) else ["fragments"]
@@ -181,31 +181,31 @@ class Hello:
     """
 
     member: Member
-    terms: Terms
+    terms: RunSpec
     step: int
     state: Mapping[str, Any]
     overdue: bool = False
     amend: bool = False
 
-    def taken_over(self, old: Terms, state: OuterState, returning: Collection[int], why: str) -> OuterState:
+    def taken_over(self, old: RunSpec, state: OuterState, returning: Collection[int], why: str) -> OuterState:
         """The state of a stopped run under this island's terms. returning: islands that may still be in the run; why: the
-        terms disagree. Raises Refusal where the run is not to be changed; more steps it may have at any time."""
+        terms disagree. Raises RequestError where the run is not to be changed; more steps it may have at any time."""
         if not self.terms.prolong(old):
             if others := sorted({*returning} - {self.member.island}):
                 why = f"{why}; only a stopped run can be changed, and islands {others} were in it when the hub went down"
                 # They may be gone in a moment.
-                raise Busy(why, RETRY_S) if self.amend else Refusal("refused", why)
+                raise Busy(why, RETRY_S) if self.amend else RequestError("refused", why)
             if not self.amend:
                 how = "to go on with other settings, start an island with island.amend = true"
-                raise Refusal("refused", f"{why}; {how}")
+                raise RequestError("refused", f"{why}; {how}")
         carried = self.terms.carry(state)
         if carried is None:
-            raise Refusal("refused", f"{why}; this cannot be changed in a run")
+            raise RequestError("refused", f"{why}; this cannot be changed in a run")
         return carried
 
 
 @dataclass(frozen=True, slots=True)
-class Record(Settlement):
+class SlotRecord(SlotResult):
     """How a slot ended, for those who took part in it; to all others it is "behind".
 
     takers: the islands that can apply it. digest: of the new anchor, and the checksum of the merged delta. nbytes: of the
@@ -221,7 +221,7 @@ class Record(Settlement):
         return asdict(self)
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> "Record":
+    def from_json(cls, data: Mapping[str, Any]) -> "SlotRecord":
         """Raises ValueError for anything that ``to_json`` does not give."""
         try:
             values = dict(data)

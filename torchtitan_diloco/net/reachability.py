@@ -43,7 +43,7 @@ def no_spool_folder(config: RunConfig) -> bool:
     return config.transport.kind == "spool" and needs_hub(config) and not config.transport.dir
 
 
-def nowhere_to_meet(config: RunConfig) -> str:
+def missing_rendezvous(config: RunConfig) -> str:
     """What an island of this configuration lacks to look for the others, in a sentence; "" where nothing is missing."""
     if no_spool_folder(config):
         return NO_SPOOL_FOLDER
@@ -75,7 +75,7 @@ def await_lighthouse(
 
     Raises Unanswered when there is none within ``WAIT_S`` or lighthouse.patience_s, whichever is shorter.
     """
-    if why := nowhere_to_meet(config):
+    if why := missing_rendezvous(config):
         raise UserError(why)
     if not needs_lighthouse(config):
         return

@@ -3,7 +3,7 @@
 import torch
 import xxhash
 
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.kernels import buffer_pool
 
 
@@ -11,12 +11,12 @@ class Upload:
     """A payload or tensor in the making. One thread at a time may use it."""
 
     def __init__(self, nbytes: int) -> None:
-        """Raises Refusal when there is no memory for it."""
+        """Raises RequestError when there is no memory for it."""
         self.nbytes = nbytes
         try:
             self.data = buffer_pool.empty(nbytes, torch.uint8)
         except (OSError, MemoryError, RuntimeError) as error:
-            raise Refusal("refused", f"the hub has no memory for {nbytes} bytes: {error}") from None
+            raise RequestError("refused", f"the hub has no memory for {nbytes} bytes: {error}") from None
         self._here: list[tuple[int, int]] = []  # ranges that have arrived: sorted, apart from one another
 
     def check(self, offset: int, size: int) -> None:

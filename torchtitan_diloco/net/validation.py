@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.state import FORMAT, amendments_of
 
 DEEPEST = 16  # levels of a message
@@ -12,7 +12,7 @@ LARGEST = 1 << 53  # of a number; all programs agree on those below
 
 
 def message(body: bytes) -> dict[str, Any]:
-    """A JSON object of values that can be said again. Raises Refusal."""
+    """A JSON object of values that can be said again. Raises RequestError."""
 
     def refuse(constant: str) -> None:
         raise ValueError(f"{constant} is no JSON")
@@ -22,14 +22,14 @@ def message(body: bytes) -> dict[str, Any]:
         if b"\\u" in body:
             json.dumps(data, ensure_ascii=False).encode()  # half a character is none
     except (ValueError, RecursionError) as error:
-        raise Refusal("malformed", f"the body is no JSON: {error}") from None
+        raise RequestError("malformed", f"the body is no JSON: {error}") from None
     if not isinstance(data, dict):
-        raise Refusal("malformed", "the body is no JSON object")
+        raise RequestError("malformed", "the body is no JSON object")
     level: list[Any] = [data]
     for _ in range(DEEPEST):
         level = [child for value in level for child in children(value)]
     if level:
-        raise Refusal("malformed", f"the body has more than {DEEPEST} levels")
+        raise RequestError("malformed", f"the body has more than {DEEPEST} levels")
     return data
 
 
@@ -40,22 +40,22 @@ def children(value: Any) -> list[Any]:
 
 
 def natural(data: Mapping[str, Any], name: str) -> int:
-    """Raises Refusal unless it is a natural number."""
+    """Raises RequestError unless it is a natural number."""
     value = data.get(name)
     if type(value) is not int or not 0 <= value < LARGEST:
-        raise Refusal("malformed", f"{name} is {value!r}")
+        raise RequestError("malformed", f"{name} is {value!r}")
     return value
 
 
 def whole(text: str, name: str) -> int:
-    """A natural number in digits. Raises Refusal."""
+    """A natural number in digits. Raises RequestError."""
     if not text.isascii() or not text.isdigit() or len(text) > 15:
-        raise Refusal("malformed", f"{name} is {text!r}, not a number")
+        raise RequestError("malformed", f"{name} is {text!r}, not a number")
     return int(text)
 
 
 def described(state: Any, fragments: int) -> dict[str, Any]:
-    """A description as ``OuterState.describe`` gives it. Raises Refusal, ValueError, TypeError or KeyError."""
+    """A description as ``OuterState.describe`` gives it. Raises RequestError, ValueError, TypeError or KeyError."""
     if state["format"] != FORMAT:
         raise ValueError(f"the state has format {state['format']!r}, the hub reads {FORMAT}")
     entries = state["fragments"]

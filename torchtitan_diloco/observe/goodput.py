@@ -23,7 +23,7 @@ HARMLESS_TO_OTHERS = ("kill", "freeze", "cut", "meeting")
 
 
 @dataclass(frozen=True, slots=True)
-class Happened:
+class InjectedFault:
     """A fault as it was brought. t, until: epoch seconds. island: None for what all meet at."""
 
     t: float
@@ -79,7 +79,7 @@ def pace_of(events: Sequence[Event]) -> Pace:
 
 def measure(
     events: Mapping[int, Sequence[Event]],
-    faults: Sequence[Happened],
+    faults: Sequence[InjectedFault],
     began: float,
     ended: float,
     fragments: int,
@@ -144,7 +144,9 @@ def measure(
     )
 
 
-def _downtime(events: Sequence[Event], fault: Happened, began: float, ended: float, step_s: float) -> float:
+def _downtime(
+    events: Sequence[Event], fault: InjectedFault, began: float, ended: float, step_s: float
+) -> float:
     """Seconds without inner steps, of the pauses that begin before the fault is over (for one that ends the incarnation:
     before the next one's first step), each less the step with which it ends. Before ``began`` and after ``ended`` nothing
     counts."""
@@ -199,7 +201,7 @@ def _undone(
     return undone
 
 
-def _gaps(events: Mapping[int, Sequence[Event]], faults: Sequence[Happened]) -> dict[str, float]:
+def _gaps(events: Mapping[int, Sequence[Event]], faults: Sequence[InjectedFault]) -> dict[str, float]:
     longest: dict[str, float] = {}
     for island, own in events.items():
         steps = [float(e["t"]) for e in own if e["event"] == "inner"]
@@ -214,7 +216,7 @@ def _gaps(events: Mapping[int, Sequence[Event]], faults: Sequence[Happened]) -> 
     return longest
 
 
-def _back(events: Sequence[Event], fault: Happened) -> float:
+def _back(events: Sequence[Event], fault: InjectedFault) -> float:
     """When its island has made an inner step again."""
     after = [float(e["t"]) for e in events if e["event"] == "inner" and e["t"] > fault.until]
     return after[0] if after else math.inf
@@ -234,7 +236,7 @@ def different_digests(events: Mapping[int, Sequence[Event]]) -> list[str]:
     ]
 
 
-def _bad_losses(events: Mapping[int, Sequence[Event]], faults: Sequence[Happened]) -> list[str]:
+def _bad_losses(events: Mapping[int, Sequence[Event]], faults: Sequence[InjectedFault]) -> list[str]:
     """Losses that are no number, but on an island in which one was planted."""
     planted = {fault.island for fault in faults if fault.kind == "nan"}
     problems = []

@@ -10,7 +10,7 @@ def least(rule: str, islands: int) -> int:
     return {"majority": islands // 2 + 1, "any": 1}.get(rule, islands)
 
 
-def may_found(rule: str, islands: int, present: int, overdue: bool) -> bool:
+def may_bootstrap(rule: str, islands: int, present: int, overdue: bool) -> bool:
     """Whether ``present`` islands are enough. overdue: one of them has waited for as long as it has patience."""
     return present >= (least(rule, islands) if overdue else islands)
 

@@ -4,7 +4,7 @@ import torch
 
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.fragments import Fragment
-from torchtitan_diloco.outer.kernels.flat_view import Strung
+from torchtitan_diloco.outer.kernels.flat_view import Concatenated
 
 
 class PseudoGradient:
@@ -14,7 +14,7 @@ class PseudoGradient:
     rounded anchor; the delta counts from there, or each slot would pull the anchor towards its own rounding.
     """
 
-    def __init__(self, fragment: Fragment, anchor: torch.Tensor, local: Strung) -> None:
+    def __init__(self, fragment: Fragment, anchor: torch.Tensor, local: Concatenated) -> None:
         """anchor: 1-D, of the fragment's length. local: the present values."""
         self.numel, self.spare = local.numel, local.spare
         self.finite = True

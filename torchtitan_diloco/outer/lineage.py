@@ -40,7 +40,7 @@ def _has_parted(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> bool:
     return before is None or after is None or before != after
 
 
-def have_parted(mine: State, theirs: State) -> bool:
+def have_diverged(mine: State, theirs: State) -> bool:
     """Whether either holds committed slots that the other does not go on from, in any fragment, or may do so."""
     return any(_has_parted(a, b) for a, b in zip(mine["fragments"], theirs["fragments"], strict=True))
 
@@ -73,7 +73,7 @@ def _rank(state: State) -> tuple[int, int, list[str]]:
     return tokens_of(state), sum(entry["version"] for entry in entries), lineages
 
 
-def outranks(mine: State, theirs: State) -> bool:
+def takes_precedence(mine: State, theirs: State) -> bool:
     """Of two histories the one with more committed tokens is the run's; of equals, one that everybody picks alike."""
     return _rank(mine) > _rank(theirs)
 
@@ -85,7 +85,7 @@ def has_more(mine: State, theirs: State) -> bool:
 
 def several_ends(island: int, mine: State, others: Mapping[int, State]) -> str:
     """What there is to tell where ``island`` has ended a run and others hold another history; "" where none does."""
-    parted = {other: theirs for other, theirs in sorted(others.items()) if have_parted(mine, theirs)}
+    parted = {other: theirs for other, theirs in sorted(others.items()) if have_diverged(mine, theirs)}
     if not parted:
         return ""
     tokens = ", ".join(f"island {one}: {tokens_of(state)}" for one, state in {island: mine, **parted}.items())
@@ -95,7 +95,7 @@ def several_ends(island: int, mine: State, others: Mapping[int, State]) -> str:
     )
 
 
-def is_outranked(mine: tuple[int, int], others: Iterable[tuple[int, int]]) -> bool:
+def is_superseded(mine: tuple[int, int], others: Iterable[tuple[int, int]]) -> bool:
     """Whether somebody has more committed tokens after fewer slots, which no two states of one history have.
 
     Those who go on from there cannot get past the slots that this island has behind it: it has to enter their run anew. All

@@ -10,7 +10,7 @@ IDLE = "no island has made a step since it last applied the fragment"
 
 
 @dataclass(frozen=True, slots=True)
-class Settlement:
+class SlotResult:
     """participants, weights: whose deltas were merged, and how much each counted. tokens: of those deltas.
 
     positions, skipped: by island, how far streams are settled, and up to where their samples are passed over. members:

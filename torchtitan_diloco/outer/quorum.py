@@ -81,7 +81,7 @@ def _mapping(values: Mapping[str, Any], name: str, kind: type) -> dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Roll:
+class ParticipantSet:
     """The decision on a slot: whose delta counts, who merely applies the result, who has to heal first.
 
     skipped: listeners whose delta is not finite; the samples that led to it are passed over for good. contested: listeners
@@ -101,7 +101,7 @@ class Roll:
         return tuple(sorted(self.contributors + self.listeners))
 
 
-def call_roll(headers: Mapping[int, Header]) -> Roll:
+def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
     """Decide who takes part, from the headers of all members of the membership epoch.
 
     The history with most committed tokens is the run's (then the higher version, then the lexically larger lineage, so
@@ -126,7 +126,7 @@ def call_roll(headers: Mapping[int, Header]) -> Roll:
             continue
         taken |= header.positions.keys()
         (contributors if header.finite else skipped).append(island)
-    return Roll(
+    return ParticipantSet(
         contributors=tuple(sorted(contributors)),
         listeners=tuple(sorted(current.keys() - set(contributors))),
         behind=tuple(sorted(headers.keys() - current.keys())),
@@ -139,7 +139,7 @@ def call_roll(headers: Mapping[int, Header]) -> Roll:
     )
 
 
-def settled(roll: Roll, headers: Mapping[int, Header]) -> dict[str, Any]:
+def settled(roll: ParticipantSet, headers: Mapping[int, Header]) -> dict[str, Any]:
     """What everybody knows alike of a slot that was merged by this roll: fields of an ``outcome.Settlement``."""
     contributors = roll.contributors
     return {

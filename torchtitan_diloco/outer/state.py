@@ -15,7 +15,13 @@ from torchtitan_diloco.outer.digest import Checksum, digest, is_finite, link
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import piece_length
-from torchtitan_diloco.outer.lineage import extend, has_more, have_parted, outranks, require_one_beginning
+from torchtitan_diloco.outer.lineage import (
+    extend,
+    has_more,
+    have_diverged,
+    require_one_beginning,
+    takes_precedence,
+)
 from torchtitan_diloco.outer.merge.mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
@@ -48,7 +54,7 @@ class FragmentState:
 
 
 @dataclass(frozen=True, slots=True)
-class Advance:
+class OuterStepResult:
     """Where an outer step takes a fragment; in force once its slot is committed.
 
     digest: of the anchor. merged: checksum of the delta that led there; where the anchor rounds to the same bits, the
@@ -62,7 +68,7 @@ class Advance:
     finite: bool
 
 
-OuterStep = Callable[[Merged], Advance]
+OuterStep = Callable[[Merged], OuterStepResult]
 """From a slot's merged delta (the fragment's length; used up) to where it leads. Callable in any thread."""
 
 
@@ -126,7 +132,7 @@ class OuterState:
         self,
         slot: int,
         fragment: int,
-        advance: Advance,
+        advance: OuterStepResult,
         participants: list[int],
         tokens: int,
         positions: Mapping[str, int],
@@ -259,7 +265,7 @@ def agreed_in(description: Mapping[str, Any]) -> tuple[Amendment, ...]:
     return in_order(a for entry in description["fragments"] for a in amendments_of(entry))
 
 
-def _advance(optimizer: OuterSGD, state: FragmentState, merged: Merged) -> Advance:
+def _advance(optimizer: OuterSGD, state: FragmentState, merged: Merged) -> OuterStepResult:
     """The outer step with its checks, in one pass over the memory: piece by piece, as the merged delta comes into being."""
     delta, old = merged.delta, state.momentum
     momentum = buffer_pool.empty(delta.numel(), delta.dtype) if optimizer.keeps_momentum else None
@@ -277,7 +283,7 @@ def _advance(optimizer: OuterSGD, state: FragmentState, merged: Merged) -> Advan
         )
         after.add(values[here])
         finite = finite and is_finite(piece)
-    return Advance(delta, momentum, after.digest(), before.hex(), finite)
+    return OuterStepResult(delta, momentum, after.digest(), before.hex(), finite)
 
 
 def is_over(run: Mapping[str, Any], clock: SlotClock | None) -> bool:
@@ -311,7 +317,7 @@ def combine(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any
     Neither island need be ahead in everything: slots of different fragments commit in any order. Where the two histories
     have parted, all fragments are those of one of them.
     """
-    parted, mine_wins = have_parted(mine, theirs), outranks(mine, theirs)
+    parted, mine_wins = have_diverged(mine, theirs), takes_precedence(mine, theirs)
 
     def rank(entry: Mapping[str, Any]) -> tuple[int, int, str, str]:
         return entry["tokens"], entry["version"], entry["lineage"], entry["digest"]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 
-from torchtitan_diloco.checkpoint.disk_space import no_room, size
+from torchtitan_diloco.checkpoint.disk_space import size, space_shortage
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight.paths import nearest_there
@@ -28,7 +28,7 @@ def parameters(config: RunConfig) -> float:
     return float(named[1]) * 1e9 if named else 0.0
 
 
-def room_probe(config: RunConfig) -> Probe:
+def disk_space_probe(config: RunConfig) -> Probe:
     """For ``checkpoint.keep_latest_k`` checkpoints and the one that is written meanwhile."""
     folder = island_folder(config) / config.checkpoint.folder
     remedy = "ask for a larger quota, keep fewer, or set job.dump_folder to a folder elsewhere"
@@ -42,7 +42,7 @@ def room_probe(config: RunConfig) -> Probe:
         left = min([free, *limits])
         known = "" if limits else "; a quota that is not Lustre's is not seen"
         one = int(BYTES_A_PARAMETER * parameters(config))
-        if lacking := no_room(folder, one, config.checkpoint.keep_latest_k, int(left)):
+        if lacking := space_shortage(folder, one, config.checkpoint.keep_latest_k, int(left)):
             return [probe.row("fail", lacking.rpartition(";")[0] + known)]
         return [probe.row("ok", f"{size(left)} left{known}")]
 

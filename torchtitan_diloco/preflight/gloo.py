@@ -11,7 +11,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.reachability import host_and_port
 from torchtitan_diloco.preflight.connections import Place, connect, ephemeral, why, written
-from torchtitan_diloco.preflight.pair import PURPOSES, Post, Strange, greet
+from torchtitan_diloco.preflight.pair import PURPOSES, ProbeListener, UnexpectedPeer, greet
 from torchtitan_diloco.preflight.rows import Probe, Row, look
 
 AGAIN_S = 0.25
@@ -53,7 +53,7 @@ def _islands(config: RunConfig, run: RunConfig, until: float) -> list[Row]:
     began = time.monotonic()
     peers = peers_of(run, config.island.id)
     host = advertised(config.island.advertise, config.lighthouse.address)
-    post = Post(host, config.island.port, config.job.name, config.island.id)
+    post = ProbeListener(host, config.island.port, config.job.name, config.island.id)
     post.dials_until = until - AFTER_S
     try:
         named = [(peer, (peer.advertise, peer.port)) for peer in peers if peer.advertise and peer.port]
@@ -136,7 +136,7 @@ def _unknown(config: RunConfig, host: str, count: int) -> Row:
     )
 
 
-def _outward(peer: Peer, place: Place, post: Post, config: RunConfig) -> Probe:
+def _outward(peer: Peer, place: Place, post: ProbeListener, config: RunConfig) -> Probe:
     run, me = config.job.name, config.island.id
     who = f"island {peer.island}"
     messages = Probe(
@@ -156,7 +156,7 @@ def _outward(peer: Peer, place: Place, post: Post, config: RunConfig) -> Probe:
             return [messages.row(outcome, names if outcome == "warn" else why(error), "give an address")]  # type: ignore[arg-type]
         except OSError as error:
             return [messages.row("fail", why(error))]
-        except Strange as error:
+        except UnexpectedPeer as error:
             return [
                 messages.row("warn", str(error), f"run preflight of {who} before it trains, at the same time")
             ]
@@ -179,7 +179,7 @@ def _bulk(who: str, host: str, said: dict[str, object], run: str, me: int, until
         try:
             greet(place, run, me, until)
             rows[purpose] = Row(f"{who}: {purpose}", "out", written(place), "ok", "its preflight answers")
-        except (OSError, Strange) as error:
+        except (OSError, UnexpectedPeer) as error:
             rows[purpose] = Row(f"{who}: {purpose}", "out", written(place), "fail", why(error), remedy)
 
     threads = [
@@ -200,13 +200,13 @@ def _insist(place: Place, run: str, me: int, until: float) -> dict[str, object]:
     while True:
         try:
             return greet(place, run, me, until)
-        except (OSError, Strange):
+        except (OSError, UnexpectedPeer):
             if time.monotonic() + AGAIN_S >= last:
                 raise
         time.sleep(AGAIN_S)
 
 
-def _inward(peer: Peer, host: str, post: Post) -> Probe:
+def _inward(peer: Peer, host: str, post: ProbeListener) -> Probe:
     who = f"island {peer.island}"
     ports = ", ".join(f"{port} ({purpose})" for purpose, port in post.ports.items())
     remedy = f"open TCP from {peer.advertise} to {host}, ports {post.ports['messages']} and {ephemeral()}, {OR_HUB}"

@@ -20,11 +20,11 @@ LINE_LIMIT = 4096  # bytes
 HEARD_WITHIN_S = 1.0
 
 
-class Strange(Exception):
+class UnexpectedPeer(Exception):
     """Whoever answers is no preflight of this run."""
 
 
-class Post:
+class ProbeListener:
     """Listens in the place of island ``island`` of run ``run``; ``heard`` has, for each other island, what has come."""
 
     def __init__(self, host: str, port: int, run: str, island: int) -> None:
@@ -70,7 +70,7 @@ class Post:
 
     def _answer(self, purpose: str, sock: socket.socket) -> None:
         sock.settimeout(ANSWER_S)
-        with sock, contextlib.suppress(OSError, Strange):
+        with sock, contextlib.suppress(OSError, UnexpectedPeer):
             said = _read(sock)
             _write(
                 sock,
@@ -89,12 +89,12 @@ class Post:
 
 
 def greet(place: Place, run: str, island: int, until: float) -> dict[str, Any]:
-    """What the preflight there says of itself. Raises OSError, or Strange."""
+    """What the preflight there says of itself. Raises OSError, or UnexpectedPeer."""
     with connect(place, until) as sock:
         _write(sock, {"run": run, "island": island})
         said = _read(sock)
     if said["run"] != run:
-        raise Strange(f"a preflight of run {said['run']} answers, not of {run} (job.name)")
+        raise UnexpectedPeer(f"a preflight of run {said['run']} answers, not of {run} (job.name)")
     return said
 
 
@@ -109,14 +109,14 @@ def _read(sock: socket.socket) -> dict[str, Any]:
     while not line.endswith(b"\n") and len(line) < LINE_LIMIT:
         piece = sock.recv(1)
         if not piece:
-            raise Strange("it takes the connection, and closes it without a word")
+            raise UnexpectedPeer("it takes the connection, and closes it without a word")
         line += piece
     if line.startswith(b"HTTP/"):
-        raise Strange("an island is running there already, or another web server")
+        raise UnexpectedPeer("an island is running there already, or another web server")
     try:
         said = json.loads(line)
         if not (isinstance(said["run"], str) and isinstance(said["island"], int)):
             raise ValueError
     except (ValueError, KeyError, TypeError):
-        raise Strange("something else than a preflight answers there") from None
+        raise UnexpectedPeer("something else than a preflight answers there") from None
     return dict(said)

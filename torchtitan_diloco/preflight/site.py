@@ -6,8 +6,8 @@ from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.net.auth_tokens import require_files
-from torchtitan_diloco.net.reachability import needs_hub, nowhere_to_meet
-from torchtitan_diloco.preflight.disk_space import purge_probe, room_probe
+from torchtitan_diloco.net.reachability import missing_rendezvous, needs_hub
+from torchtitan_diloco.preflight.disk_space import disk_space_probe, purge_probe
 from torchtitan_diloco.preflight.paths import place_probes
 from torchtitan_diloco.preflight.rows import Probe, Row, look
 from torchtitan_diloco.preflight.software import software_probes
@@ -21,7 +21,7 @@ from torchtitan_diloco.slurm.script import directives
 
 def site_rows(config: RunConfig, run: RunConfig, profile: Profile, near: Path, until: float) -> list[Row]:
     """config: of the island, as it is of ``run``. near: the run's file. until: as of `job.job_rows`."""
-    probes = [*place_probes(config), purge_probe(config, profile), room_probe(config)]
+    probes = [*place_probes(config), purge_probe(config, profile), disk_space_probe(config)]
     probes += [
         *software_probes(config, profile),
         _job(config, profile),
@@ -62,7 +62,7 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
     def joins(until: float) -> list[Row]:
         if problems := [sentence.rpartition("; ") for sentence in broken_transport(run, sites)]:
             return [transport.row("fail", why, what) for why, _, what in problems]
-        if lacks := nowhere_to_meet(replace(config, transport=replace(config.transport, kind=kind))):
+        if lacks := missing_rendezvous(replace(config, transport=replace(config.transport, kind=kind))):
             return [transport.row("fail", *lacks.split(": ", 1))]
         proxied = profile.site.proxy or any("HTTPS_PROXY=" in line for line in config.slurm.setup)
         if kind == "hub" and profile.site.network == "login" and not proxied:

@@ -19,7 +19,7 @@ LARGE = 16_000_000
 """Values of a fragment whose outer steps are worth a second and 100 MB for numba; 64 MB of float32."""
 
 
-class Wire:
+class Compressor:
     """On the gateway. Two threads use it: the training thread encodes and settles, the exchange thread has ``merge``.
 
     Memory per fragment: with error feedback, a float32 residual of its size (and one of the slices that the island owns, see

@@ -45,7 +45,7 @@ class SampleFeed(Protocol):
         ...
 
 
-class DataShare:
+class DataAssignment:
     """feed: None for a loader without an account of its samples. ledger: on the gateway, where one is kept.
 
     founders: of a run whose shards stay with the islands that found it, how many these are; None where shards change hands.
@@ -95,7 +95,9 @@ class DataShare:
             return
         mine = self._feed.positions()
         settled = outer.positions if outer else {}
-        positions = self._group.tell({name: max(end, settled.get(name, 0)) for name, end in mine.items()})
+        positions = self._group.broadcast(
+            {name: max(end, settled.get(name, 0)) for name, end in mine.items()}
+        )
         if positions != mine:
             self._feed.assign(positions)
 
@@ -115,7 +117,7 @@ class DataShare:
             self.guest = share.guest
             logger.debug("island %d reads %s", self._island, positions)
         self._lost = False
-        positions = self._group.tell(positions)
+        positions = self._group.broadcast(positions)
         self._feed.assign(positions)
         self.idle = not positions
 

@@ -14,7 +14,7 @@ from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.outer.lineage import have_parted, tokens_of
+from torchtitan_diloco.outer.lineage import have_diverged, tokens_of
 from torchtitan_diloco.outer.state import OuterState
 
 logger = logging.getLogger(__name__)
@@ -26,7 +26,7 @@ Saved = tuple[Mapping[str, Any], Mapping[str, torch.Tensor]]
 """As a method's ``state`` gives it."""
 
 
-def keeping(
+def join_preserving_fork(
     enter: Callable[[int], Joined],
     step: int,
     outer: OuterState | None,
@@ -39,18 +39,18 @@ def keeping(
         return enter(step)
     before = state()
     joined = enter(step)
-    put_aside(before, outer.describe(), trace)
+    save_fork(before, outer.describe(), trace)
     return joined
 
 
-def put_aside(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
+def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
     """Keep what the island held ``before`` if its history and that of ``now`` (an outer state's description) have parted.
 
     Written are its outer state and, as links, the newest checkpoint. Raises UserError where that cannot be written: the
     island may hold the only copy.
     """
     mine = before[0]["outer"]
-    if trace.folder is None or not have_parted(mine, now):
+    if trace.folder is None or not have_diverged(mine, now):
         return
     lineage = "".join(entry["lineage"][:4] for entry in mine["fragments"])[:12]
     kept = trace.folder / FOLDER / f"slot-{mine['slot']}-{lineage}"

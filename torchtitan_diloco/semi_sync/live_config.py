@@ -15,7 +15,7 @@ from torchtitan_diloco.outer.slots import SlotClock
 logger = logging.getLogger(__name__)
 
 
-class Amending:
+class LiveConfig:
     """agreed: what the run has changed, on every rank of the island."""
 
     def __init__(self, config: SemiSyncConfig, trace: Trace) -> None:

@@ -16,23 +16,23 @@ from typing import Any, TypeVar
 import torch
 
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.exchange.transport import Hello, Joined, Outranked, Transport
+from torchtitan_diloco.exchange.transport import Hello, Joined, LineageSuperseded, Transport
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.fragments import fingerprint
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import whole
-from torchtitan_diloco.outer.lineage import have_parted
+from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import ARITHMETIC, OuterState, agreed_in
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
-from torchtitan_diloco.semi_sync.compression import Wire
-from torchtitan_diloco.semi_sync.data_assignment import DataShare
-from torchtitan_diloco.semi_sync.forks import keeping
-from torchtitan_diloco.semi_sync.live_config import Amending
+from torchtitan_diloco.semi_sync.compression import Compressor
+from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
+from torchtitan_diloco.semi_sync.forks import join_preserving_fork
+from torchtitan_diloco.semi_sync.live_config import LiveConfig
 from torchtitan_diloco.semi_sync.partition import dump, partition
-from torchtitan_diloco.semi_sync.pending import Flight
+from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.semi_sync.waiting import in_background, wait_for
 
@@ -46,7 +46,7 @@ LAG_S = (
 )
 
 
-class Participant(SemiSync):
+class OuterLoop(SemiSync):
     """The gateway holds the outer state and talks to the other islands; all ranks know clock, counters and flights."""
 
     def __init__(self, setup: Setup) -> None:
@@ -55,12 +55,12 @@ class Participant(SemiSync):
         self.parameters = setup.parameters
         self.fragments = partition(setup.config, list(setup.parameters.specs.values()))
         self.clock = SlotClock(setup.config.sync_every, setup.steps, len(self.fragments), setup.sync_every)
-        self.amending = Amending(setup.config, setup.trace)
+        self.amending = LiveConfig(setup.config, setup.trace)
         self.optimizer = self.make_optimizer()
         self.steps = [0] * len(self.fragments)  # inner steps, and tokens, since the fragment was last applied
         self.tokens = [0] * len(self.fragments)
         self.next_slot = 0  # to send
-        self.flights: list[Flight] = []  # in the order of their slots
+        self.flights: list[PendingSync] = []  # in the order of their slots
         self.failures = 0  # slots in a row
         self.withdrawn = False  # a slot was given up, since the island is to stop
         self.entries = -1  # into the run, after the first
@@ -70,7 +70,7 @@ class Participant(SemiSync):
         # Shards change hands only where everybody stops reading at the slot that settles them.
         self.hand_over = len(self.fragments) == 1 and setup.config.overlap == 0
         self.founders = None if self.hand_over else setup.config.num_islands
-        self.data = DataShare(setup.feed, setup.ledger, setup.group, setup.island, self.founders)
+        self.data = DataAssignment(setup.feed, setup.ledger, setup.group, setup.island, self.founders)
         self.dealt_anew = (
             False  # the run goes on with another number of islands, which share out the data again
         )
@@ -79,7 +79,7 @@ class Participant(SemiSync):
         self.transport: Transport | None = None  # on the gateway
 
     @abstractmethod
-    def take_over(self, flight: Flight) -> None:
+    def take_over(self, flight: PendingSync) -> None:
         """Train on from the anchor that a slot has led to. All ranks."""
 
     @abstractmethod
@@ -90,11 +90,13 @@ class Participant(SemiSync):
     def exchange(self, step: int, at_once: bool = False) -> int:
         """Apply and send what is due after ``step``. Returns the step to go on from."""
 
-    def make_wire(self) -> Wire:
+    def make_wire(self) -> Compressor:
         setup, config = self.setup, self.setup.config
         # Ranks that are no gateways only learn of a wrong setting.
         fragments = self.fragments if self.group.is_gateway else ()
-        return Wire(config.codec, config.merge, fragments, setup.run_id, setup.island, config.num_islands)
+        return Compressor(
+            config.codec, config.merge, fragments, setup.run_id, setup.island, config.num_islands
+        )
 
     # ---- entering ----------------------------------------------------------------------------------------------------
 
@@ -167,12 +169,14 @@ class Participant(SemiSync):
         assert self.outer is not None and self.transport is not None
         try:
             return self.transport.heal(self.outer)
-        except Outranked as reason:
+        except LineageSuperseded as reason:
             logger.warning("this island joins the run again: %s", reason)
             self.transport.leave("drain")
             return self._enter(step)
 
-    def _take_state(self, enter: Callable[[int], Joined], step: int, settled: Sequence[Flight] = ()) -> int:
+    def _take_state(
+        self, enter: Callable[[int], Joined], step: int, settled: Sequence[PendingSync] = ()
+    ) -> int:
         """Join or heal: train on from the anchors that another island has newer. Returns the step to go on from.
 
         settled: flights that have ended and are not among ``flights`` any more.
@@ -181,12 +185,12 @@ class Participant(SemiSync):
         outer = self.outer
         before = outer.describe() if outer else {}
         future = (
-            in_background(keeping, enter, step, outer, self.state, self.setup.trace)
+            in_background(join_preserving_fork, enter, step, outer, self.state, self.setup.trace)
             if self.group.is_gateway
             else None
         )
         joined = self._wait(partial(self._look, future), self._stop_waiting, "membership wait")
-        changed, late, parted, slot, agreed = self.group.tell(
+        changed, late, parted, slot, agreed = self.group.broadcast(
             self._taken(outer, before, sent) if outer else None
         )
         self._follow(agreed)
@@ -237,7 +241,7 @@ class Participant(SemiSync):
         return stands
 
     def _taken(
-        self, outer: OuterState, before: dict[str, Any], sent: Mapping[int, Flight]
+        self, outer: OuterState, before: dict[str, Any], sent: Mapping[int, PendingSync]
     ) -> tuple[Any, ...]:
         """Which fragments to train on from the anchors, which of these are the overdue results of what the island has sent,
         whether the history is another one, the slot, and amendments.
@@ -249,7 +253,7 @@ class Participant(SemiSync):
         changed = [
             i for i, s in enumerate(outer.states) if self.dealt_anew or (s.digest, s.lineage) != known[i]
         ]
-        parted = have_parted(before, now)
+        parted = have_diverged(before, now)
         late = [
             i
             for i in changed
@@ -287,7 +291,7 @@ class Participant(SemiSync):
         if before is None:
             return step  # how long a step takes is seen at the second
         self.late = False
-        target = int(self.group.tell(self._beside_others(step, self.stepped - before)))
+        target = int(self.group.broadcast(self._beside_others(step, self.stepped - before)))
         log_skipped_steps(self.setup, step, target, "it joined while the other islands were training")
         return target
 
@@ -362,7 +366,7 @@ class Participant(SemiSync):
                 "would be counted anew; set [[islands]] semi_sync.sync_every back"
             )
         self.steps, self.tokens = list(map(int, own["steps"])), list(map(int, own["tokens"]))
-        self.flights = [Flight(slot, i, at, landed=True) for slot, i, at in own.get("landed", ())]
+        self.flights = [PendingSync(slot, i, at, landed=True) for slot, i, at in own.get("landed", ())]
         self.data.restore(own)
         # Earlier versions do not say; there, what members hold is not known where they keep it.
         unknown = [holds for holds in description["outer"]["members"].values() if holds is None]

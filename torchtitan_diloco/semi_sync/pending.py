@@ -13,7 +13,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class OverdueSnapshot:
     """Where an island stood when a result was due that it could not have, so that it trained on.
 
     values: of the fragment, on the gateway. steps, tokens: since the fragment was last applied.
@@ -25,7 +25,7 @@ class Standing:
 
 
 @dataclass(slots=True)
-class Flight:
+class PendingSync:
     """A slot that this island has sent and not yet applied.
 
     apply_at: the inner step after which it is applied. version: of the anchor its delta is based on. stall_s: time that
@@ -40,7 +40,7 @@ class Flight:
     stall_s: float = 0.0
     finite: bool = True
     landed: bool = False
-    overdue: Standing | None = None
+    overdue: OverdueSnapshot | None = None
 
 
 def trace_round(

@@ -43,7 +43,7 @@ def wait_for(
                 message = ("more", None) if value is None else ("done", value)
             except Exception as error:  # noqa: BLE001 - every rank must learn of it, or the others wait for ever
                 message = ("error", error)
-        kind, value = group.tell(message)
+        kind, value = group.broadcast(message)
         if kind == "done":
             return value  # type: ignore[no-any-return]
         if kind == "error":

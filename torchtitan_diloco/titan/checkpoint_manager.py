@@ -19,7 +19,7 @@ from torchtitan.components.checkpointer import MODEL, OPTIMIZER, TRAIN_STATE, Ch
 from torchtitan.components.checkpointer.dcp import AsyncMode
 from torchtitan.tools import filesystem
 
-from torchtitan_diloco.checkpoint.disk_space import no_room
+from torchtitan_diloco.checkpoint.disk_space import space_shortage
 from torchtitan_diloco.checkpoint.outer import OuterParts, State
 from torchtitan_diloco.checkpoint.saving import Ranks, Save, Saving
 from torchtitan_diloco.checkpoint.selection import Choice, choose, require_none_before
@@ -234,7 +234,7 @@ class IslandCheckpointManager(WarmStart):
                 p.numel() * p.element_size() for part in self.states[MODEL].model for p in part.parameters()
             )
             # With two moments; anchor and momentum of the outer loop.
-            if words := no_room(folder, 5 * weights, self.keep_latest_k):
+            if words := space_shortage(folder, 5 * weights, self.keep_latest_k):
                 logger.warning("%s", words)
         loaded = bool(super()._load(-1))
         self._step = 0 if choice.seal is None else choice.seal.step

@@ -27,7 +27,9 @@ RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 """Environment variable by which a launcher names the run; without it `job.name` does."""
 
 
-def setup_of(trainer: Trainer, group: IslandGroup, trace: Trace, drain: DrainFlag, started: float) -> Setup:
+def build_setup(
+    trainer: Trainer, group: IslandGroup, trace: Trace, drain: DrainFlag, started: float
+) -> Setup:
     """Called on all ranks together. started: epoch seconds at which this incarnation began."""
     config: IslandTrainerConfig = trainer.config
     folder = Path(config.dump_folder)
@@ -59,7 +61,7 @@ def setup_of(trainer: Trainer, group: IslandGroup, trace: Trace, drain: DrainFla
     )
 
 
-def take_up(
+def restore_method(
     checkpoints: IslandCheckpointManager, method: SemiSync, step: int, last: int, gateway: bool
 ) -> int:
     """Bring ``method`` to where the trainer is, which has loaded ``step``. last: the island's last step.

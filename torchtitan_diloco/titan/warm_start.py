@@ -18,7 +18,7 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torchtitan.components.checkpointer import DATALOADER, MODEL, TRAIN_STATE, CheckpointManager
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, broken, read_seal
+from torchtitan_diloco.checkpoint.commit_marker import SEAL, broken, read_marker
 from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.errors import Absent, UserError
 
@@ -115,7 +115,7 @@ def require_undamaged(folder: Path, ranks: Ranks) -> None:
     """
     why = ""
     try:
-        files = read_seal(folder).files if (folder / SEAL).exists() else {}
+        files = read_marker(folder).files if (folder / SEAL).exists() else {}
         names = [name for name in sorted(files) if not name.endswith(".safetensors")]  # those are not loaded
         why = broken(folder, files, names[ranks.rank :: ranks.size])
     except ValueError as error:

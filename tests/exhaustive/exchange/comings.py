@@ -19,9 +19,9 @@ from tests.exhaustive.exchange.simulation import (
     Simulation,
     founded,
 )
-from torchtitan_diloco.exchange.memory import DETECT_S, Boundary, Fate, MemoryNet, MemoryTransport
-from torchtitan_diloco.exchange.peer.effects import Bulk
+from torchtitan_diloco.exchange.memory import DETECT_S, Boundary, Delivery, MemoryNet, MemoryTransport
 from torchtitan_diloco.exchange.peer.effects import Phase as Open
+from torchtitan_diloco.exchange.peer.effects import Transfer
 from torchtitan_diloco.exchange.peer.messages import Epoch, Message
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import FragmentState, OuterState
@@ -38,7 +38,7 @@ MOST_EVENTS = 20_000
 class Weather(MemoryNet):
     """A network whose islands can stand still and whose links can be gone for a while."""
 
-    def __init__(self, script: Callable[[Boundary], Fate]) -> None:
+    def __init__(self, script: Callable[[Boundary], Delivery]) -> None:
         super().__init__(self._weather)
         self._then = script
         self.frozen: set[Member] = set()
@@ -109,9 +109,9 @@ class Weather(MemoryNet):
         if by is None or by.island not in self.cut:
             super().renew(by, delay)
 
-    def _weather(self, boundary: Boundary) -> Fate:
+    def _weather(self, boundary: Boundary) -> Delivery:
         if self.apart(boundary.sender, boundary.receiver):
-            return Fate(delays=())
+            return Delivery(delays=())
         return self._then(boundary)
 
     # ---- who stands still does everything later --------------------------------------------------------------------
@@ -143,7 +143,7 @@ class Weather(MemoryNet):
         if not self._later(to, partial(self._deliver, sender, to, message)):
             super()._deliver(sender, to, message)
 
-    def _end_bulk(self, to: Member, bulk: Bulk, parts: dict[int, torch.Tensor] | None) -> None:
+    def _end_bulk(self, to: Member, bulk: Transfer, parts: dict[int, torch.Tensor] | None) -> None:
         if not self._later(to, partial(self._end_bulk, to, bulk, parts)):
             super()._end_bulk(to, bulk, parts)
 
@@ -226,8 +226,8 @@ class Traffic(Simulation):
         self.away: set[int] = set()  # who has left, or crashed, and comes back
         self.founders: set[int] = set()  # who is back while nobody holds the run's state
 
-        def script(boundary: Boundary) -> Fate:
-            return Fate(delays=(rng.uniform(0.001, 0.8 * USUAL_S),))
+        def script(boundary: Boundary) -> Delivery:
+            return Delivery(delays=(rng.uniform(0.001, 0.8 * USUAL_S),))
 
         codec = LOSSY if comings.lossy else FP32
         super().__init__(

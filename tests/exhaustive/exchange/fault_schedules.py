@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from tests.exhaustive.exchange.simulation import FP32, LOSSY, USUAL_S, Simulation
-from torchtitan_diloco.exchange.memory import Boundary, Fate
+from torchtitan_diloco.exchange.memory import Boundary, Delivery
 
 KINDS = (
     "drop",
@@ -48,11 +48,11 @@ class Schedule:
         """note: is told each fault that happens."""
         rng = random.Random(self.seed)
 
-        def script(boundary: Boundary) -> Fate:
+        def script(boundary: Boundary) -> Delivery:
             usual = rng.uniform(0.001, 0.8 * USUAL_S)
             fault = self.faults.get(boundary.number)
             if fault is None:
-                return Fate(delays=(usual,))
+                return Delivery(delays=(usual,))
             what = type(boundary.message).__name__ if boundary.message else "bulk"
             note(
                 f"at {simulation.net.now:.2f} s, message {boundary.number}: {fault.kind}; {what} of slot "
@@ -62,13 +62,13 @@ class Schedule:
                 simulation.net.at(usual + 1e-6, partial(simulation.net.crash, boundary.receiver))
                 simulation.disturbed(usual)
             return {
-                "drop": Fate(delays=()),
-                "delay": Fate(delays=(fault.seconds,)),
-                "duplicate": Fate(delays=(usual, fault.seconds)),
-                "sender crashes before": Fate(crash=(boundary.sender,), crash_first=True),
-                "sender crashes after": Fate(delays=(usual,), crash=(boundary.sender,)),
-                "receiver crashes before": Fate(delays=(usual,), crash=(boundary.receiver,)),
-                "receiver crashes after": Fate(delays=(usual,)),
+                "drop": Delivery(delays=()),
+                "delay": Delivery(delays=(fault.seconds,)),
+                "duplicate": Delivery(delays=(usual, fault.seconds)),
+                "sender crashes before": Delivery(crash=(boundary.sender,), crash_first=True),
+                "sender crashes after": Delivery(delays=(usual,), crash=(boundary.sender,)),
+                "receiver crashes before": Delivery(delays=(usual,), crash=(boundary.receiver,)),
+                "receiver crashes after": Delivery(delays=(usual,)),
             }[fault.kind]
 
         codec = LOSSY if self.lossy else FP32

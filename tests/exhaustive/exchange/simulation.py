@@ -16,20 +16,20 @@ from torchtitan_diloco.exchange.memory import (
     DETECT_S,
     TICK_S,
     Boundary,
-    Fate,
+    Delivery,
     MemoryNet,
     MemoryTransport,
     Script,
 )
-from torchtitan_diloco.exchange.transport import Hello, Outranked
+from torchtitan_diloco.exchange.transport import Hello, LineageSuperseded
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.kernels.flat_view import Flat
 from torchtitan_diloco.outer.merge.mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import Advance, FragmentState, OuterState
-from torchtitan_diloco.semi_sync.compression import Wire
+from torchtitan_diloco.outer.state import FragmentState, OuterState, OuterStepResult
+from torchtitan_diloco.semi_sync.compression import Compressor
 
 WINDOW_S = 1.0
 LONGEST_WINDOW_S = 1.5
@@ -62,7 +62,7 @@ class Actor:
     incarnation: int
     transport: MemoryTransport
     state: OuterState
-    wire: Wire
+    wire: Compressor
     trained: int = 0  # inner steps in all
     steps: dict[int, int] = field(default_factory=dict)  # of them, by fragment, since it was applied
     sent: dict[int, int] = field(
@@ -120,7 +120,7 @@ class Actor:
         self.sim.offered(slot)
         take = self.state.outer_step(fragment, slot)
 
-        def outer_step(merged: Merged) -> Advance:
+        def outer_step(merged: Merged) -> OuterStepResult:
             self.merged[slot] = merged.whole().clone()
             return take(Merged.of(merged.delta))
 
@@ -189,7 +189,7 @@ class Actor:
         before = [s.lineage for s in self.state.states]
         try:
             self.transport.heal(self.state)
-        except Outranked:
+        except LineageSuperseded:
             self.transport.leave("drain")
             self.sim.start(self.island)
             return
@@ -245,7 +245,7 @@ class Simulation:
         self.islands, self.codec = islands, codec
         self.random = random.Random(seed)
         self.slots, self.fragments, self.overlap, self.more = slots, fragments, overlap, more
-        self.script = script or (lambda boundary: Fate())
+        self.script = script or (lambda boundary: Delivery())
         self.net = self.network()
         self.account = Account(lost=0.0 if codec == FP32 else LOST)
         self.calm = 0.0  # when the last fault was over
@@ -285,7 +285,7 @@ class Simulation:
         """Whether what it holds of the fragment may be a history of its own."""
         return False
 
-    def fate(self, boundary: Boundary) -> Fate:
+    def fate(self, boundary: Boundary) -> Delivery:
         fate = self.script(boundary)
         if fate.crash or len(fate.delays) != 1 or fate.delays[0] > USUAL_S:
             self.disturbed(max(fate.delays, default=0.0))
@@ -309,7 +309,7 @@ class Simulation:
         self.incarnations += 1
         self.quiet = max(self.quiet, self.net.now)
         state = self.beginning(island)
-        wire = Wire(self.codec, MergeConfig(), state.fragments, "run", island, self.islands)
+        wire = Compressor(self.codec, MergeConfig(), state.fragments, "run", island, self.islands)
         transport = MemoryTransport(merge=wire.merge, net=self.net)
         steps = max(
             1, self.slots + 1 - self.fragments
@@ -395,16 +395,16 @@ KINDS = ["drop", "delay", "duplicate", "crash sender before", "crash sender afte
 
 
 def single_fault(number: int, kind: str):
-    def script(boundary: Boundary) -> Fate:
+    def script(boundary: Boundary) -> Delivery:
         if boundary.number != number:
-            return Fate()
+            return Delivery()
         return {
-            "drop": Fate(delays=()),
-            "delay": Fate(delays=(3.0,)),
-            "duplicate": Fate(delays=(0.01, 2.0)),
-            "crash sender before": Fate(crash=(boundary.sender,), crash_first=True),
-            "crash sender after": Fate(crash=(boundary.sender,)),
-            "crash receiver": Fate(crash=(boundary.receiver,)),
+            "drop": Delivery(delays=()),
+            "delay": Delivery(delays=(3.0,)),
+            "duplicate": Delivery(delays=(0.01, 2.0)),
+            "crash sender before": Delivery(crash=(boundary.sender,), crash_first=True),
+            "crash sender after": Delivery(crash=(boundary.sender,)),
+            "crash receiver": Delivery(crash=(boundary.receiver,)),
         }[kind]
 
     return script
@@ -419,22 +419,22 @@ def random_script(seed: int, faults: int, boundaries: int = 120):
             ["drop", "delay", "duplicate", "crash_sender", "crash_receiver", "crash_before"]
         )
 
-    def script(boundary: Boundary) -> Fate:
+    def script(boundary: Boundary) -> Delivery:
         kind = plan.get(boundary.number)
         delay = rng.uniform(0.001, 0.08)
         if kind == "drop":
-            return Fate(delays=())
+            return Delivery(delays=())
         if kind == "delay":
-            return Fate(delays=(rng.uniform(0.5, 8.0),))
+            return Delivery(delays=(rng.uniform(0.5, 8.0),))
         if kind == "duplicate":
-            return Fate(delays=(delay, rng.uniform(0.01, 5.0)))
+            return Delivery(delays=(delay, rng.uniform(0.01, 5.0)))
         if kind == "crash_sender":
-            return Fate(delays=(delay,), crash=(boundary.sender,))
+            return Delivery(delays=(delay,), crash=(boundary.sender,))
         if kind == "crash_receiver":
-            return Fate(delays=(delay,), crash=(boundary.receiver,))
+            return Delivery(delays=(delay,), crash=(boundary.receiver,))
         if kind == "crash_before":
-            return Fate(crash=(boundary.sender,), crash_first=True)
-        return Fate(delays=(delay,))
+            return Delivery(crash=(boundary.sender,), crash_first=True)
+        return Delivery(delays=(delay,))
 
     return script
 
@@ -455,5 +455,5 @@ def between_owners(script=None) -> Simulation:
 def boundaries_between_owners() -> list[Boundary]:
     """Of the second slot: the owners have residuals by then, and there is one more slot to come."""
     seen: list[Boundary] = []
-    complete(between_owners(lambda boundary: seen.append(boundary) or Fate()))
+    complete(between_owners(lambda boundary: seen.append(boundary) or Delivery()))
     return [boundary for boundary in seen if boundary.slot == 1]

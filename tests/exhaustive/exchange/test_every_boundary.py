@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.exhaustive.exchange.fault_schedules import KINDS, Fault, Schedule
-from torchtitan_diloco.exchange.memory import Boundary, Fate
+from torchtitan_diloco.exchange.memory import Boundary, Delivery
 from torchtitan_diloco.exchange.peer.messages import Announce, Confirm
 
 FRAGMENTS = (
@@ -21,7 +21,7 @@ def messages(islands: int, overlap: int) -> int:
     seen: Counter[tuple[object, int]] = Counter()
     script = simulation.script
 
-    def watch(boundary: Boundary) -> Fate:
+    def watch(boundary: Boundary) -> Delivery:
         seen[type(boundary.message) if boundary.message else "bulk", boundary.slot] += 1
         return script(boundary)
 

@@ -4,11 +4,11 @@ import torch
 
 from tests.exhaustive.exchange.simulation import founded, fragments_of
 from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
-from torchtitan_diloco.exchange.peer.effects import Abandon, Bulk, Effect, Finished, Renew, Send
+from torchtitan_diloco.exchange.peer.effects import Abandon, Effect, Finished, Renew, Send, Transfer
 from torchtitan_diloco.exchange.peer.messages import Announce, Answer, Confirm, Epoch
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.outer.quorum import Header, Member
-from torchtitan_diloco.semi_sync.compression import Wire
+from torchtitan_diloco.semi_sync.compression import Compressor
 
 MEMBERS = tuple(Member(island, "x") for island in range(2))
 FIRST, SECOND = Epoch("first", MEMBERS), Epoch("second", MEMBERS)
@@ -20,13 +20,13 @@ def header(island: int) -> Header:
 
 def in_its_bulk() -> SlotProtocol:
     """Island 0 in the bulk of slot 0 under the first epoch, which island 1 has announced to it."""
-    wire = Wire(CodecConfig(), MergeConfig(), fragments_of(1), "run", 0)
+    wire = Compressor(CodecConfig(), MergeConfig(), fragments_of(1), "run", 0)
     protocol = SlotProtocol(MEMBERS[0], wire.merge)
     protocol.enter(FIRST)
     payload = torch.zeros(fragments_of(1)[0].numel).view(torch.uint8)
     protocol.offer(header(0), payload, founded(1).outer_step(0, 0))
     effects = protocol.receive(MEMBERS[1], Announce("first", 0, 1, 0, header(1)))
-    assert [type(effect) for effect in effects] == [Bulk]
+    assert [type(effect) for effect in effects] == [Transfer]
     return protocol
 
 
@@ -41,7 +41,7 @@ def test_the_epoch_that_another_member_is_in_already_is_waited_for() -> None:
     protocol = left_for_the_second()
     assert protocol.tick() == []
     effects = protocol.enter(SECOND)
-    assert [type(effect) for effect in effects] == [Send, Bulk]
+    assert [type(effect) for effect in effects] == [Send, Transfer]
 
 
 def test_an_epoch_that_never_comes_is_asked_for_anew() -> None:
@@ -72,7 +72,7 @@ def tried_again(protocol: SlotProtocol, epoch: str, other: Member = MEMBERS[1]) 
     """A new epoch, under which the other member announces the slot as well."""
     protocol.enter(Epoch(epoch, (MEMBERS[0], other)))
     effects = protocol.receive(other, Announce(epoch, 0, 1, 0, header(1)))
-    assert [type(effect) for effect in effects] == [Bulk]
+    assert [type(effect) for effect in effects] == [Transfer]
 
 
 def broken(protocol: SlotProtocol) -> list[Effect]:

@@ -13,7 +13,7 @@ from tests.exhaustive.exchange.simulation import (
     random_simulation,
     single_fault,
 )
-from torchtitan_diloco.exchange.memory import Fate
+from torchtitan_diloco.exchange.memory import Delivery
 from torchtitan_diloco.exchange.peer import transfer_plan
 
 
@@ -85,12 +85,12 @@ def test_an_island_without_memory_of_a_slot_that_others_have_passed_heals() -> N
 @pytest.mark.parametrize("islands", [5, 6])
 def test_beyond_four_islands_slices_have_owners_and_float32_keeps_its_bits(islands: int, monkeypatch) -> None:
     seen: set[str | None] = set()
-    with_owners = Simulation(islands, 4, seed=0, script=lambda b: seen.add(b.stage) or Fate())
+    with_owners = Simulation(islands, 4, seed=0, script=lambda b: seen.add(b.stage) or Delivery())
     complete(with_owners)
     assert seen == {None, "slices", "merged"}
     monkeypatch.setattr(transfer_plan, "FEW", 99)
     seen.clear()
-    all_gathered = Simulation(islands, 4, seed=0, script=lambda b: seen.add(b.stage) or Fate())
+    all_gathered = Simulation(islands, 4, seed=0, script=lambda b: seen.add(b.stage) or Delivery())
     complete(all_gathered)
     assert seen == {None, "whole"}
     assert {a.state.lineage for s in (with_owners, all_gathered) for a in s.actors.values()} == {
@@ -101,7 +101,7 @@ def test_beyond_four_islands_slices_have_owners_and_float32_keeps_its_bits(islan
 def test_a_run_founded_by_few_gathers_whole_payloads_when_a_fifth_island_comes() -> None:
     """The cut is the run's: what was encoded in one piece is sent in one piece."""
     seen: set[str | None] = set()
-    simulation = Simulation(4, 6, seed=0, script=lambda b: seen.add(b.stage) or Fate())
+    simulation = Simulation(4, 6, seed=0, script=lambda b: seen.add(b.stage) or Delivery())
     simulation.net.at(2.5, lambda: simulation.start(4))
     complete(simulation)
     assert simulation.actors[4].log and "slices" not in seen

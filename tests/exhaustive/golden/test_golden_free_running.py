@@ -17,7 +17,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
-from torchtitan_diloco.outer.kernels.flat_view import Flat, Strung, Values, whole
+from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, Values, whole
 from torchtitan_diloco.outer.merge.mean import Contribution, Merged, Weight, mean
 from torchtitan_diloco.semi_sync import Setup, make_method
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo, Flight
@@ -55,7 +55,7 @@ class Float64Parameters:
         }
         self.specs = {name: TensorSpec(name, (size,), torch.float64) for name, size in SIZES.items()}
 
-    def present(self, fragment: Fragment) -> Strung:
+    def present(self, fragment: Fragment) -> Concatenated:
         return Flat(fragment.flatten({name: t.detach() for name, t in self.tensors.items()}, torch.float64))
 
     @torch.no_grad()

@@ -11,7 +11,7 @@ from tests.golden.compare import Mismatch, check_run, last_checkpoint, read_send
 from tests.golden.island import Case, Plan, paces, slots_of
 from tests.golden.memory_run import run_memory
 from tests.golden.reference import shares
-from torchtitan_diloco.exchange.memory import Boundary, Fate
+from torchtitan_diloco.exchange.memory import Boundary, Delivery
 from torchtitan_diloco.outer.merge.mean import weights
 
 # Islands that differ in steps per slot and in tokens per step; the last window is shorter (and unequal) where H is 7.
@@ -106,10 +106,10 @@ def test_an_island_that_trains_in_bfloat16_is_reproduced(tmp_path):
 def test_a_failed_slot_changes_nothing_and_the_next_window_is_longer(tmp_path):
     bulks = iter(range(1_000_000))
 
-    def lose_the_second_slot(boundary: Boundary) -> Fate:
+    def lose_the_second_slot(boundary: Boundary) -> Delivery:
         # Two islands: two bulk messages a try. Slot 0 takes one try, slot 1 three, which is all it gets.
         lost = boundary.kind == "bulk" and 2 <= next(bulks) < 8
-        return Fate(delays=()) if lost else Fate()
+        return Delivery(delays=()) if lost else Delivery()
 
     run_memory(tmp_path, Case(), [Plan(7, 28, rows=2), Plan(7, 28, rows=3)], lose_the_second_slot)
     for island in (0, 1):

@@ -12,7 +12,7 @@ from tests.golden.memory_run import MemoryRun, run_memory
 from tests.golden.reference import Result
 from tests.golden.turns import Stuck
 from tests.helpers.faults import Fault, plant
-from torchtitan_diloco.exchange.memory import Boundary, Fate
+from torchtitan_diloco.exchange.memory import Boundary, Delivery
 from torchtitan_diloco.outer.merge import merger, slices
 
 PLANS = [Plan(4, 13), Plan(4, 13, rows=3), Plan(4, 13, rows=1), Plan(4, 13, rows=4), Plan(4, 13, rows=5)]
@@ -74,9 +74,9 @@ def test_stochastic_rounding_is_reproduced(wire, feedback, tmp_path):
     check(MemoryRun(Case(wire=wire, feedback=feedback, rounding="stochastic"), PLANS), tmp_path)
 
 
-def lose_merged(boundary: Boundary) -> Fate:
+def lose_merged(boundary: Boundary) -> Delivery:
     """Slot 3 comes as far as its owners' merges, in all tries."""
-    return Fate(delays=()) if boundary.stage == "merged" and boundary.slot == 3 else Fate()
+    return Delivery(delays=()) if boundary.stage == "merged" and boundary.slot == 3 else Delivery()
 
 
 FAILING = MemoryRun(Case(wire="int8", feedback=True, fragments=2), PLANS, script=lose_merged, failed=(3,))

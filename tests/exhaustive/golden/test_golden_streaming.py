@@ -8,7 +8,7 @@ from tests.golden.compare import check_run, read_send, rounds
 from tests.golden.island import Case, Plan, paces
 from tests.golden.memory_run import run_memory
 from tests.golden.reference import schedule
-from torchtitan_diloco.exchange.memory import Boundary, Fate
+from torchtitan_diloco.exchange.memory import Boundary, Delivery
 
 # Islands that differ in steps per window and in tokens per step.
 PLANS = [Plan(8, 17), Plan(10, 21, rows=3), Plan(9, 19, rows=1), Plan(8, 17, rows=1), Plan(12, 25)]
@@ -52,8 +52,8 @@ def test_local_sgd_streams_too(tmp_path):
 def test_a_failed_slot_leaves_its_fragment_and_the_others_go_on(overlap, tmp_path):
     """Slot 5 loses its bulk in all three tries: the parameters and counters of fragment 1 go on to slot 9."""
 
-    def lose_the_sixth_slot(boundary: Boundary) -> Fate:
-        return Fate(delays=()) if boundary.kind == "bulk" and boundary.slot == 5 else Fate()
+    def lose_the_sixth_slot(boundary: Boundary) -> Delivery:
+        return Delivery(delays=()) if boundary.kind == "bulk" and boundary.slot == 5 else Delivery()
 
     case = Case(fragments=4, overlap=overlap, alpha=0.5)
     plans = [Plan(8, 25), Plan(8, 25, rows=3), Plan(8, 25, rows=1)]

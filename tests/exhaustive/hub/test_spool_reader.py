@@ -18,15 +18,15 @@ from torchtitan_diloco.hub.core.coordinator import Hub, Rules
 from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.hub.spool import SpoolReader
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.errors import Refusal
-from torchtitan_diloco.net.hub_messages import Terms
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.spool_files import Outbox, folders
 from torchtitan_diloco.outer.kernels.flat_view import Flat
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync.compression import Wire
+from torchtitan_diloco.semi_sync.compression import Compressor
 
 SIZE = 100
 ME = Member(0, "a")
@@ -55,7 +55,7 @@ class Side:
         self.state = OuterState.found(
             fragments, OuterSGD(0.7, 0.9, True), [torch.zeros(SIZE)], 1, hand_over=False
         )
-        self.wire = Wire(CodecConfig(), MergeConfig(), fragments, RUN, 0, 1)
+        self.wire = Compressor(CodecConfig(), MergeConfig(), fragments, RUN, 0, 1)
         self.link = SpoolLink(spool, RUN, member, started, self.state.describe, notes_s=0.0)
 
     async def ask(self, *words, **query):
@@ -71,7 +71,7 @@ class Side:
         await asyncio.sleep(0.005)
 
     def hello(self):
-        terms = Terms(RUN, settings_of(1, CodecConfig(), 4000), (SIZE,), False)
+        terms = RunSpec(RUN, settings_of(1, CodecConfig(), 4000), (SIZE,), False)
         body = {"terms": terms.to_json(), "step": 0, "state": self.state.describe()}
         return "POST", "/join", body
 
@@ -177,10 +177,10 @@ def test_an_island_behind_gets_the_state_with_the_outcome(tmp_path):
 def test_a_hub_that_does_not_know_the_island_says_so_and_takes_it_again(tmp_path):
     async def scenario() -> None:
         async with side(tmp_path) as one:
-            with pytest.raises(Refusal) as refused:
+            with pytest.raises(RequestError) as refused:
                 await one.slot()
             assert refused.value.kind == "stranger"
-            with pytest.raises(Refusal):
+            with pytest.raises(RequestError):
                 one.link.ask("POST", "/beat", {"step": 0, "slot": 0, "idle_s": 0.0})
             await one.join()
             one.link.ask("POST", "/beat", {"step": 0, "slot": 0, "idle_s": 0.0})

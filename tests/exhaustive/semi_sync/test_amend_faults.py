@@ -8,7 +8,7 @@ import pytest
 from tests.exhaustive.exchange.simulation import KINDS, single_fault
 from tests.helpers.amended_run import STEPS, AmendedRun
 from torchtitan_diloco.config.schema.diloco import OuterConfig, SemiSyncConfig
-from torchtitan_diloco.exchange.memory import Boundary, Fate
+from torchtitan_diloco.exchange.memory import Boundary, Delivery
 
 CONFIG = SemiSyncConfig(sync_every=10, num_islands=2, outer=OuterConfig(lr=0.7, momentum=0.9))
 ADOPTED = 2
@@ -33,7 +33,7 @@ def test_one_fault_at_every_message_about_the_slots_that_change_it(
 ) -> None:
     """Of each kind, in turns: a slot has several messages of each sort."""
     seen: list[Boundary] = []
-    changed(tmp_path / "calm", config, lambda boundary: seen.append(boundary) or Fate())
+    changed(tmp_path / "calm", config, lambda boundary: seen.append(boundary) or Delivery())
     about = [b.number for b in seen if ADOPTED <= b.slot <= ADOPTED + config.fragments]
     assert len(about) >= 12
     for i, number in enumerate(about[:: config.num_islands - 1 + config.fragments - 1]):

@@ -7,7 +7,7 @@ from torchtitan_diloco.cli.run import main
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.command import Launch, trainer_arguments
 from torchtitan_diloco.launcher.folder import DataIdentity
-from torchtitan_diloco.launcher.launch import Edges
+from torchtitan_diloco.launcher.launch import Dependencies
 
 
 def fake_command(launch: Launch) -> list[str]:
@@ -18,7 +18,9 @@ def fake_command(launch: Launch) -> list[str]:
 if __name__ == "__main__":
     try:
         sys.exit(
-            main(sys.argv[1:], Edges(command=fake_command, prepare=lambda config, ranks: DataIdentity()))
+            main(
+                sys.argv[1:], Dependencies(command=fake_command, prepare=lambda config, ranks: DataIdentity())
+            )
         )
     except UserError as mistake:
         print(mistake, file=sys.stderr)

@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.commit_marker import Seal, write_seal
+from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.process import die_with_parent
 
 die_with_parent()
@@ -74,7 +74,7 @@ def main() -> int:
                 saved.write_text(str(step))
                 checkpoint = folder / "checkpoint" / f"step-{step}"
                 checkpoint.mkdir(parents=True, exist_ok=True)
-                write_seal(checkpoint, Seal(step=step, number=step, files={}, states=()))
+                write_marker(checkpoint, CommitMarker(step=step, number=step, files={}, states=()))
             state("resume", step, "signal")
             return 0
         time.sleep(script["step_s"])

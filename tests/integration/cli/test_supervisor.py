@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from torchtitan_diloco.checkpoint.commit_marker import Seal, write_seal
+from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.cli.run import parse_ranks, split_overrides
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import StopRequests
@@ -124,7 +124,7 @@ def test_an_island_whose_last_word_a_full_disk_has_refused_has_left_all_the_same
         state = {"state": "running", "incarnation": island.incarnation, "t": 1000.0}
         (tmp_path / "state.json").write_text(json.dumps(state))
         (tmp_path / "checkpoint" / "step-6").mkdir(parents=True)
-        write_seal(tmp_path / "checkpoint" / "step-6", Seal(step=6, number=1, files={}, states=()))
+        write_marker(tmp_path / "checkpoint" / "step-6", CommitMarker(step=6, number=1, files={}, states=()))
         return Left()
 
     island = Island(0, 1, tmp_path)

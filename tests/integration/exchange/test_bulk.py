@@ -17,8 +17,8 @@ from tests.helpers.cuts import cut_gloo
 from tests.integration.exchange.test_gloo_transport import together
 from torchtitan_diloco.config.validation.rules import MESSAGE_MBIT
 from torchtitan_diloco.exchange.gloo import data_plane
-from torchtitan_diloco.exchange.gloo.data_plane import GlooBulk
-from torchtitan_diloco.exchange.peer.effects import Bulk
+from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
+from torchtitan_diloco.exchange.peer.effects import Transfer
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.outer.quorum import Member
@@ -40,10 +40,12 @@ class Ends:
     def __init__(self, count: int, streams: int = 1) -> None:
         self.members = tuple(Member(i, f"start-{i}") for i in range(count))
         self.traffic = [Traffic() for _ in self.members]
-        self.ends = [GlooBulk("127.0.0.1", PATIENCE_S, 0.0, traffic, streams) for traffic in self.traffic]
+        self.ends = [
+            GlooDataPlane("127.0.0.1", PATIENCE_S, 0.0, traffic, streams) for traffic in self.traffic
+        ]
 
     def exchange(self, slot: int, fragment: int, sizes: Sizes, member: int) -> dict[int, torch.Tensor]:
-        effect = Bulk(
+        effect = Transfer(
             (slot, "epoch"), "whole", fragment, self.members, whole=True,
             sends=tuple(contents(member, to, fragment, size) for to, size in enumerate(sizes[member])),
             sizes=tuple(row[member] for row in sizes),

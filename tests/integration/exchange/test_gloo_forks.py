@@ -24,7 +24,7 @@ from torchtitan_diloco.config.schema.diloco import (
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.outer.lineage import have_parted
+from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.state import OuterState
 
 
@@ -41,7 +41,7 @@ def alone(gateway: Gateway, slots: int, steps: int = 4) -> OuterState:
     return gateway.state.copy()
 
 
-def test_fr_37_islands_that_ask_two_lighthouses_both_end_and_say_who_is_there(
+def test_islands_that_ask_two_lighthouses_both_end_and_say_who_is_there(
     lighthouse: LighthouseConfig, another_lighthouse: LighthouseConfig
 ) -> None:
     """Neither founds a run of its own: the number of islands is the run's, and each sees one."""
@@ -56,7 +56,7 @@ def test_fr_37_islands_that_ask_two_lighthouses_both_end_and_say_who_is_there(
 
 
 @pytest.mark.parametrize("steps", [(4, 6), (6, 4)], ids=["newcomer-has-more", "run-has-more"])
-def test_fr_37_when_islands_meet_that_have_gone_on_apart_all_take_the_history_with_more_tokens(
+def test_when_islands_meet_that_have_gone_on_apart_all_take_the_history_with_more_tokens(
     steps: tuple[int, int], lighthouse: LighthouseConfig, another_lighthouse: LighthouseConfig
 ) -> None:
     """The run goes on at one Lighthouse; the other island, which has committed three slots elsewhere, comes to it."""
@@ -80,11 +80,11 @@ def test_fr_37_when_islands_meet_that_have_gone_on_apart_all_take_the_history_wi
         deadline = time.monotonic() + 20
         while a.state.slot < newcomer.state.slot:
             assert a.transport.heal(a.state).heals or time.monotonic() < deadline
-        assert have_parted(here.describe(), a.state.describe())
+        assert have_diverged(here.describe(), a.state.describe())
     else:
         assert [heal.source for heal in joined.heals] == [0]
-        assert have_parted(there.describe(), newcomer.state.describe())
-    assert not have_parted(more.describe(), a.state.describe())
+        assert have_diverged(there.describe(), newcomer.state.describe())
+    assert not have_diverged(more.describe(), a.state.describe())
     assert a.state.describe() == newcomer.state.describe()
     assert torch.equal(a.state.states[0].anchor, newcomer.state.states[0].anchor)
     for gateway in (a, newcomer):
@@ -134,7 +134,7 @@ def test_over_real_sockets_the_loser_keeps_its_history_and_names_it(
         island.method.leave("drain")
 
 
-def test_fr_37_an_island_that_went_on_alone_without_its_lighthouse_joins_the_others_again_at_their_slot(
+def test_an_island_that_went_on_alone_without_its_lighthouse_joins_the_others_again_at_their_slot(
     lighthouse: LighthouseConfig, tmp_path: Path
 ) -> None:
     """It has more slots and fewer tokens. Nobody would get past the slots that it has behind it."""

@@ -37,7 +37,7 @@ def in_order(*joins: tuple[Gateway, int]) -> list[Joined]:
 
 @pytest.mark.parametrize("first", ["resumed", "fresh"])
 @pytest.mark.parametrize("resumed", [0, 1], ids=["A-is-0", "A-is-1"])
-def test_fr_06_a_resumed_island_wins_over_a_fresh_one_whoever_comes_first(
+def test_a_resumed_island_wins_over_a_fresh_one_whoever_comes_first(
     resumed: int, first: str, patient_lighthouse: LighthouseConfig
 ) -> None:
     a = with_history(patient_lighthouse, resumed, 1.0, slots=3)
@@ -50,7 +50,7 @@ def test_fr_06_a_resumed_island_wins_over_a_fresh_one_whoever_comes_first(
     leave(a, b)
 
 
-def test_fr_06_of_two_resumed_islands_the_one_that_is_further_wins(
+def test_of_two_resumed_islands_the_one_that_is_further_wins(
     patient_lighthouse: LighthouseConfig,
 ) -> None:
     a = with_history(patient_lighthouse, 0, 5.0, slots=5)

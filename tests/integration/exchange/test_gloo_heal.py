@@ -79,7 +79,7 @@ def assert_same_state(one: Gateway, other: Gateway) -> None:
         assert torch.equal(tensor, other.state.tensors()[name])
 
 
-def test_fr_27_when_the_source_dies_halfway_the_rest_comes_from_the_next_one(
+def test_when_the_source_dies_halfway_the_rest_comes_from_the_next_one(
     lighthouse: LighthouseConfig, bulk: Chunks
 ) -> None:
     a, b, c = founded(lighthouse, 3)
@@ -104,7 +104,7 @@ def test_fr_27_when_the_source_dies_halfway_the_rest_comes_from_the_next_one(
     leave(b, joiner)
 
 
-def test_fr_27_without_another_source_the_island_waits_and_keeps_what_it_had(
+def test_without_another_source_the_island_waits_and_keeps_what_it_had(
     lighthouse: LighthouseConfig, bulk: Chunks
 ) -> None:
     a, c = founded(lighthouse, 2)
@@ -125,7 +125,7 @@ def test_fr_27_without_another_source_the_island_waits_and_keeps_what_it_had(
     joiner.transport.leave("failure")
 
 
-def test_fr_27_a_damaged_chunk_is_asked_for_again(
+def test_a_damaged_chunk_is_asked_for_again(
     lighthouse: LighthouseConfig, bulk: Chunks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = founded(lighthouse, 2)
@@ -149,9 +149,7 @@ def test_fr_27_a_damaged_chunk_is_asked_for_again(
 
 
 @pytest.mark.parametrize("merging", [True, False])
-def test_fr_28_an_island_that_comes_while_the_others_exchange(
-    lighthouse: LighthouseConfig, merging: bool
-) -> None:
+def test_an_island_that_comes_while_the_others_exchange(lighthouse: LighthouseConfig, merging: bool) -> None:
     """It takes each state once, offers nothing before, and takes part in the first slot that can still count it."""
     began, go_on = threading.Event(), threading.Event()
 

@@ -48,7 +48,7 @@ def check_one_history(everybody: Sequence[GatewayProcess], alone: int = 0) -> No
             assert digests.setdefault(event["round"], event["digest"]) == event["digest"]
 
 
-def test_fr_38_a_lighthouse_that_is_back_after_five_seconds_costs_no_inner_step_and_splits_nobody(
+def test_a_lighthouse_that_is_back_after_five_seconds_costs_no_inner_step_and_splits_nobody(
     tmp_path: Path,
 ) -> None:
     with LighthouseProcess(tmp_path) as lighthouse:
@@ -72,7 +72,7 @@ def test_fr_38_a_lighthouse_that_is_back_after_five_seconds_costs_no_inner_step_
             slots(both, 2)
 
 
-def test_fr_38_a_lighthouse_killed_in_the_middle_of_a_quorum_splits_nobody(tmp_path: Path) -> None:
+def test_a_lighthouse_killed_in_the_middle_of_a_quorum_splits_nobody(tmp_path: Path) -> None:
     with LighthouseProcess(tmp_path) as lighthouse:
         settings = lighthouse.settings()
         with gateways([GatewayProcess(order(tmp_path, i, settings)) for i in range(2)]) as both:
@@ -91,7 +91,7 @@ def test_fr_38_a_lighthouse_killed_in_the_middle_of_a_quorum_splits_nobody(tmp_p
             check_one_history(both)
 
 
-def test_fr_38_an_island_frozen_while_the_lighthouse_comes_back_is_gone_without_and_joins_again(
+def test_an_island_frozen_while_the_lighthouse_comes_back_is_gone_without_and_joins_again(
     tmp_path: Path,
 ) -> None:
     with LighthouseProcess(tmp_path) as lighthouse:
@@ -110,7 +110,7 @@ def test_fr_38_an_island_frozen_while_the_lighthouse_comes_back_is_gone_without_
 
 
 @pytest.mark.parametrize("peer_dies", [False, True], ids=["both live", "and the peer dies"])
-def test_fr_38_without_a_lighthouse_islands_end_after_their_patience_resumable_and_go_on_later(
+def test_without_a_lighthouse_islands_end_after_their_patience_resumable_and_go_on_later(
     tmp_path: Path, peer_dies: bool
 ) -> None:
     patience_s = 6.0

@@ -77,7 +77,7 @@ def transfer_s(rate: float = RATE, others: int = 1) -> float:
 
 
 @pytest.mark.parametrize("islands", [2, 3])
-def test_fr_39_a_peer_killed_in_the_middle_of_the_bulk_costs_a_heartbeat_window(
+def test_a_peer_killed_in_the_middle_of_the_bulk_costs_a_heartbeat_window(
     tmp_path: Path, islands: int
 ) -> None:
     with LighthouseProcess(tmp_path) as lighthouse:
@@ -95,7 +95,7 @@ def test_fr_39_a_peer_killed_in_the_middle_of_the_bulk_costs_a_heartbeat_window(
 
 
 @pytest.mark.parametrize("frozen", [0, 1, 2])
-def test_fr_39_a_frozen_peer_costs_a_heartbeat_window_sends_nothing_more_and_comes_back(
+def test_a_frozen_peer_costs_a_heartbeat_window_sends_nothing_more_and_comes_back(
     tmp_path: Path, frozen: int
 ) -> None:
     """Island 0 is also the one that serves the store through which gloo's groups meet."""
@@ -121,7 +121,7 @@ def test_fr_39_a_frozen_peer_costs_a_heartbeat_window_sends_nothing_more_and_com
 
 
 @needs_root
-def test_fr_39_a_peer_behind_a_cut_link_costs_a_heartbeat_window_and_comes_back(tmp_path: Path) -> None:
+def test_a_peer_behind_a_cut_link_costs_a_heartbeat_window_and_comes_back(tmp_path: Path) -> None:
     """Of two islands at sites of their own, with the Lighthouse at the first one's; a cut link is silent."""
     with emulated_wan().Wan(sites=2) as wan:
         place = wan.command(0, [])

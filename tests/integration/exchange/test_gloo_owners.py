@@ -13,7 +13,7 @@ from torchtitan_diloco.exchange.gloo import data_plane
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.kernels.flat_view import Flat
 from torchtitan_diloco.outer.merge.slices import Division
-from torchtitan_diloco.semi_sync.compression import Wire
+from torchtitan_diloco.semi_sync.compression import Compressor
 
 ISLANDS = 5
 LOSSY = CodecConfig(wire="int8", error_feedback=True)
@@ -25,7 +25,7 @@ class Owner(Gateway):
     def __init__(
         self, lighthouse: LighthouseConfig, island: int, codec: CodecConfig = LOSSY, **settings
     ) -> None:
-        self.wire = Wire(codec, MergeConfig(weight="equal"), FRAGMENTS, "run", island, ISLANDS)
+        self.wire = Compressor(codec, MergeConfig(weight="equal"), FRAGMENTS, "run", island, ISLANDS)
         super().__init__(lighthouse, island, merge=self.wire.merge, **settings)
 
     def send(self, finite: bool = True) -> torch.Tensor:

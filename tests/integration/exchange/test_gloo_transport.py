@@ -15,7 +15,7 @@ from tests.helpers.launcher import eventually
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange import drain_delay
-from torchtitan_diloco.exchange.gloo.rendezvous import Entry
+from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.exchange.peer.protocol import Merge
 from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome
@@ -24,7 +24,7 @@ from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.merge.mean import Merged, Weight, mean
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header
-from torchtitan_diloco.outer.state import Advance, OuterState
+from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 
 SIZE = 1000
 FRAGMENTS = whole_model([TensorSpec("w", (SIZE,), torch.float32)])
@@ -92,7 +92,7 @@ class Gateway:
         whole = torch.full((SIZE,), delta).view(torch.uint8) if payload is None else payload
         take = s.outer_step(0, 0)
 
-        def outer_step(merged: Merged) -> Advance:
+        def outer_step(merged: Merged) -> OuterStepResult:
             self.merged = merged.whole().clone()
             return take(Merged.of(merged.delta))
 
@@ -144,7 +144,7 @@ def test_islands_with_equal_weights_found_without_a_heal_and_commit_the_same_bit
     leave(*gateways)
 
 
-def test_fr_09_whatever_the_host_is_called_peers_are_given_the_advertised_address(
+def test_whatever_the_host_is_called_peers_are_given_the_advertised_address(
     patient_lighthouse: LighthouseConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "no-such-host.invalid")
@@ -462,7 +462,7 @@ def test_an_island_that_was_replaced_while_it_stood_still_ends_when_it_moves_aga
     with ThreadPoolExecutor(2) as pool:
         for joined in [pool.submit(gateway.join, 2) for gateway in (zero, one)]:
             joined.result(timeout=20)
-    monkeypatch.setattr(Entry, "_answers", lambda entry, peer: False)
+    monkeypatch.setattr(Rendezvous, "_answers", lambda entry, peer: False)
     second.join(2)
     one.offer(1.0)
     with pytest.raises(UserError, match=r"another start of this island, at http.*, has taken its place"):

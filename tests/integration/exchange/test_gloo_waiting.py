@@ -13,7 +13,7 @@ PACE_S, SYNC_EVERY = 0.15, 10
 FAST_WINDOW_S = PACE_S * SYNC_EVERY
 
 
-def test_fr_57_and_fr_07_an_island_five_times_slower_meets_no_time_out_and_the_wait_is_counted_and_explained(
+def test_an_island_five_times_slower_meets_no_time_out_and_the_wait_is_counted_and_explained(
     tmp_path: Path,
 ) -> None:
     """The fast one arrives longer before the slow one than any time-out lasts."""
@@ -52,7 +52,7 @@ def test_fr_57_and_fr_07_an_island_five_times_slower_meets_no_time_out_and_the_w
             )
 
 
-def test_fr_66_a_slow_transfer_is_told_with_how_far_it_has_come_and_its_rate(tmp_path: Path) -> None:
+def test_a_slow_transfer_is_told_with_how_far_it_has_come_and_its_rate(tmp_path: Path) -> None:
     size, rate = 1_250_000, 4.0  # 5 MB at 0.5 MB/s each way
     with LighthouseProcess(tmp_path) as lighthouse:
         orders = [
@@ -77,7 +77,7 @@ def test_fr_66_a_slow_transfer_is_told_with_how_far_it_has_come_and_its_rate(tmp
             assert began < event["since"] < event["t"]
 
 
-def test_fr_66_whoever_waits_for_the_others_to_found_names_them(tmp_path: Path) -> None:
+def test_whoever_waits_for_the_others_to_found_names_them(tmp_path: Path) -> None:
     with LighthouseProcess(tmp_path) as lighthouse:
         order = Order(folder=str(tmp_path), island=1, islands=3, settings=lighthouse.settings())
         with gateways([GatewayProcess(order)]) as (alone,):

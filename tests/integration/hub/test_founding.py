@@ -12,7 +12,7 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.hub.core.coordinator import Rules
 from torchtitan_diloco.hub.http.server import HubServer
-from torchtitan_diloco.outer.lineage import have_parted
+from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.merge.mean import Merged
 
 
@@ -84,7 +84,7 @@ def test_a_newcomer_with_more_committed_tokens_brings_them_and_who_runs_takes_th
     assert b.heals == 0 and b.state.describe()["fragments"] == longer["fragments"]
     together([lambda i=i: i.run(8) for i in (a, b)], 60)  # type: ignore[misc]
     assert a.state.lineage == b.state.lineage
-    assert have_parted(alone, a.state.describe()) and not have_parted(longer, a.state.describe())
+    assert have_diverged(alone, a.state.describe()) and not have_diverged(longer, a.state.describe())
     assert a.heals >= 1 and b.heals == 0
     assert a.outcomes[-1].participants == (0, 1)
     for island in (a, b):

@@ -13,7 +13,7 @@ from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import HubProxy, Request
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.hub.core.coordinator import Rules
-from torchtitan_diloco.hub.core.slot import Job
+from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.net import chunks
 
@@ -83,7 +83,7 @@ def assert_same_state(one: HubIsland, other: HubIsland) -> None:
         assert torch.equal(tensor, other.state.tensors()[name])
 
 
-def test_fr_27_a_heal_that_breaks_off_goes_on_where_it_was(bench: Bench) -> None:
+def test_a_heal_that_breaks_off_goes_on_where_it_was(bench: Bench) -> None:
     """After half of the state the connection is cut: what had come is not fetched again, and nothing of it is used before."""
     joiner, held = bench.joiner(), []
     bench.cut_after = STATE_BYTES // CHUNK // 2
@@ -96,7 +96,7 @@ def test_fr_27_a_heal_that_breaks_off_goes_on_where_it_was(bench: Bench) -> None
     joiner.transport.leave("done")
 
 
-def test_fr_27_the_hub_dies_in_the_middle_of_a_heal(bench: Bench) -> None:
+def test_the_hub_dies_in_the_middle_of_a_heal(bench: Bench) -> None:
     """It comes back after a while: the joiner waits, says for whom, takes the rest and joins with the run's state."""
     joiner, gone = bench.joiner(), threading.Event()
 
@@ -126,7 +126,7 @@ def test_fr_27_the_hub_dies_in_the_middle_of_a_heal(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("merging", [True, False])
-def test_fr_28_a_joiner_comes_while_the_others_exchange(
+def test_a_joiner_comes_while_the_others_exchange(
     bench: Bench, monkeypatch: pytest.MonkeyPatch, merging: bool
 ) -> None:
     """It heals once, offers nothing before, and takes part in the very next slot."""
@@ -134,14 +134,14 @@ def test_fr_28_a_joiner_comes_while_the_others_exchange(
     a, b = bench.founders
     a.offer(SLOTS)
     time.sleep(0.3)  # the slot is open and waits for the other
-    hold, merge, began = threading.Event(), Job.run, threading.Event()
+    hold, merge, began = threading.Event(), MergeJob.run, threading.Event()
 
-    def slowly(job: Job) -> None:
+    def slowly(job: MergeJob) -> None:
         began.set()
         hold.wait(20)
         merge(job)
 
-    monkeypatch.setattr(Job, "run", slowly)
+    monkeypatch.setattr(MergeJob, "run", slowly)
     if merging:
         b.offer(SLOTS)
         assert began.wait(10)

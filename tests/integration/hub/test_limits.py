@@ -11,7 +11,7 @@ import pytest
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.limits import HEADERS_LIMIT, PatientProtocol
+from torchtitan_diloco.hub.http.limits import HEADERS_LIMIT, TimeoutProtocol
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.http_body import CHUNK_LIMIT
@@ -100,8 +100,8 @@ def test_headers_that_are_too_large_are_refused(hub: HubServer, head: str) -> No
 
 
 def test_who_sends_slowly_is_cut_off(hub: HubServer, head: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PatientProtocol, "headers_s", 0.4)
-    monkeypatch.setattr(PatientProtocol, "body_s", 0.8)
+    monkeypatch.setattr(TimeoutProtocol, "headers_s", 0.4)
+    monkeypatch.setattr(TimeoutProtocol, "body_s", 0.8)
     whole = f"GET /state HTTP/1.1\r\n{head}\r\n".encode()
     begun = f"POST /join HTTP/1.1\r\n{head}content-length: 1000\r\n\r\n".encode()
     for first, least in ((b"", 0.3), (b"GET /st", 0.3), (whole + b"GET ", 0.3), (begun, 0.7)):
@@ -121,8 +121,8 @@ def test_who_sends_slowly_is_cut_off(hub: HubServer, head: str, monkeypatch: pyt
 def test_a_connection_that_waits_for_its_next_request_is_kept(
     hub: HubServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(PatientProtocol, "headers_s", 0.3)
-    monkeypatch.setattr(PatientProtocol, "body_s", 0.3)
+    monkeypatch.setattr(TimeoutProtocol, "headers_s", 0.3)
+    monkeypatch.setattr(TimeoutProtocol, "body_s", 0.3)
     request = f"POST /leave HTTP/1.1\r\n{HEAD}content-length: 2\r\n\r\n{{}}".encode()
     with dial(hub) as link:
         for _ in range(3):

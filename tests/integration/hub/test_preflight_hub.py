@@ -55,7 +55,7 @@ def secure(make_hub, certificates) -> tuple[str, str]:
     return hub.url, ca
 
 
-def test_fr_47_a_hub_that_lets_the_island_in_is_three_good_rows_and_nothing_changes_there(
+def test_a_hub_that_lets_the_island_in_is_three_good_rows_and_nothing_changes_there(
     secure: tuple[str, str], tmp_path: Path
 ) -> None:
     rows = tried(tmp_path, [secure[0]], ca_file=secure[1])
@@ -129,7 +129,7 @@ def test_https_to_a_hub_without_certificate_and_http_to_one_with(
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 @pytest.mark.parametrize("how", ["dropped", "silent", "closed"])
-def test_fr_47_a_blocked_way_to_the_hub_is_named_in_time(tmp_path: Path, scheme: str, how: str) -> None:
+def test_a_blocked_way_to_the_hub_is_named_in_time(tmp_path: Path, scheme: str, how: str) -> None:
     with dropping() as dropped, silent() as mute:
         port = {"dropped": dropped, "silent": mute, "closed": closed()}[how]
         rows = tried(tmp_path, [f"{scheme}://127.0.0.1:{port}"])
@@ -143,7 +143,7 @@ def test_fr_47_a_blocked_way_to_the_hub_is_named_in_time(tmp_path: Path, scheme:
         assert all(other.outcome == "warn" for other in rows.values() if other is not row)
 
 
-def test_fr_47_the_way_through_the_sites_proxy_is_the_one_that_is_tried(
+def test_the_way_through_the_sites_proxy_is_the_one_that_is_tried(
     make_hub,
     certificates: Callable[[str], tuple[str, str, str]],
     tmp_path: Path,

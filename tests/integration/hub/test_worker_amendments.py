@@ -5,8 +5,8 @@ from pathlib import Path
 
 from tests.helpers.hub_islands import HubIsland
 from tests.integration.hub.conftest import MakeHub
-from torchtitan_diloco.hub.core.timeouts import Rules
-from torchtitan_diloco.hub.workers.process import Crewed
+from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.outer.amendments import LR, MOMENTUM
 
 
@@ -32,7 +32,7 @@ def digests(url: str, asked: dict) -> list[str]:
 
 
 def test_digests_are_the_same_with_and_without_workers(make_hub: MakeHub, tmp_path: Path) -> None:
-    asked, rules = {"1": {LR: [0.7, 0.2], MOMENTUM: [0.9, 0.5]}}, Rules(lease_s=60.0)
+    asked, rules = {"1": {LR: [0.7, 0.2], MOMENTUM: [0.9, 0.5]}}, Timeouts(lease_s=60.0)
     original, amended = digests(make_hub(rules=rules).url, {}), digests(make_hub(rules=rules).url, asked)
     assert [a == b for a, b in zip(original, amended, strict=True)] == [True, True, False, False]
-    assert digests(make_hub(rules=rules, folder=tmp_path, crewed=Crewed(1)).url, asked) == amended
+    assert digests(make_hub(rules=rules, folder=tmp_path, crewed=PoolConfig(1)).url, asked) == amended

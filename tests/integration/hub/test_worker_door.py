@@ -22,12 +22,12 @@ from torchtitan_diloco.hub.core.coordinator import Rules
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.hub.storage.tensor_files import Parts
+from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import Worker
-from torchtitan_diloco.hub.workers.process import Crewed, Place, WorkerServer
+from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, WorkerServer
 from torchtitan_diloco.hub.workers.service import START
 from torchtitan_diloco.net.auth_tokens import read_tokens
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import CHECKSUM
 from torchtitan_diloco.net.http_client import INCARNATION, ISLAND
 from torchtitan_diloco.net.http_client import RUN as RUN_HEADER
@@ -57,7 +57,9 @@ def make_worker(tmp_path: Path) -> Iterator[Callable[..., WorkerServer]]:
     started: list[tuple[WorkerServer, threading.Thread]] = []
 
     def make(name: str = "worker", port: int = 0, **place: Any) -> WorkerServer:
-        server = WorkerServer(Place("127.0.0.1", port, RUN, str(tmp_path / name / "parts"), **place), SECRET)
+        server = WorkerServer(
+            WorkerEndpoint("127.0.0.1", port, RUN, str(tmp_path / name / "parts"), **place), SECRET
+        )
         thread = threading.Thread(target=server.run, daemon=True)
         thread.start()
         started.append((server, thread))
@@ -102,7 +104,7 @@ def test_what_a_hub_had_at_a_worker_is_gone_with_the_next_start_of_it(make_worke
     old.begin("1 a")
     name, tensor = "anchor.0", torch.ones(8)
     folder = tmp_path / "worker" / "parts"
-    entry = Parts(folder).write("anchor.0-v0-x.safetensors", name, tensor)
+    entry = TensorFiles(folder).write("anchor.0-v0-x.safetensors", name, tensor)
     handle = old.handle()
     assert old.do("load", name=name, entry=entry, key=handle.key)["numel"] == 8
     new.begin("2 b")
@@ -175,7 +177,7 @@ def test_workers_on_other_hosts_over_https_with_tokens(
     workers = [make_worker(f"w{k}", tokens=tokens, cert=cert, key=key) for k in range(2)]
 
     def hub() -> HubServer:
-        crewed = Crewed(urls=[w.url for w in workers], secret=secret, ca_file=ca)
+        crewed = PoolConfig(urls=[w.url for w in workers], secret=secret, ca_file=ca)
         access = Access(read_tokens(tokens))
         return HubServer(
             "127.0.0.1", 0, RUN, Rules(), tmp_path / "hub", access=access, cert=cert, key=key, crewed=crewed
@@ -235,7 +237,7 @@ def test_faults_of_the_network_to_a_worker_change_no_bit(make_worker, make_hub, 
 
     reference = run_all(quiet)[0]
     with HubProxy(worker.port, at_random(3, 0.01)).running() as bad:
-        crewed = Crewed(urls=[bad.url], secret=secret)
+        crewed = PoolConfig(urls=[bad.url], secret=secret)
         hub = HubServer("127.0.0.1", 0, RUN, Rules(lease_s=30.0), tmp_path / "hub", crewed=crewed)
         serving = hub.in_thread()
         try:
@@ -256,7 +258,7 @@ def test_a_worker_holds_what_the_hub_needs_and_no_more(make_worker, make_hub, tm
     """Anchor, momentum and residual of each fragment, however many slots there were; on the disk too."""
     worker = make_worker()
     secret = private(tmp_path / "secret", SECRET)
-    hub: HubServer = make_hub(folder=tmp_path / "hub", crewed=Crewed(urls=[worker.url], secret=secret))
+    hub: HubServer = make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=[worker.url], secret=secret))
     islands = [HubIsland(i, [hub.url], 2, SIZES, INT8) for i in range(2)]
     together([lambda i=i: (i.join(), i.run(20), i.transport.leave("done")) for i in islands])
     held, folder = worker.service._held, tmp_path / "worker" / "parts"
@@ -276,7 +278,7 @@ def test_processes_of_its_own_over_https_with_tokens(
     ca, cert, key = certificates("localhost")
     access = Access(read_tokens(tokens))
     hub = make_hub(
-        access=access, cert=cert, key=key, crewed=Crewed(2), tokens=tokens, folder=tmp_path / "hub"
+        access=access, cert=cert, key=key, crewed=PoolConfig(2), tokens=tokens, folder=tmp_path / "hub"
     )
     files = [private(tmp_path / f"token-{i}", TOKENS[f"island-{i}"]) for i in range(2)]
     url = f"https://localhost:{hub.port}"
@@ -295,19 +297,19 @@ def test_a_hub_and_workers_that_do_not_fit_are_told_apart(make_worker, make_hub,
     with pytest.raises(
         UserError, match=r"^syncer.worker_urls: the worker .* refuses this hub .*syncer.worker_secret$"
     ):
-        make_hub(folder=tmp_path / "hub", crewed=Crewed(urls=[worker.url], secret=wrong))
+        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=[worker.url], secret=wrong))
     open_to_all = tmp_path / "open"
     open_to_all.write_text(SECRET)
     open_to_all.chmod(0o644)
     with pytest.raises(UserError, match=r"^syncer.worker_secret: others than its owner .*chmod 600"):
-        make_hub(folder=tmp_path / "hub", crewed=Crewed(urls=[worker.url], secret=str(open_to_all)))
+        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=[worker.url], secret=str(open_to_all)))
     short = private(tmp_path / "short", "short")
     with pytest.raises(UserError, match=r"^syncer.worker_secret: .* must hold a token of at least 16"):
-        make_hub(folder=tmp_path / "hub", crewed=Crewed(urls=[worker.url], secret=short))
+        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=[worker.url], secret=short))
     with pytest.raises(UserError, match=r"^syncer.worker_port = .*cannot listen on .*choose another"):
-        make_hub(folder=tmp_path / "hub", crewed=Crewed(1, worker.port))
+        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(1, worker.port))
     with pytest.raises(UserError, match=r"^syncer.spools cannot be had together with"):
-        make_hub(folder=tmp_path / "hub", crewed=Crewed(1), spools=[tmp_path])
+        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(1), spools=[tmp_path])
 
 
 def test_a_worker_that_is_not_there_ends_the_hub_so_that_it_can_be_started_again(
@@ -316,14 +318,14 @@ def test_a_worker_that_is_not_there_ends_the_hub_so_that_it_can_be_started_again
     monkeypatch.setattr("torchtitan_diloco.hub.workers.pool.LOST_S", 0.5)
     secret = private(tmp_path / "secret", SECRET)
     with pytest.raises(Resumable, match=r"worker http://127.0.0.1:\d+ is lost \(not reached for 0.5 s"):
-        make_hub(folder=tmp_path / "hub", crewed=Crewed(urls=["http://127.0.0.1:1"], secret=secret))
+        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=["http://127.0.0.1:1"], secret=secret))
 
 
 def test_an_island_does_not_send_its_token_where_it_could_be_read(certificates) -> None:
     ca, _, _ = certificates("127.0.0.1")
     config = TransportConfig(kind="hub", urls=["https://127.0.0.1:1"], ca_file=ca)
     link = HubLink(config, RUN, Member(0, "a"), 1, TokenBucket(0.0))
-    with pytest.raises(Refusal, match="token could be read on the way"):
+    with pytest.raises(RequestError, match="token could be read on the way"):
         link.put("http://127.0.0.1:2/parts/x", torch.zeros(8, dtype=torch.uint8), [(0, 8)], lambda size: None)
     link.close()
 

@@ -18,7 +18,7 @@ from tests.helpers.real_run import offline
 from tests.helpers.wan import emulated_wan, needs_root
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight import network
-from torchtitan_diloco.preflight.pair import Post
+from torchtitan_diloco.preflight.pair import ProbeListener
 
 LIMIT_S = 10.0
 HOSTS = ("127.0.0.1", "127.0.0.2")
@@ -110,7 +110,7 @@ ALL = {
 }
 
 
-def test_fr_47_two_islands_that_reach_one_another_dial_everything_both_ways(
+def test_two_islands_that_reach_one_another_dial_everything_both_ways(
     tmp_path: Path, lighthouse_port: int, ports: tuple[int, int]
 ) -> None:
     file = write(tmp_path, f"http://127.0.0.1:{lighthouse_port}", ports)
@@ -126,7 +126,7 @@ def test_fr_47_two_islands_that_reach_one_another_dial_everything_both_ways(
 
 
 @pytest.mark.parametrize("how", ["dropped", "silent", "closed"])
-def test_fr_47_a_blocked_way_to_the_lighthouse_is_named_within_ten_seconds(tmp_path: Path, how: str) -> None:
+def test_a_blocked_way_to_the_lighthouse_is_named_within_ten_seconds(tmp_path: Path, how: str) -> None:
     with dropping() as dropped, silent() as mute:
         port = {"dropped": dropped, "silent": mute, "closed": closed()}[how]
         file = write(tmp_path, f"http://127.0.0.1:{port}", (0, 0))
@@ -151,11 +151,11 @@ def test_a_web_server_that_is_no_lighthouse_is_told_from_one(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("purpose", ["messages", "store", "gloo pair"])
-def test_fr_47_of_the_ways_to_a_peer_the_blocked_one_is_named(
+def test_of_the_ways_to_a_peer_the_blocked_one_is_named(
     tmp_path: Path, lighthouse_port: int, purpose: str
 ) -> None:
     """Island 1 is a post of this test; what is sent to one of its ports is dropped."""
-    post = Post(HOSTS[1], 0, "trial", 1)
+    post = ProbeListener(HOSTS[1], 0, "trial", 1)
     try:
         with dropping(HOSTS[1]) as dropped:
             messages = dropped if purpose == "messages" else post.ports["messages"]
@@ -173,13 +173,13 @@ def test_fr_47_of_the_ways_to_a_peer_the_blocked_one_is_named(
 
 
 @pytest.mark.parametrize("comes", [(), ("messages",)])
-def test_fr_47_what_does_not_come_in_is_named_though_everything_goes_out(
+def test_what_does_not_come_in_is_named_though_everything_goes_out(
     tmp_path: Path, lighthouse_port: int, comes: tuple[str, ...]
 ) -> None:
     """Island 1 says that it dials; of that only some arrives here."""
     from torchtitan_diloco.preflight.pair import greet
 
-    post = Post(HOSTS[1], 0, "trial", 1)
+    post = ProbeListener(HOSTS[1], 0, "trial", 1)
     post.dials_until = time.monotonic() + 60
     own = closed(HOSTS[0])
     try:
@@ -203,7 +203,7 @@ def test_fr_47_what_does_not_come_in_is_named_though_everything_goes_out(
     assert re.search(rf"open TCP from {HOSTS[1]} to {HOSTS[0]}, ports {own} and \d+-\d+", said)
 
 
-def test_fr_47_where_the_file_does_not_say_who_the_others_are_the_ports_are_said_instead(
+def test_where_the_file_does_not_say_who_the_others_are_the_ports_are_said_instead(
     tmp_path: Path, lighthouse_port: int
 ) -> None:
     file = tmp_path / "run.toml"
@@ -219,7 +219,7 @@ def test_fr_47_where_the_file_does_not_say_who_the_others_are_the_ports_are_said
     assert "port 29777 (island.port)" in said and f"{low}-{high}" in said and "not tried" in said
 
 
-def test_fr_47_an_address_that_peers_on_another_machine_would_dial_in_vain_fails(
+def test_an_address_that_peers_on_another_machine_would_dial_in_vain_fails(
     tmp_path: Path, lighthouse_port: int
 ) -> None:
     hosts = ("127.0.0.1", "192.0.2.7")
@@ -244,7 +244,7 @@ def test_a_port_that_is_taken_and_a_peer_that_is_not_there_yet_are_told_apart(
 
 
 @needs_root
-def test_fr_47_between_two_machines_whose_link_drops_everything(tmp_path: Path) -> None:
+def test_between_two_machines_whose_link_drops_everything(tmp_path: Path) -> None:
     with emulated_wan().Wan(sites=2, delay_s=0.05) as wan:
         hosts = (wan.address(0), wan.address(1))
         inside = [tuple(wan.command(site, [])) for site in (0, 1)]

@@ -66,7 +66,7 @@ def test_the_newest_is_taken(saved: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-def test_fr_04_the_newest_complete_one_is_taken_and_the_bad_one_named_and_kept(
+def test_the_newest_complete_one_is_taken_and_the_bad_one_named_and_kept(
     damage: str, saved: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     do, says = DAMAGE[damage]
@@ -79,7 +79,7 @@ def test_fr_04_the_newest_complete_one_is_taken_and_the_bad_one_named_and_kept(
     assert sorted(path.name for path in (saved / "step-12").iterdir()) == left
 
 
-def test_fr_04_nobody_begins_anew_in_silence(saved: Path) -> None:
+def test_nobody_begins_anew_in_silence(saved: Path) -> None:
     for step in (4, 8, 12):
         truncate(saved / f"step-{step}" / "__0_0.distcp")
     with pytest.raises(
@@ -107,7 +107,7 @@ def test_a_kill_between_the_seal_and_the_name_loses_nothing(saved: Path) -> None
     assert sorted(path.name for path in saved.iterdir()) == ["step-12", "step-4"]
 
 
-def test_fr_04_the_trainer_goes_on_from_there(island: Path, tmp_path: Path) -> None:
+def test_the_trainer_goes_on_from_there(island: Path, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(island, tmp_path / "island"))
     truncate(folder / "checkpoint" / "step-12" / "__0_0.distcp")
     train(folder, 12)
@@ -126,7 +126,7 @@ def test_an_outer_part_by_itself_says_what_is_damaged(tmp_path: Path, file: str)
         read_outer(tmp_path)
 
 
-def test_fr_04_an_island_whose_checkpoints_are_gone_does_not_begin_anew_by_itself(
+def test_an_island_whose_checkpoints_are_gone_does_not_begin_anew_by_itself(
     island: Path, tmp_path: Path
 ) -> None:
     """A purge of the scratch file system, or one that is not mounted, would cost weeks."""

@@ -40,7 +40,7 @@ def poisoned(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, list[list[
     return folder, kept
 
 
-def test_fr_26_no_checkpoint_is_written_while_a_weight_is_not_finite(
+def test_no_checkpoint_is_written_while_a_weight_is_not_finite(
     poisoned: tuple[Path, list[list[str]]],
 ) -> None:
     folder, _ = poisoned
@@ -49,7 +49,7 @@ def test_fr_26_no_checkpoint_is_written_while_a_weight_is_not_finite(
     assert saved == [step for step in range(1, STEPS + 1) if step not in (POISONED_AT, POISONED_AT + 1)]
 
 
-def test_fr_26_pruning_keeps_the_last_finite_ones_meanwhile(poisoned: tuple[Path, list[list[str]]]) -> None:
+def test_pruning_keeps_the_last_finite_ones_meanwhile(poisoned: tuple[Path, list[list[str]]]) -> None:
     folder, kept = poisoned
     assert {"step-4", "step-5"} <= set(kept[POISONED_AT + 1])
     files = list(folder.glob("checkpoint/step-*/*.safetensors"))
@@ -58,7 +58,7 @@ def test_fr_26_pruning_keeps_the_last_finite_ones_meanwhile(poisoned: tuple[Path
         assert all(torch.isfinite(tensor).all() for tensor in load_file(file).values())
 
 
-def test_fr_26_the_island_gets_over_it_with_fresh_moments(poisoned: tuple[Path, list[list[str]]]) -> None:
+def test_the_island_gets_over_it_with_fresh_moments(poisoned: tuple[Path, list[list[str]]]) -> None:
     folder, _ = poisoned
     rounds = {event["round"]: event["committed"] for event in events(folder, "round")}
     assert rounds == {0: True, 1: False, 2: True, 3: True}

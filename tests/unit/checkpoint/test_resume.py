@@ -34,7 +34,7 @@ def stopped(straight: tuple[Path, dict[str, Any]], tmp_path: Path) -> Path:
     return folder
 
 
-def test_fr_05_the_outer_loop_goes_on_in_the_middle_of_its_window(
+def test_the_outer_loop_goes_on_in_the_middle_of_its_window(
     straight: tuple[Path, dict[str, Any]], stopped: Path
 ) -> None:
     assert SAVED_AT % EVERY
@@ -102,7 +102,7 @@ def test_an_island_that_jumps_over_a_step_at_which_it_would_have_saved_saves_whe
     assert [event["step"] for event in events(tmp_path, "checkpoint")] == [4, 14, 15, 16, 17]
 
 
-def test_fr_13_after_a_kill_the_data_goes_on_where_the_weights_are(
+def test_after_a_kill_the_data_goes_on_where_the_weights_are(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read: list[int] = []
@@ -126,7 +126,7 @@ def test_fr_13_after_a_kill_the_data_goes_on_where_the_weights_are(
     assert read[6:] == [4, 5, 6, 7]
 
 
-def test_fr_15_a_missing_state_is_an_error_that_names_it_and_the_way_out(stopped: Path) -> None:
+def test_a_missing_state_is_an_error_that_names_it_and_the_way_out(stopped: Path) -> None:
     init = DiLoCoTrainer.__init__
 
     def without_data(self: DiLoCoTrainer, config: Any) -> None:
@@ -144,7 +144,7 @@ def test_fr_15_a_missing_state_is_an_error_that_names_it_and_the_way_out(stopped
     assert train(stopped, 10, allow_missing=["dataloader"])["steps"] == 10
 
 
-def test_fr_15_so_is_a_missing_outer_state(tmp_path: Path) -> None:
+def test_so_is_a_missing_outer_state(tmp_path: Path) -> None:
     train(tmp_path, 4, method="none")
     with pytest.raises(
         UserError, match=r'the checkpoint of step 4 lacks "outer"; set checkpoint.allow_missing = \["outer"\]'

@@ -15,8 +15,14 @@ from tests.helpers.disks import fill, make, small_disk
 from tests.helpers.events import events
 from tests.helpers.saved import steps_trained, train
 from torchtitan_diloco.checkpoint import saving as saving_module
-from torchtitan_diloco.checkpoint.commit_marker import Seal, checkpoints, hashed, last_checkpoint, write_seal
-from torchtitan_diloco.checkpoint.disk_space import no_room
+from torchtitan_diloco.checkpoint.commit_marker import (
+    CommitMarker,
+    checkpoints,
+    hashed,
+    last_checkpoint,
+    write_marker,
+)
+from torchtitan_diloco.checkpoint.disk_space import space_shortage
 from torchtitan_diloco.checkpoint.outer import OuterParts
 from torchtitan_diloco.checkpoint.saving import Ranks, Save, Saving
 from torchtitan_diloco.observe.reading import read_state
@@ -43,7 +49,7 @@ def at_steps(monkeypatch: pytest.MonkeyPatch, do: dict[int, Any], between_saves:
 
 
 @pytest.mark.parametrize("mode", ["disabled", "async"])
-def test_fr_43_a_full_disk_costs_the_checkpoints_it_refuses_and_nothing_else(
+def test_a_full_disk_costs_the_checkpoints_it_refuses_and_nothing_else(
     mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with small_disk(tmp_path / "island", 16 << 20) as island:
@@ -66,7 +72,7 @@ def test_fr_43_a_full_disk_costs_the_checkpoints_it_refuses_and_nothing_else(
         ]
 
 
-def test_fr_43_so_does_a_read_only_one_which_is_told_each_time(
+def test_so_does_a_read_only_one_which_is_told_each_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with small_disk(tmp_path / "checkpoint", 16 << 20) as folder:
@@ -82,9 +88,7 @@ def test_fr_43_so_does_a_read_only_one_which_is_told_each_time(
         ]
 
 
-def test_fr_43_the_last_checkpoint_is_not_done_without(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_last_checkpoint_is_not_done_without(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with small_disk(tmp_path / "checkpoint", 16 << 20) as folder:
         at_steps(monkeypatch, {5: lambda: make(folder, "ro")})
         with pytest.raises(OSError, match="Read-only file system"):
@@ -108,7 +112,7 @@ def stop() -> None:
     [(20, {}, [4, 8, 16, 20]), (12, {}, [4, 8, 12]), (20, {10: stop}, [4, 8, 10])],
     ids=["the next one", "the last one", "that of a stop"],
 )
-def test_fr_43_a_disk_that_has_no_room_for_one_more_gives_up_its_oldest(
+def test_a_disk_that_has_no_room_for_one_more_gives_up_its_oldest(
     steps: int, do: dict[int, Any], saved: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with small_disk(tmp_path / "checkpoint", 16 << 20) as folder:
@@ -121,7 +125,7 @@ def test_fr_43_a_disk_that_has_no_room_for_one_more_gives_up_its_oldest(
         assert "is given up for the next one, and 1 kept from now on; free some space" in given_up
 
 
-def test_fr_43_a_stop_that_saves_nothing_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stop_that_saves_nothing_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with small_disk(tmp_path / "checkpoint", 16 << 20) as folder:
         at_steps(monkeypatch, {5: lambda: fill(folder / "ballast"), 6: stop})
         train(tmp_path, 8)
@@ -131,7 +135,7 @@ def test_fr_43_a_stop_that_saves_nothing_says_why(tmp_path: Path, monkeypatch: p
         assert state.reason.startswith(why)
 
 
-def test_fr_43_a_full_run_folder_costs_no_checkpoint_elsewhere(
+def test_a_full_run_folder_costs_no_checkpoint_elsewhere(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     with small_disk(tmp_path / "island", 1 << 20) as island:
@@ -148,22 +152,24 @@ def test_fr_43_a_full_run_folder_costs_no_checkpoint_elsewhere(
         )
 
 
-def test_fr_43_room_is_looked_for_at_the_start(tmp_path: Path) -> None:
-    assert no_room(tmp_path, 10**9, keep=3, free=4 * 10**9) == ""
-    assert no_room(tmp_path, 10**9, keep=3, free=4 * 10**9 - 1) == (
+def test_room_is_looked_for_at_the_start(tmp_path: Path) -> None:
+    assert space_shortage(tmp_path, 10**9, keep=3, free=4 * 10**9) == ""
+    assert space_shortage(tmp_path, 10**9, keep=3, free=4 * 10**9 - 1) == (
         "checkpoint.folder: 4 checkpoints of about 1 GB (checkpoint.keep_latest_k = 3, and one that is written) take 4 GB, "
         f"and there are 4 GB free for {tmp_path}, and 0 bytes in it already; free some space, or keep fewer"
     )
     (tmp_path / "step-1").mkdir()
-    write_seal(tmp_path / "step-1", Seal(step=1, number=1, files={"a": (2 * 10**9, "")}, states=()))
-    assert "4 checkpoints of about 2 GB" in no_room(tmp_path, 10**9, keep=3, free=5 * 10**9)
-    assert no_room(tmp_path, 10**9, keep=3, free=6 * 10**9) == "", "those that are there are held already"
+    write_marker(tmp_path / "step-1", CommitMarker(step=1, number=1, files={"a": (2 * 10**9, "")}, states=()))
+    assert "4 checkpoints of about 2 GB" in space_shortage(tmp_path, 10**9, keep=3, free=5 * 10**9)
+    assert space_shortage(tmp_path, 10**9, keep=3, free=6 * 10**9) == "", (
+        "those that are there are held already"
+    )
 
 
 # ---- in the background -----------------------------------------------------------------------------------------------
 
 
-def test_fr_45_an_async_save_is_durable_when_it_is_told_and_a_slow_one_is_reported_with_its_rank(
+def test_an_async_save_is_durable_when_it_is_told_and_a_slow_one_is_reported_with_its_rank(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     reported, seen = threading.Event(), []

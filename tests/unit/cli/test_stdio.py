@@ -9,7 +9,7 @@ import sys
 import pytest
 from rich.console import Console
 
-from torchtitan_diloco.cli.stdio import Dispensable, dispensable_output
+from torchtitan_diloco.cli.stdio import BestEffortStream, best_effort_output
 
 
 def broken_pipe() -> io.TextIOWrapper:
@@ -21,7 +21,7 @@ def broken_pipe() -> io.TextIOWrapper:
 
 def test_what_cannot_be_written_is_dropped_and_rich_does_not_exit() -> None:
     with broken_pipe() as pipe:
-        stream = Dispensable(pipe)
+        stream = BestEffortStream(pipe)
         assert stream.write("a" * 100_000) == 100_000
         stream.flush()
         Console(file=stream).print("b")  # type: ignore[arg-type]
@@ -40,7 +40,7 @@ def test_a_slow_reader_is_not_a_lost_one() -> None:
             return super().write(text)
 
     slow = Slow()
-    stream = Dispensable(slow)
+    stream = BestEffortStream(slow)
     stream.write("dropped")
     slow.full = False
     stream.write("read")
@@ -56,7 +56,7 @@ def test_streams_without_a_descriptor_are_silenced_too(error: int) -> None:
             self.tries += 1
             raise OSError(error, os.strerror(error))
 
-    stream = Dispensable(gone := Gone())
+    stream = BestEffortStream(gone := Gone())
     stream.write("a")
     stream.write("b")
     assert gone.tries == 1
@@ -65,7 +65,7 @@ def test_streams_without_a_descriptor_are_silenced_too(error: int) -> None:
 def test_streams_are_given_back_and_may_be_absent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", None)
     before = sys.stderr
-    with dispensable_output():
+    with best_effort_output():
         assert sys.stdout is None and sys.stderr is not before
         print("to nobody")
     assert sys.stdout is None and sys.stderr is before

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, Seal, write_seal
+from torchtitan_diloco.checkpoint.commit_marker import SEAL, CommitMarker, write_marker
 from torchtitan_diloco.cli import EXIT_FAILED, EXIT_RESUMABLE
 from torchtitan_diloco.launcher.launch import _exit_code
 from torchtitan_diloco.launcher.signals import StopRequests
@@ -50,7 +50,7 @@ class StoppedRun:
                 path.touch()
                 if path.name == SEAL:
                     number = int(path.parent.name[5:])
-                    write_seal(path.parent, Seal(step=number, number=number, files={}, states=()))
+                    write_marker(path.parent, CommitMarker(step=number, number=number, files={}, states=()))
             if step:
                 event = {"t": 1, "event": "inner", "step": step, "incarnation": "i", "loss": 1.0}
                 (folder / f"island-{i}").mkdir(exist_ok=True)

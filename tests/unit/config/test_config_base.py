@@ -20,7 +20,7 @@ from torchtitan_diloco.config.schema import catalog, titan_names  # noqa: E402
 from torchtitan_diloco.config.schema.catalog import bases  # noqa: E402
 from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS  # noqa: E402
 from torchtitan_diloco.errors import UserError  # noqa: E402
-from torchtitan_diloco.titan.generate_catalog import base_config, make_table, without_hardware
+from torchtitan_diloco.titan.generate_catalog import base_config, make_table, without_hardware  # noqa: E402
 from torchtitan_diloco.titan.translate import trainer_config  # noqa: E402
 
 REPLACED = {"dataloader", "checkpoint", "metrics", "dump_folder"}

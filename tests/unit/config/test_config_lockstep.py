@@ -43,7 +43,7 @@ def test_the_refusal_says_where_the_setting_is_written(tmp_path: Path) -> None:
     ]
 
 
-def test_fr_07_a_silence_that_outlasts_an_exchange_is_refused_and_the_time_outs_are_told(
+def test_a_silence_that_outlasts_an_exchange_is_refused_and_the_time_outs_are_told(
     tmp_path: Path,
 ) -> None:
     (found,) = problems(tmp_path, "[lighthouse]\nheartbeat_timeout_s = 90\n[semi_sync]\nnum_islands = 2\n")
@@ -66,7 +66,7 @@ def test_fr_07_a_silence_that_outlasts_an_exchange_is_refused_and_the_time_outs_
 
 
 @pytest.mark.parametrize(("key", "other"), [("train", "init"), ("init", "train")])
-def test_fr_08_a_time_out_of_the_exchange_that_is_not_below_those_inside_the_island_is_refused(
+def test_a_time_out_of_the_exchange_that_is_not_below_those_inside_the_island_is_refused(
     tmp_path: Path, key: str, other: str
 ) -> None:
     text = (

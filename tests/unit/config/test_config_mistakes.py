@@ -320,7 +320,7 @@ def test_sources_after_one_without_a_path_keep_their_numbers_and_lines(tmp_path:
 @pytest.mark.parametrize(
     "name", ["pipeline_parallel_degree", "context_parallel_degree", "enable_async_tensor_parallel"]
 )
-def test_fr_22_settings_that_were_experimental_are_found_in_parallelism(tmp_path: Path, name: str) -> None:
+def test_settings_that_were_experimental_are_found_in_parallelism(tmp_path: Path, name: str) -> None:
     (found,) = problems(tmp_path, f"[experimental]\n{name} = 2\n")
     assert found.startswith(
         f"FILE:2: experimental.{name}: gone in TorchTitan 0.3: it is in [parallelism] now"

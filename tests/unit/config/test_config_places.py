@@ -24,7 +24,7 @@ def write(folder: Path, text: str) -> Path:
 
 @pytest.mark.parametrize("section, key", FOLDERS)
 @pytest.mark.parametrize("path", ["/scratch/me", "../common", "a/../../b", "s3://bucket/run"])
-def test_fr_42_a_path_that_several_islands_would_write_is_refused(
+def test_a_path_that_several_islands_would_write_is_refused(
     tmp_path: Path, section: str, key: str, path: str
 ) -> None:
     file = write(tmp_path, f'[{section}]\n{key} = "{path}"\n')
@@ -36,7 +36,7 @@ def test_fr_42_a_path_that_several_islands_would_write_is_refused(
     assert load_config(file, ["--semi_sync.num_islands", "1"])
 
 
-def test_fr_42_a_path_inside_the_islands_folder_or_named_after_it_is_taken(tmp_path: Path) -> None:
+def test_a_path_inside_the_islands_folder_or_named_after_it_is_taken(tmp_path: Path) -> None:
     for path in ("checkpoint", "a/b", "a/../b", "/scratch/run/island-0/checkpoint"):
         file = write(tmp_path, f'[checkpoint]\nfolder = "{path}"\n[semi_sync]\nnum_islands = 2\n')
         assert load_config(file).config.checkpoint.folder == path
@@ -44,7 +44,7 @@ def test_fr_42_a_path_inside_the_islands_folder_or_named_after_it_is_taken(tmp_p
         load_config(file, ["--island.id", "1"])
 
 
-def test_fr_42_islands_may_each_have_a_place_of_their_own_elsewhere(tmp_path: Path) -> None:
+def test_islands_may_each_have_a_place_of_their_own_elsewhere(tmp_path: Path) -> None:
     tables = "[[islands]]\nid = {0}\n[islands.checkpoint]\nfolder = '/scratch/island-{1}/checkpoint'\n"
     assert load_config(write(tmp_path, tables.format(0, 0) + tables.format(1, 1)))
     with pytest.raises(ConfigError, match=r"island-1 in it .*\(island 1\)"):

@@ -228,7 +228,7 @@ fragment_update_alpha = 0.5
 """
 
 
-def test_fr_22_a_wrong_key_is_an_error_with_key_section_and_the_nearest_name(tmp_path: Path) -> None:
+def test_a_wrong_key_is_an_error_with_key_section_and_the_nearest_name(tmp_path: Path) -> None:
     file = tmp_path / "wrong.toml"
     file.write_text(WRONG)
     with pytest.raises(ConfigError) as caught:

@@ -10,12 +10,12 @@ import pytest
 from tests.helpers.schedules import Feed, Sample, Schedule, source
 from torchtitan_diloco.data.audit import Account, Report, audit
 from torchtitan_diloco.data.ledger import LEDGER, READING, Ledger, read_ledger, read_reading
-from torchtitan_diloco.exchange.memory import Boundary, Fate
+from torchtitan_diloco.exchange.memory import Boundary, Delivery
 from torchtitan_diloco.exchange.peer.messages import Confirm
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 
 
-def test_fr_52_nothing_is_lost_or_repeated_while_an_island_is_away(tmp_path: Path) -> None:
+def test_nothing_is_lost_or_repeated_while_an_island_is_away(tmp_path: Path) -> None:
     """Three shards, three islands; the third crashes after two slots and comes back five slots later."""
     holdings = [[source("a", 200, shards=3)] for _ in range(3)]
     run = Schedule(tmp_path, holdings, seed=1, slots=10, calm=True)
@@ -55,7 +55,7 @@ def test_fr_52_nothing_is_lost_or_repeated_while_an_island_is_away(tmp_path: Pat
     assert [row.consumed for row in survivors.epochs] == [row.consumed for row in report.epochs]
 
 
-def test_fr_16_a_run_goes_on_with_one_island_and_then_with_three(tmp_path: Path) -> None:
+def test_a_run_goes_on_with_one_island_and_then_with_three(tmp_path: Path) -> None:
     whole = [source("a", 60, shards=7), source("b", 20, shards=7, weight=0.5)]
     two = Schedule(tmp_path, [whole, whole], seed=2, slots=3, calm=True)
     two.run()
@@ -79,7 +79,7 @@ def test_fr_16_a_run_goes_on_with_one_island_and_then_with_three(tmp_path: Path)
     assert sum(row.lost for row in report.epochs) == 0
 
 
-def test_fr_16_where_shards_stay_another_number_of_islands_shares_out_all_of_them(tmp_path: Path) -> None:
+def test_where_shards_stay_another_number_of_islands_shares_out_all_of_them(tmp_path: Path) -> None:
     whole = [source("a", 60, shards=8), source("b", 20, shards=8, weight=0.5)]
     run = None
     for seed, islands in enumerate((2, 1, 3)):
@@ -136,14 +136,14 @@ def test_what_an_island_had_passed_over_in_a_slot_that_the_other_commits_without
 
     confirmed = False
 
-    def unheard(boundary: Boundary) -> Fate:
+    def unheard(boundary: Boundary) -> Delivery:
         nonlocal confirmed
         if (boundary.sender, boundary.slot) != (1, 1):
-            return Fate()
+            return Delivery()
         if isinstance(boundary.message, Confirm):
             confirmed = True
-            return Fate(delays=())
-        return Fate(crash=(1,), crash_first=True) if confirmed else Fate()
+            return Delivery(delays=())
+        return Delivery(crash=(1,), crash_first=True) if confirmed else Delivery()
 
     run.net.script = unheard
     run.run()
@@ -250,8 +250,8 @@ def test_an_older_checkpoint_that_an_island_alone_goes_on_from_is_what_counts(tm
 
 
 def test_a_crash_of_all_islands_loses_only_what_nobody_read_again(tmp_path: Path) -> None:
-    def script(boundary: Boundary) -> Fate:
-        return Fate(crash=(0, 1)) if boundary.number == 25 else Fate()
+    def script(boundary: Boundary) -> Delivery:
+        return Delivery(crash=(0, 1)) if boundary.number == 25 else Delivery()
 
     run = Schedule(tmp_path, [[source("a", 200, shards=4)]] * 2, seed=7, script=script, slots=9, calm=True)
     run.run()

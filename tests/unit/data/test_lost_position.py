@@ -15,7 +15,7 @@ from torchtitan_diloco.trainer import DiLoCoTrainer
 
 
 @pytest.mark.parametrize("method", ["diloco", "none"])
-def test_fr_15_no_sample_is_read_twice_though_the_position_is_lost(
+def test_no_sample_is_read_twice_though_the_position_is_lost(
     method: str, tokenizer_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "input.txt").write_text("\n\n".join(numbered_documents(100)))

@@ -18,7 +18,7 @@ from torchtitan_diloco.outer.data_assignment import (
     split,
     stream,
 )
-from torchtitan_diloco.outer.quorum import Header, call_roll
+from torchtitan_diloco.outer.quorum import Header, select_participants
 
 HOLDS = {"a": "0-63"}
 
@@ -95,7 +95,7 @@ def header(island: int, positions: dict[str, int], *, guest: bool = False, finit
 
 
 def test_of_two_islands_that_read_a_stream_the_member_counts() -> None:
-    roll = call_roll({
+    roll = select_participants({
         0: header(0, {"a/1": 3}, guest=True),
         1: header(1, {"a/1": 5, "a/2": 2}),
         2: header(2, {"a/3": 1}, finite=False),

@@ -19,12 +19,12 @@ def test_an_address_and_an_interface_are_taken() -> None:
     assert advertised("127.0.0.2", HERE) == "127.0.0.2"
 
 
-def test_fr_09_the_hosts_name_is_never_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_hosts_name_is_never_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "no-such-host.invalid")
     assert advertised("", HERE) == "127.0.0.1"
 
 
-def test_fr_09_a_name_that_does_not_resolve_is_refused_at_once() -> None:
+def test_a_name_that_does_not_resolve_is_refused_at_once() -> None:
     with pytest.raises(
         UserError, match=r"island\.advertise = no-such-host\.invalid: neither an interface .*lo.* nor a name"
     ):
@@ -32,7 +32,7 @@ def test_fr_09_a_name_that_does_not_resolve_is_refused_at_once() -> None:
 
 
 @pytest.mark.parametrize("setting", ["127.0.0.1", "localhost", "lo", "::1"])
-def test_fr_10_loopback_is_not_advertised_where_the_lighthouse_is_on_another_machine(setting: str) -> None:
+def test_loopback_is_not_advertised_where_the_lighthouse_is_on_another_machine(setting: str) -> None:
     with pytest.raises(
         UserError, match=r"island\.advertise = .*: peers on other machines would dial themselves"
     ):
@@ -40,12 +40,12 @@ def test_fr_10_loopback_is_not_advertised_where_the_lighthouse_is_on_another_mac
 
 
 @pytest.mark.parametrize("setting", ["^lo", "^lo,docker0", "eth0,eth1", "=ib0"])
-def test_fr_11_nccls_syntax_is_refused_with_a_hint(setting: str) -> None:
+def test_nccls_syntax_is_refused_with_a_hint(setting: str) -> None:
     with pytest.raises(UserError, match=r"NCCL's way to choose among interfaces; name one interface"):
         advertised(setting, HERE)
 
 
-def test_fr_11_a_name_that_resolves_to_a_loopback_address_is_not_advertised(
+def test_a_name_that_resolves_to_a_loopback_address_is_not_advertised(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As Debian's /etc/hosts has it for the machine's own name."""

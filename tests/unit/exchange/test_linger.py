@@ -8,7 +8,7 @@ import pytest
 from torchtitan_diloco.exchange.gloo import transport as gloo
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.semi_sync.sync import quorum
-from torchtitan_diloco.semi_sync.sync.quorum import Assembly
+from torchtitan_diloco.semi_sync.sync.quorum import Quorum
 
 SAID = "this island has finished; it waits, at most 0.3 s, for islands [1], which have not"
 
@@ -42,7 +42,7 @@ def test_gloo_says_once_whom_it_stays_for(
 def test_sync_says_whom_it_stays_for(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    alone = Assembly.__new__(Assembly)
+    alone = Quorum.__new__(Quorum)
     monkeypatch.setattr(alone, "_stay", lambda expected, limit_s: None, raising=False)
     alone._known, alone.members = {0}, {0: {}}
     alone.linger()

@@ -23,7 +23,7 @@ from torchtitan_diloco.exchange import deadline
 from torchtitan_diloco.exchange import heal as taking
 from torchtitan_diloco.exchange.gloo import control_plane, rendezvous
 from torchtitan_diloco.exchange.hub_client import http
-from torchtitan_diloco.hub.core.timeouts import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http import routes
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.net import chunks
@@ -76,7 +76,7 @@ def download(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
             source.join(1)
             download.join = partial(download.island.join, 1)
         else:
-            server = HubServer("127.0.0.1", 0, RUN, Rules(lease_s=60.0))
+            server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=60.0))
             stack.callback(server.in_thread().join)
             stack.callback(server.stop)
             link = TransportConfig(kind="hub", urls=[server.url], streams=1)

@@ -22,7 +22,14 @@ from torchtitan.protocols.model_spec import ModelSpec
 from tests.helpers import layouts, tiny
 from torchtitan_diloco import cli
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, Files, Seal, hashed, step_of, write_seal
+from torchtitan_diloco.checkpoint.commit_marker import (
+    SEAL,
+    CommitMarker,
+    Files,
+    hashed,
+    step_of,
+    write_marker,
+)
 from torchtitan_diloco.checkpoint.outer import write_outer
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -71,7 +78,9 @@ def seal(checkpoint: Path, files: Files = MappingProxyType({})) -> None:
     """The island's newest."""
     number = 1 + len([*checkpoint.parent.glob(f"*/{SEAL}")])
     states = ("model", "optimizer")
-    write_seal(checkpoint, Seal(step=step_of(checkpoint), number=number, files=dict(files), states=states))
+    write_marker(
+        checkpoint, CommitMarker(step=step_of(checkpoint), number=number, files=dict(files), states=states)
+    )
 
 
 def flip(file: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 from tests.helpers.hub_words import Talker, a_hub, a_run, commit, merge, terms_of
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.storage.store import FileStore
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.amendments import LR, SYNC_EVERY, Amendment
 from torchtitan_diloco.outer.quorum import Header
 
@@ -38,7 +38,7 @@ def test_the_hub_adopts_what_an_island_asks_for_and_counts_slots_by_it(tmp_path:
     # Slots 0 and 1 after 2 steps each, then one every 1000 of 4000 steps, and two at the end.
     slots = terms_of().clock().amended([AGREED]).slots
     assert slots == 2 + 3 + 2
-    with pytest.raises(Refusal, match=f"the run has {slots} slots, none of number {slots}"):
+    with pytest.raises(RequestError, match=f"the run has {slots} slots, none of number {slots}"):
         talkers[0].say(slots)
     for slot in range(1, 4):
         commit(hub, talkers, slot)
@@ -55,7 +55,7 @@ def test_an_island_may_join_with_the_old_or_the_new_value_but_not_with_other_set
     a_changed_run(hub)
     for island, every in ((2, 4), (3, 2000), (4, 9)):
         Talker(hub, island).enter(**{SYNC_EVERY: every})
-    with pytest.raises(Refusal, match=r"semi_sync.outer.momentum: 0.5 here, 0.9 in the run$"):
+    with pytest.raises(RequestError, match=r"semi_sync.outer.momentum: 0.5 here, 0.9 in the run$"):
         Talker(hub, 5).enter(**{SYNC_EVERY: 2000, "semi_sync.outer.momentum": 0.5})
 
 

@@ -17,7 +17,7 @@ from torchtitan_diloco.hub.core.coordinator import Rules
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.launcher import server as local
-from torchtitan_diloco.net.hub_messages import Record
+from torchtitan_diloco.net.hub_messages import SlotRecord
 
 SENTENCE = r"^syncer\.dir: cannot write .*: the disk is full; free some space or set syncer\.dir to a writable folder$"
 
@@ -36,7 +36,7 @@ def test_a_slot_that_cannot_be_written_down_is_told_in_one_sentence_and_so_is_th
     store = FileStore(tmp_path)
     fill(store)
     with pytest.raises(UserError, match=SENTENCE):
-        store.commit(Record(0, "failed", (0,)), [0])
+        store.commit(SlotRecord(0, "failed", (0,)), [0])
     store.close()
 
 

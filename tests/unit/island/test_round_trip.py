@@ -86,7 +86,7 @@ class TwoRanks(IslandGroup):
     def __init__(self, rank: int, other: Report) -> None:
         self.rank, self.size, self.other = rank, 2, other
 
-    def collect(self, value: Report) -> list[Report]:
+    def all_gather(self, value: Report) -> list[Report]:
         return [value, self.other] if self.rank == 0 else [self.other, value]
 
 

@@ -135,7 +135,7 @@ def test_a_step_of_a_finished_run_can_be_gone_back_to(tmp_path: Path) -> None:
 
 
 def test_a_continued_run_keeps_its_id_and_a_new_one_gets_its_own(tmp_path: Path) -> None:
-    def record(earlier: folder_module.Earlier | None) -> dict[str, object]:
+    def record(earlier: folder_module.PreviousRun | None) -> dict[str, object]:
         return run_record(name="n", config_text="", data=DataIdentity(), ranks=[1], earlier=earlier, now=0.0)
 
     folder = RunFolder(tmp_path / "run")

@@ -4,7 +4,7 @@ import pytest
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.launcher.rendezvous import meeting_place
+from torchtitan_diloco.launcher.rendezvous import rendezvous_of
 from torchtitan_diloco.net.reachability import await_lighthouse
 
 
@@ -19,14 +19,14 @@ def config(folder: str = "", spools: tuple[str, ...] = ()) -> RunConfig:
 
 @pytest.mark.parametrize("folder, spools", [("", ()), ("/a", ()), ("", ("/a",)), ("/a", ("/b",))])
 def test_a_local_run_over_a_spool_needs_one_folder_for_both_sides(folder, spools):
-    meeting = meeting_place(config(folder, spools))
+    meeting = rendezvous_of(config(folder, spools))
     assert meeting is not None
     with pytest.raises(UserError, match=r"transport\.dir and syncer\.spools"):
         meeting.check()
 
 
 def test_a_local_run_over_a_spool_starts_a_hub_and_no_lighthouse():
-    meeting = meeting_place(config("/a", ("/a",)))
+    meeting = rendezvous_of(config("/a", ("/a",)))
     assert meeting is not None
     meeting.check()
     assert (meeting.name, meeting.address) == ("hub", "")

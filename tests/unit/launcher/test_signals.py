@@ -11,7 +11,7 @@ import pytest
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.launcher.folder import DataIdentity
-from torchtitan_diloco.launcher.launch import Edges, Request, launch
+from torchtitan_diloco.launcher.launch import Dependencies, Request, launch
 from torchtitan_diloco.launcher.signals import StopRequests
 
 QUICKSTART = Path(__file__).parents[3] / "train_configs" / "quickstart.toml"
@@ -50,7 +50,7 @@ def stopped_launch(folder: Path, stop: StopRequests, prepare: Callable[[], objec
 
     request = Request(config=config, ranks={0: 1}, max_restarts=0, fresh=False)
     with pytest.raises(KeyboardInterrupt):
-        launch(request, Edges(command=never, prepare=prepared, stop=stop))
+        launch(request, Dependencies(command=never, prepare=prepared, stop=stop))
 
 
 def test_signals_close_to_one_another_are_one_request() -> None:

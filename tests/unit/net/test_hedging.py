@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hedging import Hedge
 
 LONG = 30.0
@@ -65,7 +65,7 @@ def test_when_all_that_were_asked_have_no_answer_that_is_said():
 
 def test_a_refusal_is_an_answer():
     def refuse(line: str) -> None:
-        raise Refusal("stranger", line)
+        raise RequestError("stranger", line)
 
-    with pytest.raises(Refusal, match=r"^a$"):
+    with pytest.raises(RequestError, match=r"^a$"):
         Hedge("abc", LONG).ask(refuse)

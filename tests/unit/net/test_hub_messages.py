@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from tests.helpers.hub_words import terms_of
-from torchtitan_diloco.net.hub_messages import Terms
+from torchtitan_diloco.net.hub_messages import RunSpec
 
 
 def test_terms_survive_json() -> None:
     terms = terms_of()
-    assert Terms.from_json(json.loads(json.dumps(terms.to_json()))) == terms
+    assert RunSpec.from_json(json.loads(json.dumps(terms.to_json()))) == terms
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_terms_survive_json() -> None:
 )
 def test_terms_that_no_hub_could_merge_by_are_refused(key: str, value: Any) -> None:
     with pytest.raises(ValueError, match=r"\w"):
-        Terms.from_json(terms_of(**{key: value}).to_json())
+        RunSpec.from_json(terms_of(**{key: value}).to_json())
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_terms_that_no_hub_could_merge_by_are_refused(key: str, value: Any) -> N
 )
 def test_malformed_terms_are_refused(changed: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"\w"):
-        Terms.from_json(terms_of().to_json() | changed)
+        RunSpec.from_json(terms_of().to_json() | changed)
 
 
 def test_differences_name_the_settings() -> None:

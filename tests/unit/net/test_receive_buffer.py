@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.helpers.hub_words import write
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
 
 NBYTES = 40
@@ -51,5 +51,5 @@ def test_a_chunk_that_lies_outside_is_refused_and_changes_nothing(start: int, si
 
 
 def test_more_than_the_memory_holds_is_refused() -> None:
-    with pytest.raises(Refusal, match="no memory for"):
+    with pytest.raises(RequestError, match="no memory for"):
         Upload(1 << 60)

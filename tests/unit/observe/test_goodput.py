@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from torchtitan_diloco.observe.goodput import Goodput, Happened, measure
+from torchtitan_diloco.observe.goodput import Goodput, InjectedFault, measure
 
 SYNC_EVERY, TOKENS = 2, 10
 
@@ -61,7 +61,7 @@ def test_a_killed_island_is_missed_from_the_fault_to_its_next_incarnations_first
     mine = trace(seconds(101, 104)) + trace(seconds(109, 110), "b", first=5)
     events = {0: trace(seconds(101, 110)), 1: mine}
     events[0] += [slot(n, 100.0 + 2 * n, 40 if n in (1, 2, 5) else 20) for n in range(1, 6)]
-    found = measure(events, [Happened(104.0, "kill", 1, 106.0)], 100.0, 110.0, 1, EVERY)
+    found = measure(events, [InjectedFault(104.0, "kill", 1, 106.0)], 100.0, 110.0, 1, EVERY)
     assert found.downtime_s == {"kill": 4.0}, "the fifth second is the step's own"
     assert found.committed == 160 and found.goodput == 0.8
     assert found.expected == pytest.approx(1 - 4 / 20)
@@ -72,12 +72,12 @@ def test_steps_that_are_made_again_from_an_own_checkpoint_are_lost(first: int, a
     mine = trace(seconds(101, 104)) + trace(seconds(106, 110), "b", first=first)
     events = {0: trace(seconds(101, 110)), 1: mine}
     events[0] += [slot(n, 100.0 + 2 * n, 40) for n in range(1, 6)]
-    found = measure(events, [Happened(104.0, "kill", 1, 105.0)], 100.0, 110.0, 1, EVERY)
+    found = measure(events, [InjectedFault(104.0, "kill", 1, 105.0)], 100.0, 110.0, 1, EVERY)
     assert found.undone_s == again and found.expected == pytest.approx(1 - (1 + again) / 20)
     assert measure(events, [], 100.0, 110.0, 1, EVERY).undone_s == 0.0, "without a fault"
 
 
-def undone(faults: list[Happened], overlap: int = 0, method: str = "diloco") -> Goodput:
+def undone(faults: list[InjectedFault], overlap: int = 0, method: str = "diloco") -> Goodput:
     """Island 1 makes three steps, takes island 0's state and goes on."""
     mine = [*trace(seconds(101, 103)), {"event": "heal", "t": 104.0}, *trace(seconds(105, 110), "b")]
     slots = [slot(n, 102.0 + 2 * n, 20 if n == 1 else 40) for n in range(5)]
@@ -89,7 +89,7 @@ def undone(faults: list[Happened], overlap: int = 0, method: str = "diloco") -> 
     )
 
 
-KILL = Happened(103.0, "kill", 1, 104.0)
+KILL = InjectedFault(103.0, "kill", 1, 104.0)
 
 
 def test_steps_after_an_islands_last_slot_are_lost_when_a_fault_has_it_take_anothers_state() -> None:
@@ -101,7 +101,7 @@ def test_steps_after_an_islands_last_slot_are_lost_when_a_fault_has_it_take_anot
 def test_what_an_island_gives_up_without_a_fault_is_not_put_down_to_one() -> None:
     found = undone([])
     assert (found.undone_s, found.expected) == (0.0, 1.0) and found.goodput == pytest.approx(0.9)
-    assert undone([Happened(103.0, "kill", 0, 104.0)]).undone_s == 0.0, "another's"
+    assert undone([InjectedFault(103.0, "kill", 0, 104.0)]).undone_s == 0.0, "another's"
 
 
 def test_steps_that_are_slots_of_their_own_are_not_lost() -> None:
@@ -119,14 +119,14 @@ def test_steps_made_while_a_delta_is_under_way_are_held_by_no_slot_with_faults_o
 def test_an_island_that_leaves_in_good_order_is_missed_only_once_it_has_left() -> None:
     mine = trace(seconds(101, 104)) + trace(seconds(108, 110), "b", first=5)
     events = {0: trace(seconds(101, 110)), 1: mine}
-    found = measure(events, [Happened(102.5, "walltime", 1, 103.0)], 100.0, 110.0, 1, EVERY)
+    found = measure(events, [InjectedFault(102.5, "walltime", 1, 103.0)], 100.0, 110.0, 1, EVERY)
     assert found.downtime_s == {"walltime": 3.0}
 
 
 @pytest.mark.parametrize("kind", ["freeze", "cut", "disk_full", "nan"])
 def test_of_other_faults_the_pauses_count_that_begin_before_they_are_over(kind: Any) -> None:
     events = {0: trace(seconds(101, 110)), 1: trace([101.0, 102.0, 103.0, 106.0, 107.0, 110.0])}
-    found = measure(events, [Happened(103.5, kind, 1, 105.5)], 100.0, 110.0, 1, EVERY)
+    found = measure(events, [InjectedFault(103.5, kind, 1, 105.5)], 100.0, 110.0, 1, EVERY)
     assert found.downtime_s == {kind: pytest.approx(1.5)}, (
         "106 less 103.5 less the step; 107 to 110 came after"
     )
@@ -134,7 +134,7 @@ def test_of_other_faults_the_pauses_count_that_begin_before_they_are_over(kind: 
 
 def test_an_island_that_has_not_come_back_is_missed_to_the_end() -> None:
     events = {0: trace(seconds(101, 110)), 1: trace(seconds(101, 104))}
-    found = measure(events, [Happened(104.0, "kill", 1, 105.0)], 100.0, 110.0, 1, EVERY)
+    found = measure(events, [InjectedFault(104.0, "kill", 1, 105.0)], 100.0, 110.0, 1, EVERY)
     assert found.downtime_s == {"kill": 5.0}
 
 
@@ -143,9 +143,9 @@ def test_the_pause_of_an_unharmed_island_is_told_and_a_harmed_ones_is_not() -> N
         0: trace([*seconds(101, 104), 107.5, *seconds(108, 110)]),
         1: trace([*seconds(101, 103), *seconds(109, 110)]),
     }
-    faults = [Happened(103.5, "freeze", 1, 107.0)]
+    faults = [InjectedFault(103.5, "freeze", 1, 107.0)]
     assert measure(events, faults, 100.0, 110.0, 1, EVERY).gap_s == {"freeze": 3.5}
-    both = [*faults, Happened(104.0, "freeze", 0, 107.0)]
+    both = [*faults, InjectedFault(104.0, "freeze", 0, 107.0)]
     assert measure(events, both, 100.0, 110.0, 1, EVERY).gap_s == {"freeze": 1.0}, "of its steps before"
 
 
@@ -174,7 +174,7 @@ def test_a_loss_that_is_no_number_is_a_problem_where_none_was_planted(loss: Any)
     assert measure(events, [], 100.0, 110.0, 1, EVERY).problems == [
         "island 1: 1 losses are no numbers, the first at step 1"
     ]
-    planted = [Happened(102.5, "nan", 1, 103.0)]
+    planted = [InjectedFault(102.5, "nan", 1, 103.0)]
     assert measure(events, planted, 100.0, 110.0, 1, EVERY).problems == []
 
 

@@ -32,7 +32,7 @@ def touch(folder: Path, at: int) -> None:
 
 
 @pytest.mark.usefixtures("blocked")
-def test_fr_66_touching_dump_writes_the_stacks_of_all_threads_of_each_rank(tmp_path: Path) -> None:
+def test_touching_dump_writes_the_stacks_of_all_threads_of_each_rank(tmp_path: Path) -> None:
     ranks = [StackWriter(tmp_path, rank) for rank in range(2)]
     assert not any(rank.look() for rank in ranks)
     touch(tmp_path, 1000)
@@ -51,7 +51,7 @@ def test_fr_66_touching_dump_writes_the_stacks_of_all_threads_of_each_rank(tmp_p
     assert (tmp_path / "logs" / "stacks-rank-0.txt").read_text().count("====") == 2
 
 
-def test_fr_66_what_was_asked_before_this_start_is_not_answered(tmp_path: Path) -> None:
+def test_what_was_asked_before_this_start_is_not_answered(tmp_path: Path) -> None:
     touch(tmp_path, 1000)
     writer = StackWriter(tmp_path, 0)
     assert not writer.look()
@@ -59,7 +59,7 @@ def test_fr_66_what_was_asked_before_this_start_is_not_answered(tmp_path: Path) 
     assert writer.look()
 
 
-def test_fr_66_a_full_disk_does_not_end_the_looking(tmp_path: Path) -> None:
+def test_a_full_disk_does_not_end_the_looking(tmp_path: Path) -> None:
     (tmp_path / "logs").write_text("in the way of the folder")
     writer = StackWriter(tmp_path, 0, look_s=0.01)
     writer.start()

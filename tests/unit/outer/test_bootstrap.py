@@ -2,7 +2,7 @@
 
 import pytest
 
-from torchtitan_diloco.outer.bootstrap import awaited, least, may_found
+from torchtitan_diloco.outer.bootstrap import awaited, least, may_bootstrap
 
 
 @pytest.mark.parametrize(
@@ -14,8 +14,8 @@ def test_all_found_at_once_and_fewer_only_where_the_rule_lets_them_when_patience
 ):
     assert least(rule, islands) == fewest
     for present in range(1, islands + 1):
-        assert may_found(rule, islands, present, overdue=False) == (present == islands)
-        assert may_found(rule, islands, present, overdue=True) == (present >= fewest)
+        assert may_bootstrap(rule, islands, present, overdue=False) == (present == islands)
+        assert may_bootstrap(rule, islands, present, overdue=True) == (present >= fewest)
 
 
 def test_who_is_waited_for_is_said_with_when_fewer_will_do():

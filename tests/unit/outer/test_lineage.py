@@ -3,7 +3,7 @@
 import torch
 
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.lineage import KEPT, MARK, has_more, have_parted, outranks
+from torchtitan_diloco.outer.lineage import KEPT, MARK, has_more, have_diverged, takes_precedence
 from torchtitan_diloco.outer.merge.mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState, combine
@@ -38,7 +38,7 @@ def test_a_state_that_the_other_goes_on_from_has_not_parted_from_it():
     old = go_on(founded(2), 9)
     new = branch(old, 7)
     for one, other in ((old, new), (new, old), (old, old), (founded(2), new)):
-        assert not have_parted(one.describe(), other.describe())
+        assert not have_diverged(one.describe(), other.describe())
 
 
 def test_histories_that_commit_the_same_slots_apart_have_parted_whatever_their_anchors():
@@ -46,13 +46,13 @@ def test_histories_that_commit_the_same_slots_apart_have_parted_whatever_their_a
     a, b = branch(common, 100), branch(common, 101, islands=(1,))
     assert torch.equal(branch(common, 100, islands=(1,)).states[0].anchor, a.states[0].anchor)
     for one, other in ((a, b), (b, a), (branch(common, 1), branch(common, 1, islands=(1,)))):
-        assert have_parted(one.describe(), other.describe())
+        assert have_diverged(one.describe(), other.describe())
 
 
 def test_the_history_with_more_committed_tokens_is_the_run_s_though_the_other_has_more_slots():
     common = go_on(founded(), 5)
     a, b = branch(common, 3, tokens=20), branch(common, 4, tokens=10, islands=(1,))
-    assert outranks(a.describe(), b.describe()) and not outranks(b.describe(), a.describe())
+    assert takes_precedence(a.describe(), b.describe()) and not takes_precedence(b.describe(), a.describe())
     assert has_more(a.describe(), b.describe()) and not has_more(a.describe(), a.describe())
     for mine, theirs in ((a, b), (b, a)):
         chosen = combine(mine.describe(), theirs.describe())
@@ -63,7 +63,7 @@ def test_the_history_with_more_committed_tokens_is_the_run_s_though_the_other_ha
 def test_of_equally_long_histories_everybody_picks_the_same():
     common = go_on(founded(), 5)
     a, b = branch(common, 3, islands=(0,)), branch(common, 3, islands=(1,))
-    assert outranks(a.describe(), b.describe()) != outranks(b.describe(), a.describe())
+    assert takes_precedence(a.describe(), b.describe()) != takes_precedence(b.describe(), a.describe())
     chosen = [combine(x.describe(), y.describe())["fragments"] for x, y in ((a, b), (b, a))]
     assert chosen[0] == chosen[1]
 
@@ -81,7 +81,7 @@ def test_what_is_too_long_ago_to_compare_counts_as_parted_and_the_trail_stays_sh
     old = go_on(founded(), 3)
     for slots, forgotten in ((KEPT - 1, False), (KEPT, True)):
         new = branch(old, slots)
-        assert have_parted(old.describe(), new.describe()) == forgotten
+        assert have_diverged(old.describe(), new.describe()) == forgotten
         assert len(new.states[0].trail) <= KEPT * MARK
 
 
@@ -93,6 +93,6 @@ def test_states_of_earlier_versions_without_a_trail_are_read_and_compared_by_the
     again = founded()
     again.restore(described, state.tensors())
     assert again.states[0].trail == ""
-    assert not have_parted(described, state.describe())
-    assert have_parted(described, branch(state, 1).describe()) is False
-    assert have_parted(described, branch(go_on(founded(), 2), 1, islands=(1,)).describe())
+    assert not have_diverged(described, state.describe())
+    assert have_diverged(described, branch(state, 1).describe()) is False
+    assert have_diverged(described, branch(go_on(founded(), 2), 1, islands=(1,)).describe())

@@ -17,7 +17,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync.data_assignment import DataShare
+from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
 
 
 def test_an_island_that_only_missed_failed_slots_goes_on_where_it_was_reading(tmp_path: Path) -> None:
@@ -25,7 +25,7 @@ def test_an_island_that_only_missed_failed_slots_goes_on_where_it_was_reading(tm
     fragments = whole_model([TensorSpec("w", (2,), torch.float32)])
     outer = OuterState.found(fragments, OuterSGD(1.0, 0.0, False), [torch.zeros(2)])
     feed, ledger = Feed([source("a", 20, shards=1)], 4, 0), Ledger(tmp_path, 0)
-    share = DataShare(feed, ledger, IslandGroup(), 0)
+    share = DataAssignment(feed, ledger, IslandGroup(), 0)
     share.enter(outer, (0,), healed=False)
     feed.next_batch()
     share.stepped(outer)

@@ -17,7 +17,7 @@ from tests.helpers.methods import method_of
 from torchtitan_diloco.checkpoint.outer import read_outer, write_outer
 from torchtitan_diloco.config.schema.diloco import MergeConfig, OuterConfig, SemiSyncConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.exchange.memory import Boundary, Fate, MemoryNet
+from torchtitan_diloco.exchange.memory import Boundary, Delivery, MemoryNet
 from torchtitan_diloco.exchange.peer.messages import Announce
 from torchtitan_diloco.outer.kernels.tiles import PIECE
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
@@ -45,7 +45,7 @@ def train(
     steps: range,
     move: Move,
     *,
-    script: Callable[[Boundary], Fate] | None = None,
+    script: Callable[[Boundary], Delivery] | None = None,
     end: int = 1000,
 ) -> list[DiLoCo]:
     """One island per model through ``steps``."""
@@ -70,7 +70,7 @@ def go_on(island: int, model: nn.Module, method: DiLoCo, steps: range, move: Mov
         method.after_inner_step(step, 10)
 
 
-def test_fr_31_the_anchor_of_bfloat16_parameters_follows_the_float32_reference(tmp_path):
+def test_the_anchor_of_bfloat16_parameters_follows_the_float32_reference(tmp_path):
     """A norm weight of 1.0, of which one island in four leaves by one ulp a window: 1e-3 in the mean, below bfloat16's."""
     config = SemiSyncConfig(sync_every=1, num_islands=4, merge=MergeConfig(weight="equal"))
     models = [Bare({"norm": torch.ones(16, dtype=torch.bfloat16)}) for _ in range(4)]
@@ -94,7 +94,7 @@ def test_fr_31_the_anchor_of_bfloat16_parameters_follows_the_float32_reference(t
         assert torch.equal(model.norm, state.anchor.bfloat16())
 
 
-def test_fr_31_the_float32_anchor_survives_save_and_resume_bit_for_bit(tmp_path):
+def test_the_float32_anchor_survives_save_and_resume_bit_for_bit(tmp_path):
     config = SemiSyncConfig(sync_every=1)
     drift = lambda island, step, model: model.norm.sub_(ULP * (step % 2))
     straight, stopped, resumed = (Bare({"norm": torch.ones(16, dtype=torch.bfloat16)}) for _ in range(3))
@@ -125,7 +125,7 @@ def test_fr_31_the_float32_anchor_survives_save_and_resume_bit_for_bit(tmp_path)
     [[6, 6, 6], [20, 3], [1000, 1, 1, 7], [1, 2, 3, 50], [2 * PIECE + 1, 9]],
     ids=lambda s: "-".join(map(str, s)),
 )
-def test_fr_34_all_parameters_are_equal_after_a_round_whatever_their_sizes(sizes, fragments, tmp_path):
+def test_all_parameters_are_equal_after_a_round_whatever_their_sizes(sizes, fragments, tmp_path):
     """Nothing is packed into buckets of a capacity, from which tensors could fall out, nor left behind by piecewise work."""
     config = SemiSyncConfig(sync_every=3, fragments=fragments, num_islands=2)
     models = [Bare({f"p{i}": torch.zeros(size) for i, size in enumerate(sizes)}) for _ in range(2)]
@@ -145,7 +145,7 @@ def test_fr_34_all_parameters_are_equal_after_a_round_whatever_their_sizes(sizes
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("drops", [False, True])
-def test_fr_61_the_mean_of_1_and_3_is_2_also_when_a_third_island_has_dropped(drops, dtype, tmp_path):
+def test_the_mean_of_1_and_3_is_2_also_when_a_third_island_has_dropped(drops, dtype, tmp_path):
     """Local SGD: the divisor is the number of those who took part. The third held 100."""
     values = [1.0, 3.0, 100.0] if drops else [1.0, 3.0]
     config = SemiSyncConfig(
@@ -153,9 +153,9 @@ def test_fr_61_the_mean_of_1_and_3_is_2_also_when_a_third_island_has_dropped(dro
     )
     models = [Bare({"w": torch.zeros(5, dtype=dtype)}) for _ in values]
 
-    def lose_the_third(boundary: Boundary) -> Fate:
+    def lose_the_third(boundary: Boundary) -> Delivery:
         leaves = boundary.sender == 2 and boundary.kind == "message"
-        return Fate(crash=(2,), crash_first=True) if leaves else Fate()
+        return Delivery(crash=(2,), crash_first=True) if leaves else Delivery()
 
     def move(island: int, step: int, model: nn.Module) -> None:
         model.w.fill_(values[island])
@@ -182,17 +182,17 @@ def test_fr_61_the_mean_of_1_and_3_is_2_also_when_a_third_island_has_dropped(dro
         assert torch.equal(models[island].w, torch.full((5,), 2.0, dtype=dtype))
 
 
-def test_fr_32_an_island_that_dies_after_sending_comes_back_to_the_same_fragments(tmp_path):
+def test_an_island_that_dies_after_sending_comes_back_to_the_same_fragments(tmp_path):
     """Two fragments, tau 1: island 1 dies on announcing slot 1, restarts, and takes part again; as the reference."""
     case, plan = Case(fragments=2, overlap=1), Plan(4, 21)
     dead: list[int] = []
 
-    def kill(boundary: Boundary) -> Fate:
+    def kill(boundary: Boundary) -> Delivery:
         announces = isinstance(boundary.message, Announce) and boundary.slot == 1
         if announces and boundary.sender == 1 and not dead:
             dead.append(1)
-            return Fate(crash=(1,), crash_first=True)
-        return Fate()
+            return Delivery(crash=(1,), crash_first=True)
+        return Delivery()
 
     turns = Turns(MemoryNet(kill))
 
@@ -251,7 +251,7 @@ def read_founding(folder: Path, sends: dict) -> list[np.ndarray]:
     return [flatten({name: founding[name] for name in parts[f]}) for f in sorted(parts)]
 
 
-def test_fr_32_any_number_of_fragments_up_to_h_and_any_overlap_below_h_runs(tmp_path):
+def test_any_number_of_fragments_up_to_h_and_any_overlap_below_h_runs(tmp_path):
     for h in range(1, 5):
         for fragments in range(1, h + 1):
             for overlap in range(h):
@@ -279,13 +279,13 @@ def test_fr_32_any_number_of_fragments_up_to_h_and_any_overlap_below_h_runs(tmp_
         ([["p0", "p1"], ["p1", "p2"]], r"semi_sync.module_fqns_per_fragment: p1 is in fragments \[0, 1\]"),
     ],
 )
-def test_fr_32_fragments_that_overlap_or_miss_a_parameter_are_refused(lists, message, tmp_path):
+def test_fragments_that_overlap_or_miss_a_parameter_are_refused(lists, message, tmp_path):
     model = Bare({f"p{i}": torch.zeros(3) for i in range(3)})
     with pytest.raises(UserError, match=message):
         method_of(model, SemiSyncConfig(module_fqns_per_fragment=lists), tmp_path, MemoryNet)
 
 
-def test_fr_35_slots_that_fail_for_ever_end_the_island_with_the_reason(tmp_path):
+def test_slots_that_fail_for_ever_end_the_island_with_the_reason(tmp_path):
     """Counted in a row: one that commits in between, and one without a step to merge, count for nothing."""
     config = SemiSyncConfig(sync_every=1, num_islands=1, max_failed_slots=3)
     bad = {2, 3, 5, 6, 7, 8}
@@ -302,7 +302,7 @@ def test_fr_35_slots_that_fail_for_ever_end_the_island_with_the_reason(tmp_path)
     assert found == {0: True, 1: False, 2: False, 3: True, 4: False, 5: False, 6: False}
 
 
-def test_fr_35_without_a_limit_they_may_fail_for_as_long_as_they_like(tmp_path):
+def test_without_a_limit_they_may_fail_for_as_long_as_they_like(tmp_path):
     config = SemiSyncConfig(sync_every=1, num_islands=1, max_failed_slots=0)
     move = lambda island, step, model: [p.fill_(torch.nan) for p in model.parameters()]
     train(tmp_path, [Bare({"p": torch.zeros(3)})], config, range(1, 51), move)

@@ -8,7 +8,7 @@ import torch
 
 from tests.helpers import event_schema
 from tests.helpers.histories import BOTH, Learner, go_on, network, sides_of_a_fork, together
-from torchtitan_diloco.checkpoint.commit_marker import Seal, write_seal
+from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import UserError
@@ -83,7 +83,7 @@ def test_b_goes_on_from_slot_900_while_a_which_was_further_is_away(
 @pytest.mark.parametrize("fragments", [1, 2])
 @pytest.mark.parametrize("apart", [(3, 3), (3, 5), (5, 3)], ids=str)
 @pytest.mark.parametrize("tokens", [(10, 30), (30, 10), (10, 10)], ids=str)
-def test_fr_37_after_a_partition_the_history_with_more_tokens_goes_on_and_the_other_is_kept(
+def test_after_a_partition_the_history_with_more_tokens_goes_on_and_the_other_is_kept(
     tokens: tuple[int, int], apart: tuple[int, int], fragments: int, tmp_path: Path
 ) -> None:
     """Both sides commit by themselves, each for so many slots, and then reach one another again."""
@@ -115,7 +115,7 @@ def test_fr_37_after_a_partition_the_history_with_more_tokens_goes_on_and_the_ot
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
-def test_fr_37_an_island_that_was_cut_off_and_got_further_alone_comes_down_to_the_others_slot(
+def test_an_island_that_was_cut_off_and_got_further_alone_comes_down_to_the_others_slot(
     fragments: int, tmp_path: Path
 ) -> None:
     """They have fewer slots but more tokens, and could not get past slots that it has behind it."""
@@ -237,7 +237,7 @@ def test_the_newest_checkpoint_of_the_lost_history_is_kept_with_it_and_survives_
         folder.mkdir(parents=True)
         (folder / "__0_0.distcp").write_text(f"weights of {step}")
         if whole:
-            write_seal(folder, Seal(step=step, number=step, files={}, states=("optimizer",)))
+            write_marker(folder, CommitMarker(step=step, number=step, files={}, states=("optimizer",)))
     a.join()
     b.join()
     (kept,) = b.forks()

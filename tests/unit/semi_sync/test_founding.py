@@ -65,7 +65,7 @@ def values(method: DiLoCo) -> list[float]:
 
 @pytest.mark.parametrize("first", ["resumed", "fresh"])
 @pytest.mark.parametrize("resumed", [0, 1], ids=["A-is-0", "A-is-1"])
-def test_fr_06_a_resumed_island_wins_over_a_fresh_one_whoever_comes_first(
+def test_a_resumed_island_wins_over_a_fresh_one_whoever_comes_first(
     resumed: int, first: str, tmp_path: Path
 ) -> None:
     net = MemoryNet(patience_s=10_000.0)
@@ -81,7 +81,7 @@ def test_fr_06_a_resumed_island_wins_over_a_fresh_one_whoever_comes_first(
 
 
 @pytest.mark.parametrize("further", [0, 1])
-def test_fr_06_of_two_resumed_islands_the_one_that_is_further_wins(further: int, tmp_path: Path) -> None:
+def test_of_two_resumed_islands_the_one_that_is_further_wins(further: int, tmp_path: Path) -> None:
     """One at step 500 and one at 900, each on its own disk."""
     net = MemoryNet(patience_s=10_000.0)
     b = with_history(further, tmp_path, net, 9.0, slots=225)

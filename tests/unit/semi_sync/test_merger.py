@@ -9,7 +9,7 @@ from torchtitan_diloco.outer.fragments import TensorSpec, balanced
 from torchtitan_diloco.outer.kernels.flat_view import Flat
 from torchtitan_diloco.outer.merge.mean import Contribution
 from torchtitan_diloco.outer.merge.slices import Division
-from torchtitan_diloco.semi_sync.compression import Wire
+from torchtitan_diloco.semi_sync.compression import Compressor
 
 ISLANDS = 5
 FRAGMENTS = balanced([TensorSpec("w", (500,), torch.float32), TensorSpec("b", (500,), torch.float32)], 2)
@@ -17,15 +17,15 @@ SIZE = FRAGMENTS[0].numel
 LOSSY = CodecConfig(wire="int4", block=10, error_feedback=True)
 
 
-def wires(codec: CodecConfig = LOSSY, islands: int = ISLANDS) -> list[Wire]:
-    return [Wire(codec, MergeConfig(), FRAGMENTS, "run", i, islands) for i in range(islands)]
+def wires(codec: CodecConfig = LOSSY, islands: int = ISLANDS) -> list[Compressor]:
+    return [Compressor(codec, MergeConfig(), FRAGMENTS, "run", i, islands) for i in range(islands)]
 
 
 def delta(slot: int, island: int) -> torch.Tensor:
     return torch.randn(SIZE, generator=torch.Generator().manual_seed(100 * slot + island))
 
 
-def contributions(islands: list[Wire], slot: int, fragment: int = 0) -> list[Contribution]:
+def contributions(islands: list[Compressor], slot: int, fragment: int = 0) -> list[Contribution]:
     """What the islands send; the slot counts for their first residuals."""
     sent = []
     for i, wire in enumerate(islands):
@@ -35,7 +35,7 @@ def contributions(islands: list[Wire], slot: int, fragment: int = 0) -> list[Con
 
 
 def merge(
-    islands: list[Wire], slot: int, owners: tuple[int, ...] = (0, 1, 2, 3, 4), committed: bool = True,
+    islands: list[Compressor], slot: int, owners: tuple[int, ...] = (0, 1, 2, 3, 4), committed: bool = True,
     settle: bool = True,
 ) -> tuple[torch.Tensor, torch.Tensor, list[float]]:  # fmt: skip
     """A slot through its owners: what everybody takes, the exact merge, the weights."""
@@ -55,7 +55,7 @@ def merge(
     return merged, exact, shares
 
 
-def residual(islands: list[Wire]) -> torch.Tensor:
+def residual(islands: list[Compressor]) -> torch.Tensor:
     """All owners' residuals, where they belong; 0 where nobody has one."""
     total = torch.zeros(SIZE)
     for wire in islands:

@@ -34,7 +34,7 @@ class Slow(TurnsTransport):
             self._hand_over()
 
 
-def test_fr_57_and_fr_07_a_slow_island_is_waited_for_longer_than_any_time_out(tmp_path: Path) -> None:
+def test_a_slow_island_is_waited_for_longer_than_any_time_out(tmp_path: Path) -> None:
     turns = Turns(MemoryNet())
     islands = [
         Pacer(i, turns, tmp_path, CONFIG, steps=STEPS, transport=transport)
@@ -59,7 +59,7 @@ def test_fr_57_and_fr_07_a_slow_island_is_waited_for_longer_than_any_time_out(tm
 @pytest.mark.parametrize(
     "weight, shares", [("tokens", [5 / 6, 1 / 6]), ("steps", [5 / 6, 1 / 6]), ("equal", [1 / 2, 1 / 2])]
 )
-def test_fr_57_an_island_five_times_slower_may_make_a_fifth_of_the_steps_and_weighs_as_set(
+def test_an_island_five_times_slower_may_make_a_fifth_of_the_steps_and_weighs_as_set(
     tmp_path: Path, weight: Literal["tokens", "steps", "equal"], shares: list[float]
 ) -> None:
     turns = Turns(MemoryNet())

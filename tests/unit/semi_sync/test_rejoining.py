@@ -26,7 +26,7 @@ def lost(learner: Learner) -> None:
     learner.turns.net.run(5.0)
 
 
-def test_fr_12_without_checkpoints_an_island_that_was_killed_takes_the_others_state(
+def test_without_checkpoints_an_island_that_was_killed_takes_the_others_state(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Nothing of it is on any disk: it comes back as a fresh one, with other weights."""
@@ -50,7 +50,7 @@ def test_fr_12_without_checkpoints_an_island_that_was_killed_takes_the_others_st
 
 
 @pytest.mark.parametrize("fragments", [1, 2])
-def test_fr_33_a_heal_takes_weights_anchor_momentum_and_counters_and_the_next_round_is_the_source_s(
+def test_a_heal_takes_weights_anchor_momentum_and_counters_and_the_next_round_is_the_source_s(
     fragments: int, tmp_path: Path
 ) -> None:
     turns = network()
@@ -79,7 +79,7 @@ def test_fr_33_a_heal_takes_weights_anchor_momentum_and_counters_and_the_next_ro
     assert torch.equal(parameters(c), parameters(a)) or fragments > 1
 
 
-def test_fr_54_an_island_that_comes_within_a_window_contributes_its_own_steps_weighted_by_its_tokens(
+def test_an_island_that_comes_within_a_window_contributes_its_own_steps_weighted_by_its_tokens(
     tmp_path: Path,
 ) -> None:
     """H = 8, and B comes when A is at step 3, with other weights: never A's steps a second time, never its own start."""
@@ -107,7 +107,7 @@ def test_fr_54_an_island_that_comes_within_a_window_contributes_its_own_steps_we
 
 @pytest.mark.parametrize("fragments", [1, 2])
 @pytest.mark.parametrize("poisoned", BOTH)
-def test_fr_26_a_nan_of_one_island_reaches_no_other_and_all_decide_alike(
+def test_a_nan_of_one_island_reaches_no_other_and_all_decide_alike(
     poisoned: int, fragments: int, tmp_path: Path
 ) -> None:
     """H = 4; island B's weights are NaN after its step 6. Its contribution is dropped, and it goes on from the anchor."""

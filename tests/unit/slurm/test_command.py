@@ -71,7 +71,7 @@ def test_a_chain_is_so_many_jobs_of_one_name(slurm: Call) -> None:
     assert Path("outputs/run/island-0/logs").is_dir()
 
 
-def test_fr_41_an_island_that_has_jobs_gets_more_only_when_that_is_meant(slurm: Call) -> None:
+def test_an_island_that_has_jobs_gets_more_only_when_that_is_meant(slurm: Call) -> None:
     queue("7 run 0 RUNNING", "8 run 0 PENDING", "9 run 1 PENDING")
     arguments = ("submit", "--site", "leonardo", "run.toml", "--slurm.account", "mine")
     code, _, said = slurm(*arguments)

@@ -66,7 +66,7 @@ def test_a_wrong_configuration_ends_the_chain_before_anything_starts(job: FakeSl
     assert job.calls("srun") == [] and job.calls("scancel") == ["40124"]
 
 
-def test_fr_10_no_node_is_taken_for_a_world_of_its_own(job: FakeSlurm) -> None:
+def test_no_node_is_taken_for_a_world_of_its_own(job: FakeSlurm) -> None:
     code, said = job.run(HOSTS="")
     assert code == 2 and "scontrol names no node" in said
     code, said = job.run(HOSTS="n9")
@@ -80,7 +80,7 @@ def test_fr_10_no_node_is_taken_for_a_world_of_its_own(job: FakeSlurm) -> None:
     assert "localhost" not in SCRIPT.read_text()
 
 
-def test_fr_24_a_port_that_another_job_has_taken_is_left_to_it(job: FakeSlurm) -> None:
+def test_a_port_that_another_job_has_taken_is_left_to_it(job: FakeSlurm) -> None:
     with contextlib.ExitStack() as stack:
         for number in range(40000, 41000):
             with contextlib.suppress(OSError):
@@ -112,7 +112,7 @@ def test_the_islands_own_word_decides(
     assert (file.read_text() if file.exists() else None) == stop
 
 
-def test_fr_20_jobs_without_progress_are_given_up_and_later_ones_do_not_start(job: FakeSlurm) -> None:
+def test_jobs_without_progress_are_given_up_and_later_ones_do_not_start(job: FakeSlurm) -> None:
     assert [job.run(rank="exit 1")[0] for _ in range(2)] == [1, 1]
     assert job.run(rank="saved 5; exit 1")[0] == 1  # that was some
     assert [job.run(rank="exit 1")[0] for _ in range(2)] == [1, 1]
@@ -275,7 +275,7 @@ def test_a_broken_node_ends_the_job_and_the_next_one_leaves_it_out(job: FakeSlur
     assert not any("ExcNodeList" in call for call in job.calls("scontrol"))
 
 
-def test_fr_41_who_is_refused_leaves_the_others_chain_alone(job: FakeSlurm) -> None:
+def test_who_is_refused_leaves_the_others_chain_alone(job: FakeSlurm) -> None:
     lease = 'sleep 1.1; printf \'{\\n "incarnation": "other",\\n}\\n\' >$FOLDER/lease.json; exit 1'
     for _ in range(4):
         code, said = job.run(rank=lease)
@@ -306,7 +306,7 @@ def test_what_slurm_has_given_up_is_told_to_the_trainer(
 
 
 @pytest.mark.parametrize("to", ["batch", "batch, before the rank listens", "torchrun", "rank"])
-def test_fr_01_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: str) -> None:
+def test_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: str) -> None:
     """torchrun does not pass it on, and is deaf to it here: what is sent there is lost, and costs nothing."""
     late = "early" if to.endswith("listens") else "ready"
     process = job.start(rank=f'touch "$FOLDER/early"; {"sleep 1; " if late == "early" else ""}{LISTENS}')
@@ -342,7 +342,7 @@ def test_fr_01_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: st
         ([signal.SIGTERM, signal.SIGUSR1], True, 1),
     ],
 )
-def test_fr_19_a_job_requeues_itself_exactly_once(
+def test_a_job_requeues_itself_exactly_once(
     job: FakeSlurm, signals: list[signal.Signals], at_the_limit: bool, requeued: int
 ) -> None:
     end = time.time() + (20 if at_the_limit else 5000)

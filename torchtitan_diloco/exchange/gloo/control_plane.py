@@ -29,7 +29,7 @@ from starlette.routing import Route
 from torchtitan_diloco.exchange.peer.messages import Message, from_json, to_json
 from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.chunks import Chunks, Unreachable
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hedging import LINES
 from torchtitan_diloco.net.http_body import chunk_of
 from torchtitan_diloco.net.http_client import CHECKSUM, AcyclicClient, as_header
@@ -207,7 +207,7 @@ class ControlServer:
         self.last_served = time.monotonic()
         try:
             return chunk_of(request, tensor.view(torch.uint8))
-        except Refusal as refusal:
+        except RequestError as refusal:
             return JSONResponse({"error": str(refusal)}, status_code=400)
 
 

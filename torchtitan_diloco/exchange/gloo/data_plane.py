@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 
 from torchtitan_diloco.exchange.gloo.process_group import make_group_class
-from torchtitan_diloco.exchange.peer.effects import Bulk
+from torchtitan_diloco.exchange.peer.effects import Transfer
 from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.listening import bind
@@ -92,7 +92,7 @@ def _watched(move: Callable[[], None], groups: list[Any]) -> None:
     moved.result()
 
 
-class GlooBulk:
+class GlooDataPlane:
     """Lets the members of an attempt send each of the others a part: of an all-gather, or slices and what becomes of them.
 
     By messages from each to each: gloo's own all-gather sends as much, but copies everything twice more.
@@ -130,7 +130,7 @@ class GlooBulk:
         self._under_way: dict[tuple[int, str], list[Any]] = {}  # the groups of attempts that a thread is in
         self._store, self.address = serve_store(host, 0, self._timeout)
 
-    def exchange(self, me: Member, bulk: Bulk, store: str) -> dict[int, torch.Tensor]:
+    def exchange(self, me: Member, bulk: Transfer, store: str) -> dict[int, torch.Tensor]:
         """What every member sends this island, by island.
 
         store: where the lowest member serves it. Blocks; raises RuntimeError when it fails.
@@ -158,7 +158,7 @@ class GlooBulk:
                 self._kept[bulk.fragment] = (*bulk.attempt, groups)
         return {m.island: part for m, part in zip(bulk.members, parts, strict=True)}
 
-    def _begin(self, me: Member, bulk: Bulk, store: str) -> list[Any]:
+    def _begin(self, me: Member, bulk: Transfer, store: str) -> list[Any]:
         """The groups for a stage of an attempt."""
         lane, (slot, epoch) = bulk.fragment, bulk.attempt
         if bulk.stage == "merged":
@@ -173,7 +173,7 @@ class GlooBulk:
             return kept[2]
         return self._configured(f"{store}/{epoch}/slot-{slot}", me, bulk)
 
-    def _configured(self, prefix: str, me: Member, bulk: Bulk) -> list[Any]:
+    def _configured(self, prefix: str, me: Member, bulk: Transfer) -> list[Any]:
         """New groups, made side by side: one after another, each would cost a long link ten round trips more."""
         groups = [self._group_class(timeout=self._timeout) for _ in range(self._streams)]
         self._under_way[bulk.attempt] = groups
@@ -205,7 +205,7 @@ class GlooBulk:
         size = min(CHUNK, max(SMALL, -(-part.numel() // (MESSAGES * self._streams))))
         return [part[start : start + size] for start in range(0, part.numel(), size)]
 
-    def _send(self, groups: list[Any], me: Member, bulk: Bulk) -> list[torch.Tensor]:
+    def _send(self, groups: list[Any], me: Member, bulk: Transfer) -> list[torch.Tensor]:
         """To each member its part, for the part that it sends this island; in their order, of any lengths."""
         mine = bulk.members.index(me)
         others = [rank for rank in range(len(bulk.members)) if rank != mine]

@@ -37,7 +37,7 @@ def quieten() -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class GroupSpec:
     """The group that a quorum stands for. ranks: global ones, by which TorchFT tells the members apart."""
 
     prefix: str
@@ -55,7 +55,7 @@ class Wanted:
         return tuple(rank // self.group_size for rank in self.ranks)
 
 
-class LateGroup(ProcessGroupGloo):  # type: ignore[misc]
+class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
     """Notes which group the Manager wants, and is made when ``connect`` is called: once the members are known to fit.
 
     A member with fewer ranks than this island has none to connect to, for the whole of the time-out. listen: the address of
@@ -65,7 +65,7 @@ class LateGroup(ProcessGroupGloo):  # type: ignore[misc]
     def __init__(self, timeout: timedelta, listen: str) -> None:
         super().__init__(timeout=timeout)
         self._listen = listen
-        self.wanted: Wanted | None = None
+        self.wanted: GroupSpec | None = None
         self.connected = False
 
     def configure(
@@ -73,7 +73,7 @@ class LateGroup(ProcessGroupGloo):  # type: ignore[misc]
         group_rank: int | None = None, group_world_size: int | None = None, global_ranks: list[int] | None = None,
     ) -> None:  # fmt: skip
         assert quorum_id is not None and group_rank is not None and group_world_size is not None
-        wanted = Wanted(
+        wanted = GroupSpec(
             store_addr, replica_id, rank, world_size, quorum_id, group_rank, group_world_size,
             tuple(global_ranks or ()),
         )  # fmt: skip
@@ -136,7 +136,7 @@ class ManagedLockstep(Lockstep):
         self.patience_s = lighthouse.patience_s
         self.cost = Cost()
         self._held = held
-        self._group = LateGroup(timedelta(seconds=timeout_s), listen)
+        self._group = DeferredGroup(timedelta(seconds=timeout_s), listen)
         address, _, port = store.rpartition(":")
         self._manager: Any = Manager(
             pg=self._group,

@@ -7,7 +7,7 @@ from collections.abc import Callable
 BEAT_S = 0.2
 
 
-class Pulse:
+class PauseDetector:
     """A thread that does nothing but beat.
 
     limit_s: a pause that counts. on_gap: called after it, with its seconds, from that thread. awake: whether whatever the

@@ -57,7 +57,7 @@ def _listening() -> set[Address]:
     return found
 
 
-class Links:
+class GroupConnections:
     """The connections of one group: those from or to the ports that its members' devices listen on."""
 
     def __init__(self) -> None:
@@ -138,17 +138,22 @@ def make_group_class(host: str) -> type[Any]:
     class IslandGroupGloo(ProcessGroupGloo):  # type: ignore[misc]
         def __init__(self, timeout: timedelta) -> None:
             super().__init__(timeout=timeout)
-            self.links = Links()
+            self.links = GroupConnections()
 
         def _create_pg(self, store: dist.Store, rank: int, world_size: int) -> dist.ProcessGroup:
-            self.links = links = Links()
+            self.links = links = GroupConnections()
             return group_on(host, store, rank, world_size, self._timeout, links)
 
     return IslandGroupGloo
 
 
 def group_on(
-    host: str, store: dist.Store, rank: int, size: int, timeout: timedelta, links: Links | None = None
+    host: str,
+    store: dist.Store,
+    rank: int,
+    size: int,
+    timeout: timedelta,
+    links: GroupConnections | None = None,
 ) -> dist.ProcessGroup:
     """A gloo group whose member here listens on ``host``: what ``_create_pg`` of a ``ProcessGroupGloo`` is to return.
 

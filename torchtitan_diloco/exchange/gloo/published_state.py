@@ -8,7 +8,7 @@ from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
 
 
-class Front:
+class PublishedState:
     """The state after the last settled slot. Training takes it ``overlap`` steps later, for which nobody need wait.
 
     offer: is given every new one, which is left alone from then on. Thread-safe.

@@ -18,12 +18,12 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
 from torchtitan_diloco.exchange.gloo.membership import CONNECT_S, GONE, Membership, Peer, other_start
-from torchtitan_diloco.exchange.heal import StateTaker
+from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.outer.amendments import amended, differences
-from torchtitan_diloco.outer.bootstrap import awaited, may_found
+from torchtitan_diloco.outer.bootstrap import awaited, may_bootstrap
 from torchtitan_diloco.outer.lineage import several_ends
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState
@@ -49,7 +49,7 @@ def founders(peers: View) -> View:
     return in_phase(peers, "joining", "due")
 
 
-class Entry:
+class Rendezvous:
     """One island's way in. Its calls block; ``stop`` makes them raise Resumable, as does the end of patience.
 
     A run is founded when all its islands are present, or enough of them once one has no patience left and is "due" (see
@@ -80,7 +80,7 @@ class Entry:
         self._note = note
         self._last_received = float("-inf")
         self._deadline = Deadline(patience_s, lambda: max(self._last_received, last_served()))
-        self._taker = StateTaker()
+        self._taker = StateDownloader()
         self._founding = False
         self._overdue = False  # the run is founded by fewer islands than it is to have
 
@@ -280,12 +280,14 @@ class Entry:
         """Whether the run is there, or can be founded by those who are."""
         hello, present = self._hello, len(founders(peers))
         overdue = bool(in_phase(peers, "due"))
-        return bool(holders(peers)) or may_found(hello.found, hello.num_islands, present, overdue)
+        return bool(holders(peers)) or may_bootstrap(hello.found, hello.num_islands, present, overdue)
 
     def _press(self, peers: View) -> bool:
         """Patience is over: have the run founded by those who are here, if they are enough for that."""
         hello, present = self._hello, len(founders(peers))
-        if self._membership.seen_as("due") or not may_found(hello.found, hello.num_islands, present, True):
+        if self._membership.seen_as("due") or not may_bootstrap(
+            hello.found, hello.num_islands, present, True
+        ):
             return False
         logger.warning("founding the run without all of its islands (semi_sync.found = %s)", hello.found)
         self._deadline.restart()
@@ -300,7 +302,7 @@ class Entry:
         return (
             self._overdue
             and not founders(peers)
-            and may_found(hello.found, hello.num_islands, ready + 1, True)
+            and may_bootstrap(hello.found, hello.num_islands, ready + 1, True)
         )
 
     def _found(self, state: OuterState) -> Joined | None:

@@ -15,28 +15,28 @@ from torchtitan_diloco.address import advertised
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.deadline import Deadline
-from torchtitan_diloco.exchange.drain_delay import Parting
+from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, ControlServer, Outbox
-from torchtitan_diloco.exchange.gloo.data_plane import GlooBulk
+from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
 from torchtitan_diloco.exchange.gloo.membership import CONNECT_S, Membership, Peer, replaced
-from torchtitan_diloco.exchange.gloo.pause_detector import Pulse
-from torchtitan_diloco.exchange.gloo.published_state import Front
-from torchtitan_diloco.exchange.gloo.rendezvous import Entry
-from torchtitan_diloco.exchange.peer.effects import Abandon, Bulk, Effect, Finished, Renew, Send
+from torchtitan_diloco.exchange.gloo.pause_detector import PauseDetector
+from torchtitan_diloco.exchange.gloo.published_state import PublishedState
+from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
+from torchtitan_diloco.exchange.peer.effects import Abandon, Effect, Finished, Renew, Send, Transfer
 from torchtitan_diloco.exchange.peer.messages import Epoch, Message
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import (
     Hello,
     Joined,
+    LineageSuperseded,
     Merge,
     Outcome,
-    Outranked,
     Transport,
     Waiting,
     register_transport,
 )
-from torchtitan_diloco.outer.lineage import is_outranked
+from torchtitan_diloco.outer.lineage import is_superseded
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState, OuterStep
 
@@ -70,8 +70,8 @@ class GlooTransport(Transport):
             lighthouse.heartbeat_timeout_s - 2 * lighthouse.heartbeat_interval_s,
             lighthouse.heartbeat_timeout_s / 2,
         )
-        self._pulse = Pulse(noticed_s, self._stood_still, awake=lambda: self.awake())
-        self._bulk = GlooBulk(
+        self._pulse = PauseDetector(noticed_s, self._stood_still, awake=lambda: self.awake())
+        self._bulk = GlooDataPlane(
             self._host,
             transport.exchange_timeout_s,
             transport.max_rate * 1e6 / 8,
@@ -89,7 +89,7 @@ class GlooTransport(Transport):
         self._confirming = False
         self._offered: dict[int, tuple[float, Header]] = {}
         self._ending = self._left = False
-        self._parting = Parting()
+        self._parting = DrainDelay()
         self._gave_up: float | None = None
         self._cut_off = False
         self._away = ""  # why the others may have gone on without this island
@@ -109,7 +109,7 @@ class GlooTransport(Transport):
             self._host, self._port, hello.run_id, hello.settings, self._deliver, self._first_with
         )
         self._server.step = hello.step
-        self._front = Front(self._server.publish)
+        self._front = PublishedState(self._server.publish)
         self._front.hold(state)
         self._outbox = Outbox(self._me, hello.run_id, PEER_TIMEOUT_S)
         # The final state needs no agreement on who founds the run, and is served from the first moment on.
@@ -131,7 +131,7 @@ class GlooTransport(Transport):
         threading.Thread(target=self._run, daemon=True, name="exchange").start()
         self._pulse.start()
 
-        self._entry = Entry(
+        self._entry = Rendezvous(
             hello,
             self._members,
             self._lighthouse.patience_s,
@@ -148,7 +148,7 @@ class GlooTransport(Transport):
 
     def heal(self, state: OuterState) -> Joined:
         if self._outranked:
-            raise Outranked("the others went on from a history with more tokens")
+            raise LineageSuperseded("the others went on from a history with more tokens")
         return self._entry.heal(state)
 
     def _last_served(self) -> float:
@@ -283,7 +283,7 @@ class GlooTransport(Transport):
             self._events.put(partial(self._protocol.enter, epoch))
 
     def _is_outranked(self, peers: Collection[Peer]) -> bool:
-        return is_outranked(self._held, [(p.slot, p.tokens_total) for p in peers if p.phase == "ready"])
+        return is_superseded(self._held, [(p.slot, p.tokens_total) for p in peers if p.phase == "ready"])
 
     def _run(self) -> None:
         """The exchange thread. What ends it early ends the island's training, which would wait for it for ever."""
@@ -361,7 +361,7 @@ class GlooTransport(Transport):
             url = next((p.url for p in self._members.peers if p.member == effect.to), None)
             if url is not None:
                 self._outbox.send(effect.to, url, effect.message)
-        elif isinstance(effect, Bulk):
+        elif isinstance(effect, Transfer):
             self._traffic.expect(effect.attempt[0], sum(effect.traffic(self._me)))
             threading.Thread(target=self._carry, args=(effect,), daemon=True, name="bulk").start()
         elif isinstance(effect, Abandon):
@@ -376,7 +376,7 @@ class GlooTransport(Transport):
                 self._bulk.failed(effect.outcome.slot)
             self._finished(effect.outcome)
 
-    def _carry(self, bulk: Bulk) -> None:
+    def _carry(self, bulk: Transfer) -> None:
         """One stage of an attempt's bulk, in a thread of its own: a frozen peer blocks gloo for its whole time-out."""
         assert self._members is not None
         slot = bulk.attempt[0]

@@ -13,7 +13,7 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.net.auth_tokens import read_token
 from torchtitan_diloco.net.chunks import Chunks, Unreachable
-from torchtitan_diloco.net.errors import Kind, Refusal
+from torchtitan_diloco.net.errors import Kind, RequestError
 from torchtitan_diloco.net.hedging import LINES, Hedge
 from torchtitan_diloco.net.http_client import (
     CHECKSUM,
@@ -24,7 +24,7 @@ from torchtitan_diloco.net.http_client import (
     as_header,
     host_of,
     make_client,
-    way_to,
+    route_to,
 )
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
@@ -38,7 +38,7 @@ CONNECT_S = 10.0
 
 
 class Link(Protocol):
-    """A way to the hub. All of it raises Unreachable, or Refusal with what the hub answers."""
+    """A way to the hub. All of it raises Unreachable, or RequestError with what the hub answers."""
 
     @property
     def url(self) -> str:
@@ -102,12 +102,12 @@ class HubLink:
     def ask(
         self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int
     ) -> dict[str, Any]:
-        """The answer to a message. wait_s: how long the hub may take on purpose. Raises Unreachable or Refusal."""
+        """The answer to a message. wait_s: how long the hub may take on purpose. Raises Unreachable or RequestError."""
         timeout = httpx.Timeout(REQUEST_S + wait_s)
         return self._ask(self._messages, method, path, params=query, json=body, timeout=timeout)
 
     def beat(self, body: Any) -> dict[str, Any]:
-        """The answer to a sign of life. Raises Unreachable or Refusal."""
+        """The answer to a sign of life. Raises Unreachable or RequestError."""
         return self._hedge.ask(lambda client: self._ask(client, "POST", "/beat", json=body))
 
     def _ask(self, client: httpx.Client, method: str, path: str, **arguments: Any) -> dict[str, Any]:
@@ -123,7 +123,7 @@ class HubLink:
     def put(
         self, path: str, data: torch.Tensor, ranges: Iterable[tuple[int, int]], moved: Callable[[int], None], **query: int
     ) -> None:  # fmt: skip
-        """Send those ranges of the bytes. moved: is told how many have gone. Raises Unreachable or Refusal."""
+        """Send those ranges of the bytes. moved: is told how many have gone. Raises Unreachable or RequestError."""
         values = data.numpy().data
 
         def send(start: int, stop: int) -> None:
@@ -138,7 +138,7 @@ class HubLink:
         self._chunks.each(send, ranges)
 
     def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None:
-        """Fetch what is missing of it; what has come stays, whatever happens. Raises Unreachable or Refusal.
+        """Fetch what is missing of it; what has come stays, whatever happens. Raises Unreachable or RequestError.
 
         moved: is told how many bytes have come.
         """
@@ -161,7 +161,7 @@ class HubLink:
         elif "://" in path:
             place = urlsplit(path)
             if url.startswith("https:") and place.scheme != "https":
-                raise Refusal(
+                raise RequestError(
                     "refused", f"it names {path}, where the island's token could be read on the way"
                 )
             url, path, at = f"{place.scheme}://{place.netloc}", place.path, -1  # nobody's way to the hub
@@ -170,9 +170,9 @@ class HubLink:
         except (httpx.TransportError, httpx.InvalidURL, RuntimeError) as error:
             drop_tracebacks(error)
             if mistake := distrust(error, url, self._ca_file):
-                raise Refusal("untrusted", str(mistake)) from error
+                raise RequestError("untrusted", str(mistake)) from error
             self._leave(at)
-            raise Unreachable(f"{way_to(url)}: {str(error) or type(error).__name__}") from error
+            raise Unreachable(f"{route_to(url)}: {str(error) or type(error).__name__}") from error
         epoch = response.headers.get(EPOCH, "")
         if not epoch.isdigit():
             self._leave(at)
@@ -182,14 +182,14 @@ class HubLink:
         if refusal is not None and refusal[0] in ("refused", "forbidden"):
             self._leave(at)
             # Perhaps by another run's hub, whose starts are not to be compared with those of this one's.
-            raise Refusal(*refusal)
+            raise RequestError(*refusal)
         if int(epoch) < self._epoch:
             self._leave(at)
             raise Unreachable(f"{url} is an earlier start of the hub, number {epoch}, not {self._epoch}")
         with self._lock:
             self._epoch = max(self._epoch, int(epoch))
         if refusal is not None:
-            raise Refusal(*refusal)
+            raise RequestError(*refusal)
         return response
 
     @staticmethod

@@ -7,12 +7,12 @@ import time
 from collections.abc import Callable
 
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.net.errors import OTHER_RUN, Refusal
+from torchtitan_diloco.net.errors import OTHER_RUN, RequestError
 
 logger = logging.getLogger(__name__)
 
 
-class Refusals:
+class RetryPolicy:
     """patience_s: for how long a member waits (lighthouse.patience_s). token_file: as the settings have it."""
 
     def __init__(
@@ -26,7 +26,7 @@ class Refusals:
         """The hub has done what it was asked."""
         self._since = None
 
-    def hear(self, refusal: Refusal, member: bool) -> str:
+    def hear(self, refusal: RequestError, member: bool) -> str:
         """What to tell people while the island tries again.
 
         Raises UserError where that is of no use, Resumable when a member's patience is over.
@@ -55,7 +55,7 @@ class Refusals:
             )
         return f"{why}; before that, {self._said}" if why else self._said
 
-    def _sentence(self, refusal: Refusal) -> str:
+    def _sentence(self, refusal: RequestError) -> str:
         if refusal.kind == "untrusted":
             return str(refusal)
         if refusal.kind == "forbidden":

@@ -13,14 +13,14 @@ from collections.abc import Callable
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 
 logger = logging.getLogger(__name__)
 
 GOODBYE_S = 3.0
 
 
-class Doubt:
+class WithdrawalTimeout:
     """seconds: for the hub to say what becomes of all slots that are withdrawn; torchrun kills 30 s after its SIGTERM."""
 
     def __init__(self, seconds: float, now: Callable[[], float] = time.monotonic) -> None:
@@ -45,7 +45,7 @@ class Doubt:
         return Outcome(slot, "withdrawn", reason=f"asked to stop, and no word from {whom}")
 
 
-def goodbye(say: Callable[[], object], to: str) -> None:
+def notify_leave(say: Callable[[], object], to: str) -> None:
     """Say it, but stay no longer than ``GOODBYE_S``: whoever does not hear it finds out by itself."""
 
     def run() -> None:
@@ -53,7 +53,7 @@ def goodbye(say: Callable[[], object], to: str) -> None:
             say()
         except (
             Unreachable,
-            Refusal,
+            RequestError,
             UserError,
             RuntimeError,
         ) as error:  # the last: of what is closed meanwhile

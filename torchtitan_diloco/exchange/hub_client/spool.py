@@ -22,7 +22,7 @@ from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Hello, Merge, register_transport
 from torchtitan_diloco.net.auth_tokens import digest, read_token
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.spool_files import NOTE, Damaged, Inbox, Message, Name, Outbox, folders, read_into
 from torchtitan_diloco.outer.quorum import Member
@@ -93,7 +93,7 @@ class SpoolLink:
     # ---- as HubLink ------------------------------------------------------------------------------------------------
 
     def ask(self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int) -> Answer:
-        """The answer to a message. wait_s: how long it may take on purpose. Raises Unreachable or Refusal."""
+        """The answer to a message. wait_s: how long it may take on purpose. Raises Unreachable or RequestError."""
         what = path.strip("/").split("/")
         try:
             if what[0] == "slots":
@@ -202,7 +202,7 @@ class SpoolLink:
             if time.monotonic() - self._noted_at >= self._notes_s:
                 self._note()
             if self._stranger:
-                raise Refusal("stranger", self._stranger)
+                raise RequestError("stranger", self._stranger)
         return {"member": True}
 
     def _note(self) -> None:
@@ -341,7 +341,7 @@ class SpoolLink:
             time.sleep(min(LOOK_S, max(0.0, deadline - time.monotonic())))
 
     def _consume(self, kind: str, message: Message) -> Answer:
-        """The request is over. Raises Refusal."""
+        """The request is over. Raises RequestError."""
         sequence = message.name.sequence
         self._drop(kind)
         refusal = message.body.get("refusal")
@@ -349,7 +349,7 @@ class SpoolLink:
             self._done(message)
             if refusal["kind"] == "stranger" and sequence > self._joined_as:
                 self._stranger = str(refusal["error"])
-            raise Refusal(refusal["kind"], str(refusal["error"]))
+            raise RequestError(refusal["kind"], str(refusal["error"]))
         return dict(message.body["reply"])
 
     def _drop(self, *kinds: str) -> None:

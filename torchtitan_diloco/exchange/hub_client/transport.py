@@ -13,11 +13,11 @@ import torch
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.deadline import Deadline
-from torchtitan_diloco.exchange.drain_delay import Parting
-from torchtitan_diloco.exchange.heal import StateTaker
+from torchtitan_diloco.exchange.drain_delay import DrainDelay
+from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.hub_client.http import HubLink, Link
-from torchtitan_diloco.exchange.hub_client.retry import Refusals
-from torchtitan_diloco.exchange.hub_client.shutdown import Doubt, goodbye
+from torchtitan_diloco.exchange.hub_client.retry import RetryPolicy
+from torchtitan_diloco.exchange.hub_client.shutdown import WithdrawalTimeout, notify_leave
 from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import (
@@ -31,12 +31,12 @@ from torchtitan_diloco.exchange.transport import (
     register_transport,
 )
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.errors import Refusal
-from torchtitan_diloco.net.hub_messages import Record, Terms
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.outer.bootstrap import may_found
-from torchtitan_diloco.outer.outcome import Settlement
+from torchtitan_diloco.outer.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState, OuterStep
 
@@ -56,7 +56,7 @@ HUB_SOURCE = -1
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class DownloadedState:
     """settled: what was taken holds all slots that this island takes no part in."""
 
     joined: Joined
@@ -106,11 +106,11 @@ class HubTransport(Transport):
         self._step = 0
         self._link: Link | None = None
         self._joined = False
-        self._parting = Parting()
+        self._parting = DrainDelay()
         self._overdue = False  # patience is over, and the rule for founding allows fewer islands
-        self._state = StateTaker()
-        self._doubt = Doubt(self.withdraw_s)
-        self._refusals = Refusals(island.id, transport.token_file, self._patience_s)
+        self._state = StateDownloader()
+        self._doubt = WithdrawalTimeout(self.withdraw_s)
+        self._refusals = RetryPolicy(island.id, transport.token_file, self._patience_s)
 
     def _require_address(self) -> None:
         if not self._config.urls:
@@ -134,11 +134,11 @@ class HubTransport(Transport):
         sizes = tuple(fragment.numel for fragment in state.fragments)
         # How an island reaches the hub is its own affair.
         settings = {key: value for key, value in hello.settings.items() if not key.startswith("transport.")}
-        self._terms = Terms(hello.run_id, settings, sizes, state.hand_over)
+        self._terms = RunSpec(hello.run_id, settings, sizes, state.hand_over)
         deadline = self._deadline()
         threading.Thread(target=self._beat, daemon=True, name="hub-beat").start()
         self._insist(lambda: self._enter(state, deadline), deadline)
-        taken: list[Taken] = []
+        taken: list[DownloadedState] = []
         while len(taken) < self.passes and (not taken or taken[-1].joined.heals):
             taken.append(self._insist(lambda: self._take(state, whole=True), deadline))
         admit = lambda: self._ask("POST", "/admit", {"slot": state.slot})
@@ -198,7 +198,7 @@ class HubTransport(Transport):
         """
         hello = self._hello
         present = hello.num_islands if founders is None else founders
-        fewer = hello.found != "wait_all" and may_found(hello.found, hello.num_islands, present, True)
+        fewer = hello.found != "wait_all" and may_bootstrap(hello.found, hello.num_islands, present, True)
         return fewer and not self._overdue
 
     def _introduction(self, state: OuterState) -> dict[str, Any]:
@@ -213,7 +213,7 @@ class HubTransport(Transport):
     def _rejoin(self) -> None:
         """The hub does not know this island (any more): it was started anew, or has not heard of it for too long."""
         with self._joining:
-            with contextlib.suppress(Refusal):
+            with contextlib.suppress(RequestError):
                 if self._sign_of_life()["member"]:
                     return
             logger.warning("joining the hub again")
@@ -229,11 +229,11 @@ class HubTransport(Transport):
                 self._sign_of_life()
             except (Unreachable, UserError) as error:
                 logger.debug("heartbeat: %s", error)
-            except Refusal as refusal:
+            except RequestError as refusal:
                 logger.debug("heartbeat: %s", refusal)
                 if self._joined and refusal.kind == "stranger":
                     # Whatever stands in the way is raised where somebody waits for an outcome.
-                    with contextlib.suppress(Unreachable, Refusal, Resumable):
+                    with contextlib.suppress(Unreachable, RequestError, Resumable):
                         self._rejoin()
 
     def _sign_of_life(self) -> dict[str, Any]:
@@ -243,7 +243,7 @@ class HubTransport(Transport):
         idle = max(0.0, time.monotonic() - self._alive)
         try:
             answer = self._link.beat({"step": self._step, "slot": self._published.slot, "idle_s": idle})
-        except (Unreachable, Refusal) as error:
+        except (Unreachable, RequestError) as error:
             drop_tracebacks(error)
             raise
         self._heard, self._settling = time.monotonic(), answer.get("settling") is True
@@ -263,7 +263,7 @@ class HubTransport(Transport):
         self._live()
 
     def reached(self) -> int:
-        with contextlib.suppress(Unreachable, Refusal):
+        with contextlib.suppress(Unreachable, RequestError):
             return int(self._ask("POST", "/admit", {"slot": self._published.slot})["step"])
         return 0
 
@@ -280,7 +280,9 @@ class HubTransport(Transport):
             self._parting.stay()
         self._left.set()
         if self._link is not None:
-            goodbye(lambda: self._ask("POST", "/leave", {"reason": reason}), f"the hub at {self._link.url}")
+            notify_leave(
+                lambda: self._ask("POST", "/leave", {"reason": reason}), f"the hub at {self._link.url}"
+            )
             self._link.close()
         return ""
 
@@ -294,8 +296,8 @@ class HubTransport(Transport):
         self._note(None)
         return taken.joined
 
-    def _take(self, state: OuterState, whole: bool) -> Taken:
-        """Make ``state`` the hub's: all of it, or the fragments that are further there. Raises Unreachable or Refusal."""
+    def _take(self, state: OuterState, whole: bool) -> DownloadedState:
+        """Make ``state`` the hub's: all of it, or the fragments that are further there. Raises Unreachable or RequestError."""
         began = time.monotonic()
         self._note(Waiting(f"the hub at {self._url}", time.time(), "its state"))
         offered = self._ask("GET", "/state")
@@ -311,7 +313,7 @@ class HubTransport(Transport):
         heal = Heal(HUB_SOURCE, received, time.monotonic() - began, max(s.version for s in state.states))
         present = tuple(int(i) for i in offered["present"])
         joined = Joined(int(offered["step"]), (heal,) if received else (), present)
-        return Taken(joined, bool(offered["settled"]))
+        return DownloadedState(joined, bool(offered["settled"]))
 
     # ---- slots -----------------------------------------------------------------------------------------------------
 
@@ -349,7 +351,7 @@ class HubTransport(Transport):
             if self._left.is_set():
                 return
             with self._news:
-                self._fault = UserError(str(error)) if isinstance(error, Refusal) else error
+                self._fault = UserError(str(error)) if isinstance(error, RequestError) else error
                 self._news.notify_all()
 
     def _carry(self, offer: Offer) -> Outcome:
@@ -374,7 +376,7 @@ class HubTransport(Transport):
                     path = reply.get("at") or f"/slots/{slot}/payload"
                     try:
                         self._put(path, offer.payload, reply["missing"], slot, of=offer.payload.nbytes)
-                    except Refusal as refusal:
+                    except RequestError as refusal:
                         if refusal.kind != "gone":  # all of it has come, or the slot is settled
                             raise
                 reply = self._ask("GET", f"/slots/{slot}/outcome", wait_s=POLL_S, wait=int(POLL_S))
@@ -388,21 +390,21 @@ class HubTransport(Transport):
         if reply["status"] == "behind":
             return Outcome(slot, "behind", reason=str(reply["reason"]))
         place = reply.pop("at", "")
-        record = Record.from_json(reply)
+        record = SlotRecord.from_json(reply)
         if record.status == "failed":
             return Outcome(slot, "failed", reason=record.reason, present=record.present)
         offer.merged = offer.merged or Upload(record.nbytes)
         self._traffic.expect(slot, sum(stop - start for start, stop in offer.merged.missing()))
         try:
             self._get(place or f"/slots/{slot}/result", offer.merged, slot)
-        except Refusal as refusal:
+        except RequestError as refusal:
             if refusal.kind != "gone":
                 raise
             return Outcome(slot, "behind", reason=str(refusal))
         advance = offer.outer_step(self._merge.decode(offer.header.fragment, offer.merged.data))
         if f"{advance.digest} {advance.merged}" != record.digest:
             return Outcome(slot, "behind", reason="our bits differ from the hub's")
-        common = {f.name: getattr(record, f.name) for f in fields(Settlement)}
+        common = {f.name: getattr(record, f.name) for f in fields(SlotResult)}
         return Outcome(**common, advance=advance)
 
     def _finish(self, offer: Offer, outcome: Outcome) -> None:
@@ -423,7 +425,7 @@ class HubTransport(Transport):
     def _insist(self, call: Callable[[], T], deadline: Deadline | None) -> T:
         """Do it until it works. deadline: for the hub to be reachable; without one, a slot's thread waits for ever.
 
-        Raises Resumable, and UserError as ``Refusals``.
+        Raises Resumable, and UserError as ``RetryPolicy``.
         """
         pause, since = RETRY_S, time.time()
         if deadline is not None:
@@ -433,7 +435,7 @@ class HubTransport(Transport):
             try:
                 try:
                     return call()
-                except Refusal as refusal:
+                except RequestError as refusal:
                     if refusal.kind != "stranger":
                         raise
                     self._rejoin()
@@ -444,7 +446,7 @@ class HubTransport(Transport):
                     raise Resumable(
                         f"waited {self._patience_s:g} s (lighthouse.patience_s) for the hub: {error}"
                     ) from error
-            except Refusal as refusal:
+            except RequestError as refusal:
                 why = self._refusals.hear(refusal, self._joined)
             self._note(Waiting(f"the hub at {self._url}", since, why))
             self._pause(pause)

@@ -9,8 +9,8 @@ import torch
 from torchtitan_diloco.exchange.peer.messages import Epoch, Message
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.merge.slices import Division
-from torchtitan_diloco.outer.quorum import Header, Member, Roll
-from torchtitan_diloco.outer.state import Advance, OuterStep
+from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet
+from torchtitan_diloco.outer.state import OuterStep, OuterStepResult
 
 Stage = Literal["whole", "slices", "merged"]
 """Of the bulk: whole payloads to everybody. Or slices to their owners, then the merged slices to everybody."""
@@ -30,7 +30,7 @@ class Send:
 
 
 @dataclass(frozen=True, slots=True)
-class Bulk:
+class Transfer:
     """Send each of ``members`` (all of whom do the same) its part, then call ``bulk_done`` or ``bulk_failed``, once.
 
     fragment: never twice under way at once. whole: the members are all of the epoch's. sends: what each member gets, in
@@ -68,7 +68,7 @@ class Finished:
     outcome: Outcome
 
 
-Effect = Send | Bulk | Abandon | Renew | Finished
+Effect = Send | Transfer | Abandon | Renew | Finished
 
 
 @dataclass(slots=True)
@@ -81,10 +81,10 @@ class Offer:
     phase: Phase = Phase.HEADERS
     epoch: Epoch | None = None
     waits: int = 0  # ticks without an epoch to attempt it under
-    roll: Roll | None = None
+    roll: ParticipantSet | None = None
     stage: Stage = "whole"
     division: Division | None = None  # among the owners of slices, if they merge
-    advance: Advance | None = None
+    advance: OuterStepResult | None = None
     digest: str = ""  # of what came out, which is confirmed
     weights: tuple[float, ...] = ()
     confirms: dict[int, str] = field(default_factory=dict)

@@ -18,11 +18,11 @@ import torch
 
 from torchtitan_diloco.exchange.peer.effects import Abandon, Effect, Finished, Offer, Phase, Renew, Send
 from torchtitan_diloco.exchange.peer.messages import Announce, Answer, Ask, Confirm, Epoch, Message
-from torchtitan_diloco.exchange.peer.transfer_plan import first_bulk, second_bulk
+from torchtitan_diloco.exchange.peer.transfer_plan import first_transfer, second_transfer
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.outer.merge.mean import Contribution
 from torchtitan_diloco.outer.outcome import IDLE
-from torchtitan_diloco.outer.quorum import Header, Member, call_roll, settled
+from torchtitan_diloco.outer.quorum import Header, Member, select_participants, settled
 from torchtitan_diloco.outer.state import OuterStep
 
 MAX_TRIES = 3
@@ -97,7 +97,7 @@ class SlotProtocol:
             mine = offer.division.of(self.me.island)
             part, weights = self.merge.own(fragment, offer.slot, mine, self._contributions(offer, payloads))
             offer.weights = tuple(weights)  # the headers', so known to those who own nothing as well
-            return [second_bulk(offer, part)]
+            return [second_transfer(offer, part)]
         else:
             merged, weights = self.merge.decode(fragment, offer.division.join(payloads)), [*offer.weights]
         advance = offer.outer_step(merged)
@@ -332,7 +332,7 @@ class SlotProtocol:
         heard = self.headers[offer.slot, offer.epoch.id]
         if any(member not in heard for member in offer.epoch.members):
             return []
-        roll = call_roll({m.island: heard[m].header for m in offer.epoch.members})
+        roll = select_participants({m.island: heard[m].header for m in offer.epoch.members})
         if self.me.island in roll.behind:
             return self._finish(Outcome(offer.slot, "behind", reason="others hold a longer history"))
         if not roll.contributors:
@@ -340,7 +340,7 @@ class SlotProtocol:
             return self._fail(offer, IDLE if finite and not roll.skipped else "no delta is finite")
         offer.roll = roll
         offer.phase = Phase.BULK
-        return [first_bulk(offer, self.me.island, self.merge)]
+        return [first_transfer(offer, self.me.island, self.merge)]
 
     def _contributions(self, offer: Offer, payloads: Mapping[int, torch.Tensor]) -> list[Contribution]:
         assert offer.roll is not None and offer.epoch is not None

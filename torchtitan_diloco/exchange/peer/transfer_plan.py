@@ -4,12 +4,12 @@ from collections.abc import Sequence
 
 import torch
 
-from torchtitan_diloco.exchange.peer.effects import Bulk, Offer, Stage
+from torchtitan_diloco.exchange.peer.effects import Offer, Stage, Transfer
 from torchtitan_diloco.exchange.transport import Merge
 from torchtitan_diloco.outer.merge.slices import FEW, Division, owners
 
 
-def first_bulk(offer: Offer, island: int, merge: Merge) -> Bulk:
+def first_transfer(offer: Offer, island: int, merge: Merge) -> Transfer:
     """The bulk that an attempt begins with, once its roll is called. All members decide alike."""
     assert offer.roll is not None
     members, contributors = offer.roll.members, offer.roll.contributors
@@ -25,18 +25,18 @@ def first_bulk(offer: Offer, island: int, merge: Merge) -> Bulk:
     return _bulk(offer, stage, sends, [size if i in contributors else 0 for i in members])
 
 
-def second_bulk(offer: Offer, part: torch.Tensor) -> Bulk:
+def second_transfer(offer: Offer, part: torch.Tensor) -> Transfer:
     """This island's merged slices for those of all the others."""
     assert offer.roll is not None and offer.division is not None
     coming = [offer.division.nbytes(i) for i in offer.roll.members]
     return _bulk(offer, "merged", [part] * len(coming), coming)
 
 
-def _bulk(offer: Offer, stage: Stage, sends: Sequence[torch.Tensor], sizes: Sequence[int]) -> Bulk:
+def _bulk(offer: Offer, stage: Stage, sends: Sequence[torch.Tensor], sizes: Sequence[int]) -> Transfer:
     assert offer.epoch is not None and offer.roll is not None
     offer.stage = stage
     members = tuple(m for m in offer.epoch.members if m.island in offer.roll.members)
-    return Bulk(
+    return Transfer(
         (offer.slot, offer.epoch.id),
         stage,
         offer.header.fragment,

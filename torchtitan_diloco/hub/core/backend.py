@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from torchtitan_diloco.hub.core.slot import Job
-from torchtitan_diloco.net.hub_messages import Terms
+from torchtitan_diloco.hub.core.slot import MergeJob
+from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.merge.mean import Contribution
 from torchtitan_diloco.outer.merge.merger import Merger
@@ -11,13 +11,13 @@ from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState
 
 
-class Workshop:
+class MergeBackend:
     """In this process."""
 
     far = False
     """Whether islands send and fetch bulk somewhere else."""
 
-    def merger(self, terms: Terms) -> Merger:
+    def merger(self, terms: RunSpec) -> Merger:
         """Of a run with these settings. Raises ValueError, TypeError or ArithmeticError where no hub could merge by them."""
         return terms.merger()
 
@@ -27,9 +27,9 @@ class Workshop:
 
     def job(
         self, slot: int, fragment: int, contributions: list[Contribution], merger: Merger, state: OuterState
-    ) -> Job:
+    ) -> MergeJob:
         """The merge of a slot on the fragment as it is in ``state``."""
-        return Job(slot, fragment, contributions, merger, state.outer_step(fragment, slot))
+        return MergeJob(slot, fragment, contributions, merger, state.outer_step(fragment, slot))
 
     async def sync(self) -> bool:
         """Learn what has arrived elsewhere; whether anything has. Raises Lost or Fenced."""

@@ -14,15 +14,15 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.hub.core.backend import Workshop
-from torchtitan_diloco.hub.core.membership import Phase, Seat, Seats
+from torchtitan_diloco.hub.core.backend import MergeBackend
+from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase
 from torchtitan_diloco.hub.core.recovery import RETURN_S, Recovery, later
-from torchtitan_diloco.hub.core.slot import Job, Open
-from torchtitan_diloco.hub.core.state_transfer import Arrivals, Shelf
-from torchtitan_diloco.hub.core.timeouts import Rules
+from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
+from torchtitan_diloco.hub.core.state_transfer import PinnedSnapshots, StateUploads
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.storage.store import NoStore, Snapshot, Store
-from torchtitan_diloco.net.errors import Refusal
-from torchtitan_diloco.net.hub_messages import Hello, Record, Terms
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.amendments import amended
 from torchtitan_diloco.outer.quorum import Header, Member
@@ -33,26 +33,26 @@ REMEMBERED = 256  # slots whose outcome is kept for those who ask late
 
 
 class Hub:
-    """Not thread-safe, and no call takes long, except ``Job.run`` which needs no lock."""
+    """Not thread-safe, and no call takes long, except ``MergeJob.run`` which needs no lock."""
 
     def __init__(
-        self, rules: Rules, store: Store | None = None, now: Callable[[], float] = time.monotonic,
-        workshop: Workshop | None = None,
+        self, rules: Timeouts, store: Store | None = None, now: Callable[[], float] = time.monotonic,
+        workshop: MergeBackend | None = None,
     ) -> None:  # fmt: skip
-        self.rules, self.now, self.workshop = rules, now, workshop or Workshop()
+        self.rules, self.now, self.workshop = rules, now, workshop or MergeBackend()
         self.store: Store = store or NoStore()
-        self.seats = Seats(rules.lease_s, rules.hang_s, now, self.store.succession)
-        self.terms: Terms | None = None
+        self.seats = Membership(rules.lease_s, rules.hang_s, now, self.store.succession)
+        self.terms: RunSpec | None = None
         self.state: OuterState | None = None
-        self.open: dict[int, Open] = {}
-        self.records: dict[int, Record] = {}
+        self.open: dict[int, OpenSlot] = {}
+        self.records: dict[int, SlotRecord] = {}
         self.payloads: dict[int, torch.Tensor] = {}
         """The encoded results that some member may still fetch, by slot."""
-        self.shelf = Shelf(now)
-        self._arrivals = Arrivals(self.workshop)
+        self.shelf = PinnedSnapshots(now)
+        self._arrivals = StateUploads(self.workshop)
         self._withdrawn: set[tuple[int, Member]] = set()
         self._recovery = Recovery(now, rules.wait_s, rules.lease_s + RETURN_S)
-        self._gathering = False  # a stored run waits for its islands, see ``Rules.resume_together``
+        self._gathering = False  # a stored run waits for its islands, see ``Timeouts.resume_together``
         self._start_step = 0  # run progress at which the initial members begin
         found = self.store.load()
         if found is not None:
@@ -72,7 +72,7 @@ class Hub:
         """A step on the way into the run; asked again and again, until its status is "take" and ``admit`` has followed.
 
         "wait": for what ``why`` says. "upload": the tensors that the island has to bring. "take": the island makes the
-        described state its own. Raises Refusal.
+        described state its own. Raises RequestError.
         """
         self._agree(hello)
         seat = self.seats.take(hello.member)
@@ -91,13 +91,13 @@ class Hub:
                 return self._resume(seat)
             if keeps_own(seat.state, self.state.describe(), self._clock):
                 return self._overtake(seat)
-        except Refusal as refusal:
+        except RequestError as refusal:
             self._drop(self.seats.leave(hello.member, str(refusal)))
             raise
         return self._offer_state(seat)
 
     def admit(self, member: Member, slot: int) -> dict[str, Any]:
-        """The island holds a state whose next slot is ``slot`` and takes part from now on. Raises Refusal.
+        """The island holds a state whose next slot is ``slot`` and takes part from now on. Raises RequestError.
 
         Returns the step to go on from, who is there, and whether the others train meanwhile. It may be asked again.
         """
@@ -105,7 +105,9 @@ class Hub:
         self.shelf.done(member)
         if seat.phase is not Phase.MEMBER:
             if not seat.offered:
-                raise Refusal("stranger", f"island {member.island} has not been offered the run's state yet")
+                raise RequestError(
+                    "stranger", f"island {member.island} has not been offered the run's state yet"
+                )
             seat.phase = Phase.MEMBER
             if self._recovery.back(member.island):
                 seat.first = slot
@@ -118,7 +120,7 @@ class Hub:
 
     def beat(self, member: Member, step: int, slot: int, idle_s: float) -> dict[str, Any]:
         """A sign of life. step: of run progress. slot: next of the state it holds. Returns whether it is a member, and, as
-        "settling", whether slots wait for islands that were there before the hub was started anew. Raises Refusal."""
+        "settling", whether slots wait for islands that were there before the hub was started anew. Raises RequestError."""
         seat = self.seats.hear(member, idle_s)
         seat.moved(step, self.now())
         seat.slot = max(seat.slot, slot)
@@ -126,14 +128,14 @@ class Hub:
         return {"member": seat.phase is Phase.MEMBER, "settling": bool(self._recovery.returning)}
 
     def leave(self, member: Member, reason: str) -> None:
-        """Nobody waits for this island any more. Raises Refusal."""
+        """Nobody waits for this island any more. Raises RequestError."""
         self._drop(self.seats.leave(member, reason))
 
     def evict(self, island: int) -> None:
-        """As if the island were gone, and it may not come back before it is started anew. Raises Refusal."""
+        """As if the island were gone, and it may not come back before it is started anew. Raises RequestError."""
         self._drop(self.seats.evict(island))
 
-    def tick(self) -> list[Seat]:
+    def tick(self) -> list[MemberEntry]:
         """Time has passed. Returns who was given up."""
         stuck = self._arrivals.stuck(self.open, self.seats, self.now(), self.rules.wait_s)
         lost = [*self.seats.expired(), *stuck]
@@ -151,12 +153,12 @@ class Hub:
                 try:
                     self._merger = self.workshop.merger(terms)
                 except (ValueError, TypeError, ArithmeticError) as error:
-                    raise Refusal("malformed", f"no hub can merge by these settings: {error}") from None
+                    raise RequestError("malformed", f"no hub can merge by these settings: {error}") from None
                 self.terms = terms
             return
         if why := self.terms.disagreement(terms, amended(self.state.amendments) if self.state else ()):
             if self.state is None or not self.seats.only(hello.member):
-                raise Refusal("refused", why)
+                raise RequestError("refused", why)
             self._amend(hello, why)
 
     def _amend(self, hello: Hello, why: str) -> None:
@@ -170,7 +172,7 @@ class Hub:
         self.terms, self.state = terms, state
         self._save(at_once=True)
 
-    def _found(self, seat: Seat) -> dict[str, Any]:
+    def _found(self, seat: MemberEntry) -> dict[str, Any]:
         """The run's first state is that of the island with the longest history, once all are there, or enough of them."""
         assert self.terms is not None
         first = self.seats.founder(self.terms.islands, self.terms.found)
@@ -202,11 +204,11 @@ class Hub:
         self._start_step = max(current, default=0) or self.step
         self._gathering = False
 
-    def _is_starting(self, seat: Seat) -> bool:
+    def _is_starting(self, seat: MemberEntry) -> bool:
         """Whether the island is an initial member whose first slot has not ended."""
         return seat.founder and self.state is not None and self.state.slot <= seat.first
 
-    def _resume(self, seat: Seat) -> dict[str, Any]:
+    def _resume(self, seat: MemberEntry) -> dict[str, Any]:
         """Nobody trains by the hub's state yet, which may be that of an earlier day than some island's."""
         assert self.state is not None and self.terms is not None
         mine = self.state.describe()
@@ -226,7 +228,7 @@ class Hub:
             self._start_together()
         return self._offer_state(seat)
 
-    def _overtake(self, seat: Seat) -> dict[str, Any]:
+    def _overtake(self, seat: MemberEntry) -> dict[str, Any]:
         """The run has begun again from less than this island holds: what it brings is the run's, the others take it."""
         if any(slot.merging for slot in self.open.values()):
             return {"status": "wait", "why": "the end of a merge, before the hub takes its longer history"}
@@ -235,7 +237,7 @@ class Hub:
             self.open.clear()  # whoever asks for a slot is told that it is behind
         return reply
 
-    def _adopt(self, seat: Seat) -> dict[str, Any]:
+    def _adopt(self, seat: MemberEntry) -> dict[str, Any]:
         """Make the island's state, where its history is the longer one, the hub's; it has to bring the tensors."""
         assert self.terms is not None
         founding = self.state is None
@@ -265,21 +267,21 @@ class Hub:
             self._save(at_once=True)
 
     def bring(self, member: Member, name: str) -> Upload:
-        """Where a tensor of the state that ``join`` asked for goes. Raises Refusal."""
+        """Where a tensor of the state that ``join`` asked for goes. Raises RequestError."""
         return self._arrivals.of(self.seats[member].member, name)
 
-    def _offer_state(self, seat: Seat) -> dict[str, Any]:
+    def _offer_state(self, seat: MemberEntry) -> dict[str, Any]:
         seat.offered = True
         return {"status": "take"} | self.shelve(seat.member)
 
     def shelve(self, member: Member) -> dict[str, Any]:
-        """The present state, described; its tensors can be had from ``shelf`` by its key. Raises Refusal.
+        """The present state, described; its tensors can be had from ``shelf`` by its key. Raises RequestError.
 
         settled: no slot is open that this island takes no part in, so it need not take the state again before its first.
         """
         seat = self.seats[member]
         if not seat.offered:
-            raise Refusal("stranger", f"island {member.island} has not been offered the run's state yet")
+            raise RequestError("stranger", f"island {member.island} has not been offered the run's state yet")
         assert self.state is not None
         return {
             "settled": not any(number < seat.first for number in self.open),
@@ -305,7 +307,7 @@ class Hub:
         assert self.terms is not None
         return self.terms.clock().amended(self.state.amendments if self.state else ())
 
-    def _step_for(self, seat: Seat) -> int:
+    def _step_for(self, seat: MemberEntry) -> int:
         """Where a joiner starts: beside the others, who would else wait for it, but before its first slot."""
         if seat.founder:
             return self._start_step if self._is_starting(seat) else self.step
@@ -316,7 +318,7 @@ class Hub:
         starting = {seat.member.island for seat in self.seats.of(Phase.JOINING) if self._is_starting(seat)}
         return sorted(self.seats.members.keys() | self._recovery.returning | starting)
 
-    def _drop(self, seat: Seat) -> None:
+    def _drop(self, seat: MemberEntry) -> None:
         self._arrivals.drop(seat.member)
         self._recovery.back(seat.member.island)
         for slot in self.open.values():
@@ -328,41 +330,41 @@ class Hub:
     # ---- slots -----------------------------------------------------------------------------------------------------
 
     def announce(self, member: Member, header: Header) -> dict[str, Any]:
-        """What an island says about its contribution to a slot. Returns what ``outcome`` does. Raises Refusal."""
+        """What an island says about its contribution to a slot. Returns what ``outcome`` does. Raises RequestError."""
         seat = self._member(member)
         assert self.state is not None
         if header.island != member.island:
-            raise Refusal("malformed", f"the header is island {header.island}'s")
+            raise RequestError("malformed", f"the header is island {header.island}'s")
         if not 0 <= header.slot < (slots := self._clock.slots):
-            raise Refusal("malformed", f"the run has {slots} slots, none of number {header.slot}")
+            raise RequestError("malformed", f"the run has {slots} slots, none of number {header.slot}")
         if header.fragment != header.slot % len(self.state.states):
-            raise Refusal("malformed", f"slot {header.slot} exchanges no fragment {header.fragment}")
+            raise RequestError("malformed", f"slot {header.slot} exchanges no fragment {header.fragment}")
         self._withdrawn.discard((header.slot, member))
         seat.excused = False
         if header.slot >= self.state.slot and header.slot not in self.records:
-            slot = self.open.setdefault(header.slot, Open(header.slot, header.fragment, self.now()))
+            slot = self.open.setdefault(header.slot, OpenSlot(header.slot, header.fragment, self.now()))
             if slot.roll is None:
                 slot.hear(member, header)
                 self._look()
         return self.outcome(seat.member, header.slot)
 
     def upload(self, member: Member, number: int, nbytes: int | None = None) -> Upload:
-        """Where the payload of a contribution of so many bytes goes. Raises Refusal when it is not, or no longer, wanted."""
+        """Where the payload of a contribution of so many bytes goes. Raises RequestError when it is not, or no longer, wanted."""
         self._member(member)
         slot = self.open.get(number)
         if slot is None or slot.merging or member not in slot.headers:
-            raise Refusal("gone", f"slot {number} takes no payload from island {member.island}")
+            raise RequestError("gone", f"slot {number} takes no payload from island {member.island}")
         expected = sum(self._merger.sizes(slot.fragment))
         if nbytes not in (None, expected):
-            raise Refusal("malformed", f"a payload of slot {number} has {expected} bytes, not {nbytes}")
+            raise RequestError("malformed", f"a payload of slot {number} has {expected} bytes, not {nbytes}")
         if member not in slot.uploads:
             slot.uploads[member] = self.workshop.upload("payload", slot.fragment, expected, member)
         return slot.uploads[member]
 
     def outcome(self, member: Member, number: int) -> dict[str, Any]:
-        """How a slot ended for this island, or how it stands. Raises Refusal.
+        """How a slot ended for this island, or how it stands. Raises RequestError.
 
-        status: "committed" or "failed", with the fields of a ``Record``; "behind": the island has to heal; "withdrawn";
+        status: "committed" or "failed", with the fields of a ``SlotRecord``; "behind": the island has to heal; "withdrawn";
         "unknown": the hub has not heard of it from this island; "open": with the phase, the islands it needs something
         from, and the ranges of this island's payload that are missing.
         """
@@ -382,14 +384,14 @@ class Hub:
         return slot.standing(member, self._unheard(slot), sum(self._merger.sizes(slot.fragment)))
 
     def payload(self, member: Member, number: int) -> torch.Tensor:
-        """The encoded merged delta of a committed slot. Raises Refusal."""
+        """The encoded merged delta of a committed slot. Raises RequestError."""
         self._member(member)
         if number not in self.payloads:
-            raise Refusal("gone", f"the result of slot {number} is no longer held")
+            raise RequestError("gone", f"the result of slot {number} is no longer held")
         return self.payloads[number]
 
     def withdraw(self, member: Member, number: int) -> dict[str, Any]:
-        """The island leaves a slot, if it is not too late; returns what ``outcome`` does. Raises Refusal."""
+        """The island leaves a slot, if it is not too late; returns what ``outcome`` does. Raises RequestError."""
         self._member(member)
         slot = self.open.get(number)
         if slot is not None and not slot.merging:
@@ -402,13 +404,13 @@ class Hub:
             self._look()
         return self.outcome(member, number)
 
-    def _member(self, member: Member) -> Seat:
+    def _member(self, member: Member) -> MemberEntry:
         seat = self.seats[member]
         if seat.phase is not Phase.MEMBER:
-            raise Refusal("stranger", f"island {member.island} has not been admitted")
+            raise RequestError("stranger", f"island {member.island} has not been admitted")
         return seat
 
-    def _unheard(self, slot: Open) -> list[int]:
+    def _unheard(self, slot: OpenSlot) -> list[int]:
         """Islands that the roll waits for; also for who has withdrawn, until it leaves: the others may be to stop as well."""
         heard = {member.island for member in slot.headers}
         return sorted((self._recovery.returning | set(self.seats.awaited(slot.slot))) - heard)
@@ -427,14 +429,14 @@ class Hub:
         if not unheard:
             self._call(slot)
 
-    def _call(self, slot: Open) -> None:
+    def _call(self, slot: OpenSlot) -> None:
         assert self.state is not None and self.terms is not None
         weight = self.terms.settings["semi_sync.merge.weight"]
         current, reason = slot.call(self.state.states[slot.fragment], weight)
         if reason:
-            self._settle(slot, Record(slot.slot, "failed", takers=current, reason=reason))
+            self._settle(slot, SlotRecord(slot.slot, "failed", takers=current, reason=reason))
 
-    def take_job(self) -> Job | None:
+    def take_job(self) -> MergeJob | None:
         """The next merge, if its payloads are here. The caller runs it and gives it to ``done``."""
         if self.state is None or not self.open or any(slot.merging for slot in self.open.values()):
             return None
@@ -445,7 +447,7 @@ class Hub:
         contributions = slot.take()
         return self.workshop.job(slot.slot, slot.fragment, contributions, self._merger, self.state)
 
-    def done(self, job: Job) -> None:
+    def done(self, job: MergeJob) -> None:
         """A merge has been made: commit it."""
         slot = self.open[job.slot]
         assert slot.roll is not None and job.advance is not None and job.payload is not None
@@ -453,7 +455,7 @@ class Hub:
         if not job.advance.finite:
             self._merger.settle(job.fragment, job.slot, committed=False)
             reason = "the outer step is not finite"
-            self._settle(slot, Record(slot.slot, "failed", takers=slot.roll.members, reason=reason))
+            self._settle(slot, SlotRecord(slot.slot, "failed", takers=slot.roll.members, reason=reason))
             return
         record = slot.committed(job, tuple(sorted(self.seats.members)))
         self._merger.settle(job.fragment, job.slot, committed=True)
@@ -467,7 +469,7 @@ class Hub:
         self._settle(slot, record)
         self._save()
 
-    def _settle(self, slot: Open, record: Record) -> None:
+    def _settle(self, slot: OpenSlot, record: SlotRecord) -> None:
         assert self.state is not None
         if record.status == "failed":
             self.store.commit(record, self._members())

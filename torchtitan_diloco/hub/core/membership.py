@@ -5,9 +5,9 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
 
-from torchtitan_diloco.hub.storage.incarnations import Succession
-from torchtitan_diloco.net.errors import Refusal
-from torchtitan_diloco.outer.bootstrap import may_found
+from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.quorum import Member
 
 
@@ -23,7 +23,7 @@ PRESENT = (Phase.JOINING, Phase.MEMBER)
 
 
 @dataclass(slots=True)
-class Seat:
+class MemberEntry:
     """An island, as the incarnation that was taken last has described itself.
 
     heard: when, on the hub's clock. idle_s: how long its training loop has shown no life. step: of run progress. slot: the
@@ -70,65 +70,71 @@ class Seat:
         return self.step + int((now - self.stepped) / self.pace_s)
 
 
-class Seats:
+class Membership:
     """lease_s: silence after which an island is gone. hang_s: time without life in its training loop after which it is."""
 
     def __init__(
-        self, lease_s: float, hang_s: float, now: Callable[[], float], succession: Succession | None = None
+        self,
+        lease_s: float,
+        hang_s: float,
+        now: Callable[[], float],
+        succession: IncarnationLog | None = None,
     ) -> None:
         self._lease_s, self._hang_s, self._now = lease_s, hang_s, now
-        self.succession = succession or Succession()
-        self._seats: dict[int, Seat] = {}
+        self.succession = succession or IncarnationLog()
+        self._seats: dict[int, MemberEntry] = {}
         self._rivals: dict[
             Member, float
         ] = {}  # since when it has wanted a seat that another incarnation holds
 
-    def __getitem__(self, member: Member) -> Seat:
-        """Raises Refusal when it is not, or no longer, in the run."""
+    def __getitem__(self, member: Member) -> MemberEntry:
+        """Raises RequestError when it is not, or no longer, in the run."""
         seat = self._seats.get(member.island)
         if seat is None or seat.member != member:
-            raise Refusal(
+            raise RequestError(
                 "stranger", f"island {member.island}, incarnation {member.incarnation}, has not joined"
             )
         if seat.phase not in PRESENT:
             self._require_not_evicted(seat)
-            raise Refusal("stranger", f"island {member.island} has been given up: {seat.why}")
+            raise RequestError("stranger", f"island {member.island} has been given up: {seat.why}")
         return seat
 
-    def _require_not_evicted(self, seat: Seat) -> None:
+    def _require_not_evicted(self, seat: MemberEntry) -> None:
         if seat.phase is Phase.EVICTED:
-            raise Refusal("unseated", f"{seat.why}; start the island again where it is to come back")
+            raise RequestError("unseated", f"{seat.why}; start the island again where it is to come back")
 
-    def take(self, member: Member) -> Seat | str:
+    def take(self, member: Member) -> MemberEntry | str:
         """A seat for who wants to join; or, in words, for what it has to wait.
 
-        Raises Refusal when it had the seat before another incarnation, or another one holds it and goes on living.
+        Raises RequestError when it had the seat before another incarnation, or another one holds it and goes on living.
         """
         seat, now = self._seats.get(member.island), self._now()
         if seat is not None and seat.member == member:
             self._require_not_evicted(seat)
         if self.succession.is_over(member):
-            raise Refusal("unseated", self.succession.why(member))
+            raise RequestError("unseated", self.succession.why(member))
         if seat is not None and seat.member != member and seat.phase in PRESENT:
             who = f"incarnation {seat.member.incarnation} of island {member.island}"
             since = self._rivals.setdefault(member, now)
             if seat.heard > since + self._lease_s:
-                raise Refusal("unseated", f"{who} is in the run and alive; each island has its own island.id")
+                raise RequestError(
+                    "unseated", f"{who} is in the run and alive; each island has its own island.id"
+                )
             return f"{who} to be gone (heard {now - seat.heard:.1f} s ago)"
         if seat is None or seat.member != member or seat.phase not in PRESENT:
             self._rivals.pop(member, None)
             self.succession.begin(member)
-            seat = self._seats[member.island] = Seat(member, now)
+            seat = self._seats[member.island] = MemberEntry(member, now)
         seat.heard = now
         return seat
 
-    def hear(self, member: Member, idle_s: float) -> Seat:
-        """A sign of life. Raises Refusal."""
+    def hear(self, member: Member, idle_s: float) -> MemberEntry:
+        """A sign of life. Raises RequestError."""
         seat = self[member]
         seat.heard, seat.idle_s = self._now(), idle_s
         return seat
 
-    def expired(self) -> list[Seat]:
+    def expired(self) -> list[MemberEntry]:
         """Take the seats of those who are gone or hang; which they were."""
         lost = []
         for seat in self._seats.values():
@@ -146,23 +152,23 @@ class Seats:
             lost.append(seat)
         return lost
 
-    def give_up(self, island: int, why: str) -> Seat:
+    def give_up(self, island: int, why: str) -> MemberEntry:
         """Take the seat of an island that has one; it may come back."""
         seat = self._seats[island]
         seat.phase, seat.why = Phase.LOST, why
         return seat
 
-    def leave(self, member: Member, reason: str) -> Seat:
-        """Raises Refusal."""
+    def leave(self, member: Member, reason: str) -> MemberEntry:
+        """Raises RequestError."""
         seat = self[member]
         seat.phase, seat.why = (Phase.LOST if reason == "failure" else Phase.LEFT), reason
         return seat
 
-    def evict(self, island: int) -> Seat:
-        """Take the seat of an island; this incarnation of it does not get it back. Raises Refusal when it has none."""
+    def evict(self, island: int) -> MemberEntry:
+        """Take the seat of an island; this incarnation of it does not get it back. Raises RequestError when it has none."""
         seat = self._seats.get(island)
         if seat is None or seat.phase not in PRESENT:
-            raise Refusal("gone", f"island {island} has no seat")
+            raise RequestError("gone", f"island {island} has no seat")
         seat.phase, seat.why = Phase.EVICTED, f"an operator has evicted island {island}"
         return seat
 
@@ -170,18 +176,18 @@ class Seats:
         """Whether no other island is there."""
         return all(s.phase not in PRESENT or s.member.island == member.island for s in self._seats.values())
 
-    def founder(self, islands: int, rule: str) -> Seat | None:
+    def founder(self, islands: int, rule: str) -> MemberEntry | None:
         """Whose state a run of so many islands begins with; None while too few are there (see ``outer.founding``)."""
         here = self.of(Phase.JOINING)
-        if not may_found(rule, islands, len(here), any(seat.overdue for seat in here)):
+        if not may_bootstrap(rule, islands, len(here), any(seat.overdue for seat in here)):
             return None
         return max(here, key=lambda s: (s.tokens_total, int(s.state["slot"]), -s.member.island))
 
-    def all(self) -> list[Seat]:
+    def all(self) -> list[MemberEntry]:
         """Of every island that was ever here, in the order of their numbers."""
         return [seat for _, seat in sorted(self._seats.items())]
 
-    def of(self, phase: Phase) -> list[Seat]:
+    def of(self, phase: Phase) -> list[MemberEntry]:
         """In the order of the islands' numbers."""
         return [seat for seat in self.all() if seat.phase is phase]
 
@@ -204,12 +210,12 @@ class Seats:
             if island in self._seats:
                 self._seats[island].excused = True
 
-    def holder(self, island: int) -> Seat | None:
+    def holder(self, island: int) -> MemberEntry | None:
         """Who has an island's seat, if somebody has."""
         seat = self._seats.get(island)
         return seat if seat is not None and seat.phase in PRESENT else None
 
     @property
-    def members(self) -> dict[int, Seat]:
+    def members(self) -> dict[int, MemberEntry]:
         """Seats of those who take part in slots, by island."""
         return {seat.member.island: seat for seat in self.of(Phase.MEMBER)}

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from torchtitan_diloco.hub.storage.store import Found
-from torchtitan_diloco.outer.lineage import have_parted, outranks
+from torchtitan_diloco.hub.storage.store import StoredState
+from torchtitan_diloco.outer.lineage import have_diverged, takes_precedence
 from torchtitan_diloco.outer.state import OuterState
 
 RETURN_S = (
@@ -23,7 +23,7 @@ class Recovery:
         self._awaited: set[int] = set()
         self._returning: set[int] = set()
 
-    def begin(self, found: Found) -> None:
+    def begin(self, found: StoredState) -> None:
         """The found state moves past slots that failed."""
         state = found.state
         for record in found.records:
@@ -68,8 +68,8 @@ def later(state: Mapping[str, Any], than: Mapping[str, Any]) -> bool:
 
     What islands begin with is no history, whichever seed it is from. Of two that have parted, one is later as a whole.
     """
-    if have_parted(state, than):
-        return outranks(state, than)
+    if have_diverged(state, than):
+        return takes_precedence(state, than)
     pairs = zip(state["fragments"], than["fragments"], strict=True)
     return any(
         a["version"] > 0 and (a["tokens"], a["version"]) > (b["tokens"], b["version"]) for a, b in pairs

@@ -6,17 +6,17 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.net.hub_messages import Record
+from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.merge.mean import Contribution, Merged, Weight, weights
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.outcome import IDLE
-from torchtitan_diloco.outer.quorum import Header, Member, Roll, call_roll, settled
-from torchtitan_diloco.outer.state import Advance, FragmentState
+from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet, select_participants, settled
+from torchtitan_diloco.outer.state import FragmentState, OuterStepResult
 
 
 @dataclass(slots=True)
-class Open:
+class OpenSlot:
     """A slot that is not settled. began: on the hub's clock. behind: islands on another base than the run's.
 
     moved: when something of the payloads had last come, and what was missing since.
@@ -27,7 +27,7 @@ class Open:
     began: float
     headers: dict[Member, Header] = field(default_factory=dict)
     uploads: dict[Member, Upload] = field(default_factory=dict)
-    roll: Roll | None = None
+    roll: ParticipantSet | None = None
     behind: tuple[int, ...] = ()
     merging: bool = False
     moved: tuple[float, Any] = (0.0, None)
@@ -71,7 +71,7 @@ class Open:
         base = (held.version, held.digest, held.lineage)
         current = {i: h for i, h in headers.items() if (h.version, h.digest, h.lineage) == base}
         self.behind = tuple(sorted(headers.keys() - current.keys()))
-        self.roll = call_roll(current) if current else None
+        self.roll = select_participants(current) if current else None
         contributors = self.roll.contributors if self.roll else ()
         reason = ""
         if not can_be_weighed([current[i] for i in contributors], weight):
@@ -109,10 +109,10 @@ class Open:
         self.uploads = {}
         return found
 
-    def committed(self, job: "Job", present: tuple[int, ...]) -> Record:
+    def committed(self, job: "MergeJob", present: tuple[int, ...]) -> SlotRecord:
         """Its outcome once the job is done. present: the run's members now."""
         assert self.roll is not None and job.advance is not None and job.payload is not None
-        return Record(
+        return SlotRecord(
             self.slot,
             "committed",
             takers=self.roll.members,
@@ -142,17 +142,17 @@ def can_be_weighed(headers: Sequence[Header], kind: Weight) -> bool:
 
 
 @dataclass(slots=True)
-class Job:
+class MergeJob:
     """The merge of a slot and the outer step on it. ``run`` takes a while and touches nothing of the hub but its merger."""
 
     slot: int
     fragment: int
     contributions: list[Contribution]
     merger: Merger
-    outer_step: Callable[[Merged], Advance]
+    outer_step: Callable[[Merged], OuterStepResult]
     payload: torch.Tensor | None = None
     weights: tuple[float, ...] = ()
-    advance: Advance | None = None
+    advance: OuterStepResult | None = None
 
     def run(self) -> None:
         slices = range(len(self.merger.sizes(self.fragment)))

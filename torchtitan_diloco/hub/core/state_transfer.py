@@ -9,13 +9,13 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.hub.core.backend import Workshop
-from torchtitan_diloco.hub.core.membership import Seat, Seats
-from torchtitan_diloco.hub.core.slot import Open
+from torchtitan_diloco.hub.core.backend import MergeBackend
+from torchtitan_diloco.hub.core.membership import MemberEntry, Membership
+from torchtitan_diloco.hub.core.slot import OpenSlot
 from torchtitan_diloco.hub.workers.remote_tensor import digest_of, last_read
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.outer.lineage import have_parted, tokens_of
+from torchtitan_diloco.outer.lineage import have_diverged, tokens_of
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState, combine
 
@@ -26,7 +26,7 @@ SAMPLE = 1 << 20  # bytes by which an island shows that its bulk comes through
 UNREAD_S = 30.0  # after which a state that nobody reads is let go
 
 
-class Shelf:
+class PinnedSnapshots:
     """Consistent states that stay as they are while somebody reads them, however often the run commits."""
 
     def __init__(self, now: Callable[[], float]) -> None:
@@ -51,11 +51,11 @@ class Shelf:
         self.tidy()
 
     def tensor(self, key: str, name: str) -> torch.Tensor:
-        """Raises Refusal."""
+        """Raises RequestError."""
         state = self._states.get(key)
         tensor = state.tensors().get(name) if state else None
         if tensor is None:
-            raise Refusal("gone", f"{name} of state {key} is no longer held")
+            raise RequestError("gone", f"{name} of state {key} is no longer held")
         self._read[key] = self._now()
         return tensor
 
@@ -70,15 +70,17 @@ class Shelf:
         self._states = {key: state for key, state in self._states.items() if key in self._read}
 
 
-class Arrivals:
+class StateUploads:
     """Tensors that islands bring: because their history is longer than what the hub holds, or to show that bulk comes."""
 
-    def __init__(self, workshop: Workshop) -> None:
+    def __init__(self, workshop: MergeBackend) -> None:
         self._workshop = workshop
         self._coming: dict[Member, dict[str, Upload]] = {}
         self._owing: set[int] = set()
 
-    def stuck(self, open_: Mapping[int, Open], seats: Seats, now: float, wait_s: float) -> list[Seat]:
+    def stuck(
+        self, open_: Mapping[int, OpenSlot], seats: Membership, now: float, wait_s: float
+    ) -> list[MemberEntry]:
         """Give up who lives, and holds up the oldest slot with a payload of which nothing comes: a proxy may refuse bulk and
         let messages pass. Nobody waits for such an island again before it has brought some bulk, see ``owed``."""
         stuck = open_[min(open_)].stuck(now, wait_s) if open_ else []
@@ -87,7 +89,7 @@ class Arrivals:
         return [seats.give_up(island, why) for island in stuck]
 
     def owed(self, member: Member, sizes: Sequence[int]) -> dict[str, list[tuple[int, int]]]:
-        """What it has yet to bring for that, as ``adopt`` says it. sizes: of the fragments. Raises Refusal."""
+        """What it has yet to bring for that, as ``adopt`` says it. sizes: of the fragments. Raises RequestError."""
         if member.island not in self._owing:
             return {}
         largest = max(range(len(sizes)), key=sizes.__getitem__)
@@ -105,7 +107,7 @@ class Arrivals:
     ) -> dict[str, list[tuple[int, int]]]:
         """Make ``state`` the described one (where it is further, unless it founds the run) from what the member has brought.
 
-        Returns what it has yet to bring, by tensor the ranges of bytes; nothing is changed then. Raises Refusal when what
+        Returns what it has yet to bring, by tensor the ranges of bytes; nothing is changed then. Raises RequestError when what
         it has brought does not fit the description.
         """
         mine = state.describe()
@@ -132,9 +134,11 @@ class Arrivals:
         try:
             state.restore(description, held | brought, digest_of)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise Refusal("refused", f"the state of island {member.island} does not fit: {error}") from error
+            raise RequestError(
+                "refused", f"the state of island {member.island} does not fit: {error}"
+            ) from error
         self._coming.clear()
-        if have_parted(mine, described):
+        if have_diverged(mine, described):
             logger.warning(
                 "the state of island %d, with %d committed tokens, takes the place of what this hub held with %d: the two "
                 "histories have parted; islands that hold the other one put it aside when they come",
@@ -143,10 +147,10 @@ class Arrivals:
         return {}
 
     def of(self, member: Member, name: str) -> Upload:
-        """Where a tensor goes. Raises Refusal when nobody asks for it."""
+        """Where a tensor goes. Raises RequestError when nobody asks for it."""
         upload = self._coming.get(member, {}).get(name)
         if upload is None:
-            raise Refusal("gone", f"nobody asks for {name} of island {member.island}")
+            raise RequestError("gone", f"nobody asks for {name} of island {member.island}")
         return upload
 
     @property

@@ -11,7 +11,7 @@ WINDOWS = (
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class Timeouts:
     """Seconds: lease_s, hang_s as in ``Seats``. wait_s: from a slot's first header until it goes on without the others'.
 
     windows: but not before this many windows of the slowest of them, by the pace that it has shown; 0 = whatever that is.
@@ -32,7 +32,7 @@ class Rules:
 AWAY_S = 1.0  # without a look at the clock; a hub that runs looks several times a second
 
 
-class Awake:
+class ActiveClock:
     """Seconds for which this process has run: a frozen machine and a disk that hangs take none.
 
     What islands have said meanwhile is still to be read, so no lease and no patience may run out over it.

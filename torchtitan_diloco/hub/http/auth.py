@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.auth_tokens import OPERATOR, READER, digest, proof_of
-from torchtitan_diloco.net.errors import Busy, Refusal
+from torchtitan_diloco.net.errors import Busy, RequestError
 
 logger = logging.getLogger(__name__)
 
@@ -45,21 +45,21 @@ class Access:
     def check(self, who: frozenset[str], island: str | None, authorization: str | None, peer: str) -> None:
         """who: may make this request, by name. island: the number in an island's request. peer: the address it is from.
 
-        Raises Refusal; Busy for a wrong token where too many from that address were wrong. A right one always counts: many
+        Raises RequestError; Busy for a wrong token where too many from that address were wrong. A right one always counts: many
         islands may come from one address, and who guesses there must not lock them out.
         """
         if self._tokens is None or (peer == SPOOL and not who):
             return
         scheme, _, token = (authorization or "").partition(" ")
         if scheme.lower() != "bearer" or not token:
-            raise Refusal("forbidden", "this hub asks for a token, and none came")
+            raise RequestError("forbidden", "this hub asks for a token, and none came")
         name = self._name(token.strip())
         if name is None:
             self._count(_network(peer))
-            raise Refusal("forbidden", "the hub does not know this token")
+            raise RequestError("forbidden", "the hub does not know this token")
         if name not in (who or {f"island-{island}"}):
             asked = f"act as island {island}" if not who else f"do what is for {' and '.join(sorted(who))}"
-            raise Refusal("forbidden", f"this is the token of {name}, who may not {asked}")
+            raise RequestError("forbidden", f"this is the token of {name}, who may not {asked}")
 
     def proves(self, island: int, said: bytes, proof: str) -> bool:
         """Whether a message that came as a file is from who knows the island's token, which must not lie in files."""

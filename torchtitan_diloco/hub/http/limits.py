@@ -13,7 +13,7 @@ BODY_S = 300.0  # from then until its body is
 HEADERS_LIMIT = 64 << 10  # bytes
 
 
-class Bounds:
+class RequestLimits:
     """ASGI middleware. A body of unknown length, or a longer one than any request of ours has, is not read at all."""
 
     def __init__(self, app: ASGIApp, limit: int) -> None:
@@ -36,7 +36,7 @@ class Bounds:
         return None
 
 
-class PatientProtocol(H11Protocol):
+class TimeoutProtocol(H11Protocol):
     """uvicorn's, which would wait for ever for who sends a request byte by byte, or not at all."""
 
     headers_s, body_s = HEADERS_S, BODY_S

@@ -10,7 +10,7 @@ from weakref import WeakSet
 import uvicorn
 from starlette.types import ASGIApp
 
-from torchtitan_diloco.hub.http.limits import HEADERS_LIMIT, Bounds, PatientProtocol
+from torchtitan_diloco.hub.http.limits import HEADERS_LIMIT, RequestLimits, TimeoutProtocol
 from torchtitan_diloco.net.http_body import CHUNK_LIMIT
 
 logger = logging.getLogger(__name__)
@@ -21,7 +21,7 @@ FILES = 64  # descriptors that connections leave to the process: without its fil
 WARN_S = 60.0  # between two lines about connections that are turned away
 
 
-class Door(socket.socket):
+class ListeningSocket(socket.socket):
     """A listening socket, which takes over another's. However many dial it, the process can still open files."""
 
     def __init__(self, listening: socket.socket) -> None:
@@ -55,9 +55,9 @@ def server_of(app: ASGIApp, cert: str, key: str) -> uvicorn.Server:
     """cert, key: PEM files, for https; empty: plain HTTP."""
     return uvicorn.Server(
         uvicorn.Config(
-            Bounds(app, CHUNK_LIMIT),
-            loop="asyncio",  # others accept connections without asking ``Door``
-            http=PatientProtocol,
+            RequestLimits(app, CHUNK_LIMIT),
+            loop="asyncio",  # others accept connections without asking ``ListeningSocket``
+            http=TimeoutProtocol,
             h11_max_incomplete_event_size=HEADERS_LIMIT,
             ssl_certfile=cert or None,
             ssl_keyfile=key or None,

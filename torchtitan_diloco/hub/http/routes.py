@@ -26,11 +26,11 @@ from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.http.auth import ISLANDS, OPERATORS, READERS, Access
 from torchtitan_diloco.hub.http.status import status_of
 from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.hub.workers.remote_tensor import FarUpload, place_of
-from torchtitan_diloco.net.errors import OTHER_RUN, Busy, Kind, Refusal
+from torchtitan_diloco.hub.workers.remote_tensor import RemoteUpload, place_of
+from torchtitan_diloco.net.errors import OTHER_RUN, Busy, Kind, RequestError
 from torchtitan_diloco.net.http_body import body_of, chunk_of, problem, query, take_chunk
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header
-from torchtitan_diloco.net.hub_messages import Hello, Terms
+from torchtitan_diloco.net.hub_messages import Hello, RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import described, message, natural, whole
 from torchtitan_diloco.outer.quorum import Header, Member
@@ -119,9 +119,9 @@ class Service:
             headers, peer = request.headers, request.client.host if request.client else ""
             self.access.check(who, headers.get(ISLAND), headers.get("authorization"), peer)
             if who is ISLANDS and headers.get(RUN) != as_header(self._run_id):
-                raise Refusal("refused", f"{OTHER_RUN} {self._run_id}")
+                raise RequestError("refused", f"{OTHER_RUN} {self._run_id}")
             response = await handler(request)
-        except Refusal as refusal:
+        except RequestError as refusal:
             if refusal.kind in ("refused", "unseated"):  # which comes after its token was looked at
                 self._say(f"island {request.headers.get(ISLAND)} is refused: {refusal}")
             response = problem(str(refusal), refusal.kind, STATUS[refusal.kind])
@@ -179,12 +179,12 @@ class Service:
     async def _join(self, request: Request) -> Response:
         member, data = member_of(request), await self._json(request)
         try:
-            terms = Terms.from_json({**data["terms"], "run_id": self._run_id})
+            terms = RunSpec.from_json({**data["terms"], "run_id": self._run_id})
             state = described(data["state"], len(terms.sizes))
             overdue, amend = (data.get(name) is True for name in ("overdue", "amend"))
             hello = Hello(member, terms, natural(data, "step"), state, overdue, amend)
         except (ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
-            raise Refusal("malformed", f"not a hello: {error!r}") from None
+            raise RequestError("malformed", f"not a hello: {error!r}") from None
         before = self.hub.terms if self.hub.state else terms
         reply = self.hub.join(hello)
         if before and (changed := before.differences(terms)) and self.hub.terms == terms:
@@ -193,7 +193,7 @@ class Service:
             await self.hub.workshop.sync()
             reply = self.hub.join(hello)
             for name in reply.get("missing", ()):
-                reply.setdefault("at", {})[name] = require_room(self.hub.bring(member, name)).place
+                reply.setdefault("at", {})[name] = require_memory(self.hub.bring(member, name)).place
         await self._changed()
         return JSONResponse(reply)
 
@@ -210,7 +210,7 @@ class Service:
         data = await self._json(request)
         idle = data.get("idle_s")
         if isinstance(idle, bool) or not isinstance(idle, int | float) or not 0 <= idle < 1e9:
-            raise Refusal("malformed", f"idle_s is {idle!r}")
+            raise RequestError("malformed", f"idle_s is {idle!r}")
         member, step, slot = member_of(request), natural(data, "step"), natural(data, "slot")
         return JSONResponse(self.hub.beat(member, step, slot, float(idle)))
 
@@ -257,7 +257,7 @@ class Service:
             for name in ("island", "version", "tokens_total", "steps", "tokens"):
                 natural(data, name)
         except (ValueError, TypeError) as error:
-            raise Refusal("malformed", f"not a header: {error}") from None
+            raise RequestError("malformed", f"not a header: {error}") from None
         reply = self.hub.announce(member_of(request), header)
         await self._changed()
         return await self._told(member_of(request), slot, reply)
@@ -295,7 +295,7 @@ class Service:
         return await self._told(member, slot, reply)
 
     async def _learn(self, member: Member, slot: int) -> dict[str, Any]:
-        """How a slot stands, now that the worker has said what it has of this island's contribution. Raises Refusal."""
+        """How a slot stands, now that the worker has said what it has of this island's contribution. Raises RequestError."""
         reply = self.hub.outcome(member, slot)
         if reply["status"] == "open" and reply["missing"]:
             self.hub.upload(member, slot)  # the worker learns of it with this
@@ -309,34 +309,34 @@ class Service:
         if self.hub.workshop.far and reply["status"] == "open" and reply["missing"]:
             reply = await self._learn(member, slot)
             if reply["status"] == "open" and reply["missing"]:
-                reply["at"] = require_room(self.hub.upload(member, slot)).place
+                reply["at"] = require_memory(self.hub.upload(member, slot)).place
         if self.hub.workshop.far and reply["status"] == "committed" and slot in self.hub.payloads:
             reply["at"] = place_of(self.hub.payloads[slot])
         return JSONResponse(reply)
 
 
 def here(tensor: torch.Tensor) -> torch.Tensor:
-    """Raises Refusal where a worker has it."""
+    """Raises RequestError where a worker has it."""
     if place_of(tensor):
-        raise Refusal("gone", "a worker has it; ask again where")
+        raise RequestError("gone", "a worker has it; ask again where")
     return tensor
 
 
-def require_room(upload: Upload) -> Upload:
-    """Raises Refusal where a worker has no memory for it."""
-    if isinstance(upload, FarUpload) and upload.refused:
-        raise Refusal("refused", upload.refused)
+def require_memory(upload: Upload) -> Upload:
+    """Raises RequestError where a worker has no memory for it."""
+    if isinstance(upload, RemoteUpload) and upload.refused:
+        raise RequestError("refused", upload.refused)
     return upload
 
 
 def member_of(request: Request) -> Member:
-    """Who asks. Raises Refusal."""
+    """Who asks. Raises RequestError."""
     island, incarnation = request.headers.get(ISLAND, ""), request.headers.get(INCARNATION, "")
     if not 0 < len(incarnation) < 200:
-        raise Refusal("malformed", f"the headers {ISLAND} and {INCARNATION} say who asks")
+        raise RequestError("malformed", f"the headers {ISLAND} and {INCARNATION} say who asks")
     return Member(whole(island, f"the header {ISLAND}"), incarnation)
 
 
 def number_of(request: Request) -> int:
-    """The slot. Raises Refusal."""
+    """The slot. Raises RequestError."""
     return whole(request.path_params["slot"], "the slot")

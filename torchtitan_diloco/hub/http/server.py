@@ -7,15 +7,15 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.coordinator import Hub, Rules
-from torchtitan_diloco.hub.core.timeouts import Awake
+from torchtitan_diloco.hub.core.timeouts import ActiveClock
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.listener import Door, server_of
+from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
 from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.hub.spool import SpoolReader
 from torchtitan_diloco.hub.storage.store import FileStore, NoStore
-from torchtitan_diloco.hub.storage.tensor_files import Parts
-from torchtitan_diloco.hub.workers.pool import Crew, FarParts
-from torchtitan_diloco.hub.workers.process import Crewed, Place, crew_of
+from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
+from torchtitan_diloco.hub.workers.pool import RemoteTensorFiles, WorkerPool
+from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, start_pool
 from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.tls import check_certificate
 
@@ -28,7 +28,7 @@ class HubServer:
     def __init__(
         self, host: str, port: int, run_id: str, rules: Rules, folder: Path | None = None, every: int = 1,
         access: Access | None = None, cert: str = "", key: str = "", spools: Sequence[Path] = (),
-        spool_timeout_s: float = 86400.0, crewed: Crewed | None = None, tokens: str = "",
+        spool_timeout_s: float = 86400.0, crewed: PoolConfig | None = None, tokens: str = "",
     ) -> None:  # fmt: skip
         """folder: of the durable state; without one, nothing outlasts the process. cert, key: PEM files, for https. spools:
         folders that islands are heard through as well, and the silence after which one of those is gone. crewed: the
@@ -39,25 +39,25 @@ class HubServer:
         access = access or Access()
         access.require_loopback(host)
         check_certificate(cert, key)
-        self._socket = Door(bind(host, port, f"syncer.bind = {host}:{port}"))
+        self._socket = ListeningSocket(bind(host, port, f"syncer.bind = {host}:{port}"))
         self.port: int = self._socket.getsockname()[1]
         self.url = url_of(host, self.port, "https" if cert else "http")
         self._fault: BaseException | None = None
-        self._crew: Crew | None = None
-        parts: Parts | None = None
+        self._crew: WorkerPool | None = None
+        parts: TensorFiles | None = None
         if crewed is not None and (crewed.count or crewed.urls):
             if spools:
                 raise UserError(
                     "syncer.spools cannot be had together with syncer.workers; remove one of them"
                 )
-            at = Place(host, port, run_id, str((folder or Path()) / "parts"), tokens, cert, key)
-            self._crew = Crew(crew_of(crewed, at))
-            parts = FarParts(self._crew)
+            at = WorkerEndpoint(host, port, run_id, str((folder or Path()) / "parts"), tokens, cert, key)
+            self._crew = WorkerPool(start_pool(crewed, at))
+            parts = RemoteTensorFiles(self._crew)
         try:
             self.store = FileStore(folder, every, parts) if folder else NoStore()
             if self._crew is not None:
                 self._crew.begin(self.store.epoch)
-            hub = self._hub = Hub(rules, self.store, Awake(), self._crew)
+            hub = self._hub = Hub(rules, self.store, ActiveClock(), self._crew)
         except BaseException:
             if self._crew is not None:
                 self._crew.close()

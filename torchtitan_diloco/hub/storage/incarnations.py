@@ -16,7 +16,7 @@ FILE = "incarnations.json"
 REMEMBERED = 1000  # starts of each island
 
 
-class Succession:
+class IncarnationLog:
     """folder: of the hub's state; without one, nothing outlasts the process. check: raises where another hub has it now."""
 
     def __init__(self, folder: Path | None = None, check: Callable[[], None] = lambda: None) -> None:

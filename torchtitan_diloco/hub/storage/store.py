@@ -32,10 +32,10 @@ import xxhash
 
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.hub.storage.incarnations import Succession
-from torchtitan_diloco.hub.storage.tensor_files import Parts, fragment_of
+from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
+from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.workers.remote_tensor import digest_of
-from torchtitan_diloco.net.hub_messages import Record, Terms
+from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.outer.state import OuterState
 
 logger = logging.getLogger(__name__)
@@ -50,14 +50,14 @@ class Snapshot:
     """What a hub keeps of a run. records: of slots, by number. residuals: what the hub's own encoding has lost, see
     ``Merger.residuals``."""
 
-    terms: Terms
+    terms: RunSpec
     state: OuterState
-    records: Sequence[Record] = ()
+    records: Sequence[SlotRecord] = ()
     residuals: Mapping[str, torch.Tensor] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
-class Found(Snapshot):
+class StoredState(Snapshot):
     """What an earlier hub has left, with records of slots that the state does not hold as well.
 
     members: islands that were in the run when it last settled a slot; they may hold later state than this.
@@ -71,13 +71,13 @@ class Store(ABC):
     starts, also of those that earlier hubs have seen."""
 
     epoch = 0
-    succession: Succession
+    succession: IncarnationLog
 
     @abstractmethod
-    def load(self) -> Found | None: ...
+    def load(self) -> StoredState | None: ...
 
     @abstractmethod
-    def commit(self, record: Record, members: Sequence[int]) -> None:
+    def commit(self, record: SlotRecord, members: Sequence[int]) -> None:
         """A slot is settled. It is on the disk when this returns. Raises Fenced, or UserError where the disk refuses."""
 
     @abstractmethod
@@ -96,12 +96,12 @@ class NoStore(Store):
     """Nothing outlasts the process."""
 
     def __init__(self) -> None:
-        self.succession = Succession()
+        self.succession = IncarnationLog()
 
-    def load(self) -> Found | None:
+    def load(self) -> StoredState | None:
         return None
 
-    def commit(self, record: Record, members: Sequence[int]) -> None:
+    def commit(self, record: SlotRecord, members: Sequence[int]) -> None:
         pass
 
     def save(self, run: Snapshot, at_once: bool = False) -> None:
@@ -118,18 +118,18 @@ class Fenced(Exception):
 class FileStore(Store):
     """every: committed versions between two saves of the tensors."""
 
-    def __init__(self, folder: Path, every: int = 1, parts: Parts | None = None) -> None:
+    def __init__(self, folder: Path, every: int = 1, parts: TensorFiles | None = None) -> None:
         """parts: where the tensors' files are; by default in the same folder. Raises UserError when it cannot be used."""
         self._folder, self._every = folder, every
         try:
             folder.mkdir(parents=True, exist_ok=True)
-            self._parts = parts or Parts(folder / "parts")
+            self._parts = parts or TensorFiles(folder / "parts")
             # By the clock as well: islands that have seen an epoch take none below it, even from an empty folder.
             self.epoch = max(self._last_epoch() + 1, int(time.time()))
             # Of two hubs that start at once, the one whose word stays there goes on.
             self._mine = f"{self.epoch} {secrets.token_hex(8)}\n"
             write_whole(folder / "epoch", [self._mine.encode()])
-            self.succession = Succession(folder, self._check_epoch)
+            self.succession = IncarnationLog(folder, self._check_epoch)
             self._lines = self._read_journal()
             self._count = self._lines[-1]["number"] + 1 if self._lines else 0
             self._journal = open(folder / "journal.jsonl", "ab")  # noqa: SIM115 - open as long as the hub is
@@ -168,7 +168,7 @@ class FileStore(Store):
 
     # ---- reading ---------------------------------------------------------------------------------------------------
 
-    def load(self) -> Found | None:
+    def load(self) -> StoredState | None:
         """Raises UserError naming the file that is damaged."""
         manifest = self._folder / "state.json"
         if not manifest.exists():
@@ -177,13 +177,13 @@ class FileStore(Store):
             data = _checked(manifest.read_bytes())
             if data["format"] != FORMAT:
                 raise ValueError(f"it has format {data['format']!r}, this version reads {FORMAT}")
-            terms = Terms.from_json(data["terms"])
+            terms = RunSpec.from_json(data["terms"])
             state = terms.blank()
             self._parts.of(terms)
             tensors = {name: self._parts.read(name, entry) for name, entry in data["files"].items()}
             state.restore(data["state"], tensors, digest_of)
             residuals = {name: t for name, t in tensors.items() if name.startswith(RESIDUAL)}
-            records = {r.slot: r for r in map(Record.from_json, data["records"])}
+            records = {r.slot: r for r in map(SlotRecord.from_json, data["records"])}
             if self._count < data["journal"]:
                 raise ValueError(
                     f"it knows of {data['journal']} lines of journal.jsonl, whose end is missing ({self._count})"
@@ -198,11 +198,11 @@ class FileStore(Store):
         self._versions = sum(held.version for held in state.states)
         members = tuple(range(terms.islands))
         for line in self._lines:
-            record = Record.from_json(line["record"])
+            record = SlotRecord.from_json(line["record"])
             members = tuple(line["members"])
             if record.slot >= state.slot or record.slot in records:
                 records[record.slot] = record
-        return Found(terms, state, sorted(records.values(), key=lambda r: r.slot), residuals, members)
+        return StoredState(terms, state, sorted(records.values(), key=lambda r: r.slot), residuals, members)
 
     def _read_journal(self) -> list[dict[str, Any]]:
         """A last line that was cut off is removed: nobody has learnt of its slot. Raises UserError for any other damage."""
@@ -231,7 +231,7 @@ class FileStore(Store):
 
     # ---- writing ---------------------------------------------------------------------------------------------------
 
-    def commit(self, record: Record, members: Sequence[int]) -> None:
+    def commit(self, record: SlotRecord, members: Sequence[int]) -> None:
         self._check_epoch()
         line = {"number": self._count, "record": record.to_json(), "members": list(members)}
         try:

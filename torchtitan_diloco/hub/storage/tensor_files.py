@@ -8,13 +8,13 @@ import torch
 import xxhash
 
 from torchtitan_diloco.durable import write_whole
-from torchtitan_diloco.net.hub_messages import Terms
+from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer import safetensors_io
 
 CHECKSUM = "xxh3_128"
 
 
-class Parts:
+class TensorFiles:
     """In a folder of this machine. An entry of the manifest names a file, with its length and the tensor's checksum."""
 
     def __init__(self, folder: Path) -> None:
@@ -22,7 +22,7 @@ class Parts:
         self._folder = folder
         folder.mkdir(parents=True, exist_ok=True)
 
-    def of(self, terms: Terms) -> None:
+    def of(self, terms: RunSpec) -> None:
         """The parts are those of this run."""
 
     def read(self, name: str, entry: Mapping[str, Any]) -> torch.Tensor:

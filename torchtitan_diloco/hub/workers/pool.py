@@ -21,20 +21,21 @@ import httpx
 import torch
 
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.hub.core.backend import Workshop
-from torchtitan_diloco.hub.core.slot import Job
+from torchtitan_diloco.hub.core.backend import MergeBackend
+from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.hub.storage.tensor_files import Parts, fragment_of
-from torchtitan_diloco.hub.workers.remote_tensor import Far, FarUpload, Handle, far
+from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
+from torchtitan_diloco.hub.workers.remote_tensor import Handle, RemoteTensor, RemoteUpload
+from torchtitan_diloco.hub.workers.remote_tensor import remote_tensor as far
 from torchtitan_diloco.hub.workers.service import FENCED, START
 from torchtitan_diloco.net.http_client import RUN, as_header
-from torchtitan_diloco.net.hub_messages import Terms
+from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tls import distrust
 from torchtitan_diloco.outer.merge.mean import Contribution
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.state import Advance, OuterState
+from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +45,7 @@ RETRY_S = 0.2
 PING_S = 2.0
 
 
-class Lost(Resumable):
+class WorkerLost(Resumable):
     """A worker has died, was started anew, or is not to be reached: what it held is gone, and the hub has to start again."""
 
 
@@ -64,23 +65,23 @@ class Worker:
         self._dropped: deque[str] = deque()  # by whichever thread lets go of something
         self._leaving: list[str] = []  # of those, what the worker may not have heard of yet
         self._handles: WeakValueDictionary[str, Handle] = WeakValueDictionary()
-        self._uploads: WeakValueDictionary[str, FarUpload] = WeakValueDictionary()
+        self._uploads: WeakValueDictionary[str, RemoteUpload] = WeakValueDictionary()
         self._syncs = 0
         self._heard = 0.0
-        self._fault: Lost | Fenced | None = None
+        self._fault: WorkerLost | Fenced | None = None
 
     def handle(self, key: str = "") -> Handle:
         key = key or secrets.token_hex(16)
         handle = self._handles[key] = Handle(key, f"{self._place}/parts/{key}", self._dropped)
         return handle
 
-    def upload(self, kind: str, nbytes: int, member: Member) -> FarUpload:
+    def upload(self, kind: str, nbytes: int, member: Member) -> RemoteUpload:
         handle = self.handle()
-        upload = self._uploads[handle.key] = FarUpload(handle, nbytes, kind, member)
+        upload = self._uploads[handle.key] = RemoteUpload(handle, nbytes, kind, member)
         return upload
 
     def begin(self, start: str) -> None:
-        """Raises Lost, Fenced, or UserError where the settings are wrong."""
+        """Raises WorkerLost, Fenced, or UserError where the settings are wrong."""
         self._headers[START] = start
         self._post("/worker/begin", {})
 
@@ -98,7 +99,7 @@ class Worker:
         return reply
 
     async def sync(self) -> bool:
-        """Say what is needed and what is not; whether something has arrived. Raises Lost, Fenced."""
+        """Say what is needed and what is not; whether something has arrived. Raises WorkerLost, Fenced."""
         async with self._lock:
             uploads = [upload for upload in list(self._uploads.values()) if not upload.complete]
             while self._dropped:
@@ -173,7 +174,7 @@ class Worker:
         raise self._lost(reason)
 
     def _require_hope(self, error: httpx.TransportError, since: float) -> None:
-        """Raises Lost where it makes no sense to try again. since: the first failure, as this process may have been away."""
+        """Raises WorkerLost where it makes no sense to try again. since: the first failure, as this process may have been away."""
         if self._fault is not None:
             raise self._fault
         if mistake := distrust(error, self.url, self._ca):
@@ -183,26 +184,26 @@ class Worker:
         if time.monotonic() - since > LOST_S:
             raise self._lost(f"not reached for {LOST_S:g} s: {str(error) or type(error).__name__}")
 
-    def _lost(self, why: str) -> "Lost | Fenced":
+    def _lost(self, why: str) -> "WorkerLost | Fenced":
         first = "" if self._process else "see that it runs, and "
-        self._fault = self._fault or Lost(
+        self._fault = self._fault or WorkerLost(
             f"worker {self.url} is lost ({why}); {first}start the hub again, its state is kept"
         )
         return self._fault
 
 
-class Crew(Workshop):
+class WorkerPool(MergeBackend):
     """Whole fragments belong to workers, the largest first, each to the one that has least so far."""
 
     far = True
 
     def __init__(self, workers: Sequence[Worker]) -> None:
         self._workers = list(workers)
-        self._terms: Terms | None = None
+        self._terms: RunSpec | None = None
         self._owners: list[int] = []
 
     def begin(self, epoch: int) -> None:
-        """Raises Lost, Fenced, or UserError where a worker does not know the secret or serves another run."""
+        """Raises WorkerLost, Fenced, or UserError where a worker does not know the secret or serves another run."""
         start = f"{epoch} {secrets.token_hex(8)}"
         for worker in self._workers:
             worker.begin(start)
@@ -211,9 +212,9 @@ class Crew(Workshop):
     def of(self, fragment: int) -> Worker:
         return self._workers[self._owners[fragment]]
 
-    def merger(self, terms: Terms) -> Merger:
+    def merger(self, terms: RunSpec) -> Merger:
         merger = terms.merger()
-        self._terms, self._owners = terms, deal(terms.sizes, len(self._workers))
+        self._terms, self._owners = terms, assign_fragments(terms.sizes, len(self._workers))
         return merger
 
     def upload(self, kind: str, fragment: int, nbytes: int, member: Member) -> Upload:
@@ -221,10 +222,10 @@ class Crew(Workshop):
 
     def job(
         self, slot: int, fragment: int, contributions: list[Contribution], merger: Merger, state: OuterState
-    ) -> Job:
+    ) -> MergeJob:
         assert self._terms is not None
         step = state.outer_step(fragment, slot)  # the worker's own; this one is not called
-        return FarJob(
+        return RemoteMergeJob(
             slot, fragment, contributions, merger, step, self.of(fragment), self._terms, state.copy()
         )
 
@@ -251,18 +252,18 @@ class Crew(Workshop):
             worker.close()
 
 
-class FarJob(Job):
-    """As ``Job``, at the fragment's worker. Its ``run`` waits for the worker."""
+class RemoteMergeJob(MergeJob):
+    """As ``MergeJob``, at the fragment's worker. Its ``run`` waits for the worker."""
 
     def __init__(
         self, slot: int, fragment: int, contributions: list[Contribution], merger: Merger, outer_step: Any,
-        worker: Worker, terms: Terms, state: OuterState,
+        worker: Worker, terms: RunSpec, state: OuterState,
     ) -> None:  # fmt: skip
         super().__init__(slot, fragment, contributions, merger, outer_step)
         self.worker, self.terms, self.state = worker, terms, state
 
     def run(self) -> None:
-        """Raises Lost, Fenced, or UserError if the worker is too old to apply an amendment."""
+        """Raises WorkerLost, Fenced, or UserError if the worker is too old to apply an amendment."""
         worker, fragment, slot, made = self.worker, self.fragment, self.slot, secrets.token_hex(16)
         held = self.state.states[fragment]
         reply = worker.do(
@@ -288,27 +289,29 @@ class FarJob(Job):
                 "hub's version of torchtitan-diloco there, then restart the worker and the hub"
             )
 
-        def result(name: str, numel: int, dtype: torch.dtype = torch.float32, digest: str = "") -> Far:
+        def result(
+            name: str, numel: int, dtype: torch.dtype = torch.float32, digest: str = ""
+        ) -> RemoteTensor:
             return far(worker.handle(f"{made}.{name}"), numel, dtype, digest)
 
         numel, digest = self.terms.sizes[fragment], str(reply["digest"])
         self.payload = result("payload", int(reply["nbytes"]), torch.uint8)
         anchor = result("anchor", numel, digest=digest)
         momentum = result("momentum", numel) if reply["momentum"] else None
-        self.advance = Advance(anchor, momentum, digest, str(reply["merged"]), bool(reply["finite"]))
+        self.advance = OuterStepResult(anchor, momentum, digest, str(reply["merged"]), bool(reply["finite"]))
         self.weights = tuple(float(weight) for weight in reply["weights"])
         self.merger.propose(
             fragment, slot, {name: result(name, int(size)) for name, size in reply["residuals"].items()}
         )
 
 
-class FarParts(Parts):
+class RemoteTensorFiles(TensorFiles):
     """Each worker writes and reads those of its fragments in its own folder."""
 
-    def __init__(self, crew: Crew) -> None:
+    def __init__(self, crew: WorkerPool) -> None:
         self._crew = crew
 
-    def of(self, terms: Terms) -> None:
+    def of(self, terms: RunSpec) -> None:
         self._crew.merger(terms)
 
     def read(self, name: str, entry: Mapping[str, Any]) -> torch.Tensor:
@@ -332,11 +335,11 @@ class FarParts(Parts):
 
 
 def key_of(tensor: torch.Tensor) -> str:
-    assert isinstance(tensor, Far)
+    assert isinstance(tensor, RemoteTensor)
     return tensor.handle.key
 
 
-def deal(sizes: Sequence[int], count: int) -> list[int]:
+def assign_fragments(sizes: Sequence[int], count: int) -> list[int]:
     """Whose each part is: the largest first, each to who has least so far."""
     owners, weight = [0] * len(sizes), [0] * count
     for i in sorted(range(len(sizes)), key=lambda i: (-sizes[i], i)):

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.listener import Door, server_of
+from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
 from torchtitan_diloco.hub.workers.pool import Worker
 from torchtitan_diloco.hub.workers.service import WorkerService
 from torchtitan_diloco.listening import bind, url_of
@@ -26,7 +26,7 @@ from torchtitan_diloco.process import die_with_parent
 
 
 @dataclass(frozen=True, slots=True)
-class Crewed:
+class PoolConfig:
     """How a hub gets its workers. count: processes that it starts itself, on ports from first_port on (0: free ones).
 
     urls: of those that were started elsewhere. secret: file of the secret that these have. ca_file: PEM file of the
@@ -41,7 +41,7 @@ class Crewed:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class WorkerEndpoint:
     """Where a worker listens, and for whom: as the hub itself, see ``HubServer``. tokens: a file. folder: of its parts.
 
     setting: to name where it cannot listen.
@@ -60,13 +60,13 @@ class Place:
 class WorkerServer:
     """``run`` serves until ``stop`` is called."""
 
-    def __init__(self, place: Place, secret: str) -> None:
+    def __init__(self, place: WorkerEndpoint, secret: str) -> None:
         """Raises UserError."""
         access = Access(read_tokens(place.tokens) if place.tokens else None)
         access.require_loopback(place.host)
         check_certificate(place.cert, place.key)
         setting = place.setting or f"syncer.bind = {place.host}:{place.port}"
-        self._socket = Door(bind(place.host, place.port, setting))
+        self._socket = ListeningSocket(bind(place.host, place.port, setting))
         self.port: int = self._socket.getsockname()[1]
         self.url = url_of(place.host, self.port, "https" if place.cert else "http")
         try:
@@ -87,7 +87,7 @@ class WorkerServer:
         self._server.should_exit = True
 
 
-def crew_of(crewed: Crewed, at: Place) -> list[Worker]:
+def start_pool(crewed: PoolConfig, at: WorkerEndpoint) -> list[Worker]:
     """at: of the hub. Starts those that it has to start; who gets them has to ``close`` them. Raises UserError."""
     if crewed.urls:
         secret, trusted = read_secret(crewed.secret), client_context(crewed.ca_file)
@@ -110,7 +110,7 @@ def crew_of(crewed: Crewed, at: Place) -> list[Worker]:
 class Child:
     """A worker that is being started."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: WorkerEndpoint) -> None:
         self._place, self._secret = place, secrets.token_hex(32)
         self._process = subprocess.Popen(
             [sys.executable, "-m", "torchtitan_diloco.hub.workers.process"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -161,7 +161,7 @@ def main() -> None:
     log_to_stderr()
     answer = sys.stdout.buffer
     try:
-        server = WorkerServer(Place(**told["place"]), told["secret"])
+        server = WorkerServer(WorkerEndpoint(**told["place"]), told["secret"])
     except UserError as error:
         answer.write(json.dumps({"error": str(error)}).encode() + b"\n")
         answer.flush()

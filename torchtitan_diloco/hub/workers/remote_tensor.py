@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.quorum import Member
@@ -26,42 +26,44 @@ class Handle:
         weakref.finalize(self, dropped.append, key).atexit = False
 
 
-class Far(torch.Tensor):
+class RemoteTensor(torch.Tensor):
     """digest: of an anchor, as the worker has computed it."""
 
     handle: Handle
     digest: str
 
 
-def far(handle: Handle, numel: int, dtype: torch.dtype, digest: str = "") -> Far:
+def remote_tensor(handle: Handle, numel: int, dtype: torch.dtype, digest: str = "") -> RemoteTensor:
     """A flat tensor at a worker; it takes no memory here."""
-    tensor: Far = torch.Tensor._make_subclass(Far, torch.empty(numel, dtype=dtype, device="meta"))
+    tensor: RemoteTensor = torch.Tensor._make_subclass(
+        RemoteTensor, torch.empty(numel, dtype=dtype, device="meta")
+    )
     tensor.handle, tensor.digest = handle, digest
     return tensor
 
 
 def digest_of(tensor: torch.Tensor) -> str:
     """As ``outer.digest.digest``, wherever the tensor is."""
-    return tensor.digest if isinstance(tensor, Far) else digest(tensor)
+    return tensor.digest if isinstance(tensor, RemoteTensor) else digest(tensor)
 
 
 def place_of(tensor: torch.Tensor) -> str:
     """Where islands find its bytes; empty where they ask this process for it."""
-    return tensor.handle.place if isinstance(tensor, Far) else ""
+    return tensor.handle.place if isinstance(tensor, RemoteTensor) else ""
 
 
 def last_read(state: OuterState) -> float:
     """When an island last asked a worker for some of it (monotonic seconds)."""
-    return max((t.handle.read for t in state.tensors().values() if isinstance(t, Far)), default=0.0)
+    return max((t.handle.read for t in state.tensors().values() if isinstance(t, RemoteTensor)), default=0.0)
 
 
-class FarUpload(Upload):
+class RemoteUpload(Upload):
     """What arrives at a worker, as this process last heard of it. refused: why the worker cannot take it in."""
 
     def __init__(self, handle: Handle, nbytes: int, kind: str, member: Member) -> None:
         """kind: "payload", "anchor" or "momentum"."""
         self.handle, self.nbytes, self.kind, self.member = handle, nbytes, kind, member
-        self.data = far(handle, nbytes, torch.uint8)
+        self.data = remote_tensor(handle, nbytes, torch.uint8)
         self.digest = self.refused = ""
         self._gaps = [(0, nbytes)]
 
@@ -70,7 +72,7 @@ class FarUpload(Upload):
         return self.handle.place
 
     def check(self, offset: int, size: int) -> None:
-        raise Refusal("gone", "these bytes go to a worker; ask again where it is")
+        raise RequestError("gone", "these bytes go to a worker; ask again where it is")
 
     def missing(self) -> list[tuple[int, int]]:
         return list(self._gaps)
@@ -83,4 +85,4 @@ class FarUpload(Upload):
         return self._gaps != before
 
     def values(self) -> torch.Tensor:
-        return far(self.handle, self.nbytes // 4, torch.float32, self.digest)
+        return remote_tensor(self.handle, self.nbytes // 4, torch.float32, self.digest)

@@ -20,15 +20,15 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from torchtitan_diloco.hub.core.slot import Job
+from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.http.auth import ISLANDS, Access
 from torchtitan_diloco.hub.http.routes import MESSAGE_LIMIT, STATUS, member_of
-from torchtitan_diloco.hub.storage.tensor_files import Parts
+from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.net.auth_tokens import digest as hashed
-from torchtitan_diloco.net.errors import Busy, Refusal
+from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.http_body import body_of, chunk_of, problem, take_chunk
 from torchtitan_diloco.net.http_client import EPOCH, ISLAND, RUN, as_header
-from torchtitan_diloco.net.hub_messages import Terms
+from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import message
 from torchtitan_diloco.outer.digest import digest
@@ -59,7 +59,7 @@ class Arrival:
 
 
 @dataclass(slots=True)
-class Held:
+class WorkerState:
     """All that a worker has for one start of a coordinator. tensors: those that islands may read, by key."""
 
     start: str
@@ -94,13 +94,13 @@ class WorkerService:
 
     def __init__(self, run_id: str, folder: Path, secret: str, access: Access) -> None:
         """folder: for the files of its parts. secret: of the coordinator. access: of islands. Raises OSError."""
-        self._run_id, self._access, self._parts = run_id, access, Parts(folder)
+        self._run_id, self._access, self._parts = run_id, access, TensorFiles(folder)
         self._coordinator = Access({COORDINATOR: hashed(secret)})
-        self._held = Held("")
+        self._held = WorkerState("")
         self._merging = ThreadPoolExecutor(1, thread_name_prefix="merge")
         self._disk = ThreadPoolExecutor(1, thread_name_prefix="disk")
         self._settings: Mapping[str, Any] = {}
-        self._terms: Terms | None = None
+        self._terms: RunSpec | None = None
         self._merger: Merger | None = None
         self._one_merge = (
             asyncio.Lock()
@@ -126,7 +126,7 @@ class WorkerService:
             response = problem(str(error), "refused", FENCED)
         except Unready as error:
             response = problem(str(error), "unready", 503)
-        except Refusal as refusal:
+        except RequestError as refusal:
             response = problem(str(refusal), refusal.kind, STATUS[refusal.kind])
             if isinstance(refusal, Busy):
                 response.headers["retry-after"] = str(round(refusal.retry_s))
@@ -153,11 +153,13 @@ class WorkerService:
         if start != self._held.start:
             if epoch_of(start) <= self._held.epoch:
                 raise Superseded(f"a later start of the hub, number {self._held.epoch}, has this worker")
-            raise Refusal("stranger", "this worker was started anew, or serves an earlier start of the hub")
+            raise RequestError(
+                "stranger", "this worker was started anew, or serves an earlier start of the hub"
+            )
 
     def _require_run(self, request: Request) -> None:
         if request.headers.get(RUN) != as_header(self._run_id):
-            raise Refusal("refused", f"this worker is one of run {self._run_id}")
+            raise RequestError("refused", f"this worker is one of run {self._run_id}")
 
     # ---- islands ---------------------------------------------------------------------------------------------------
 
@@ -167,7 +169,7 @@ class WorkerService:
         def where() -> Upload:
             arrival = held.arrivals.get(key)
             if arrival is None or arrival.member != member or held is not self._held:
-                raise Refusal("gone", f"nothing more of island {member.island} is asked for under {key}")
+                raise RequestError("gone", f"nothing more of island {member.island} is asked for under {key}")
             return arrival.upload
 
         await take_chunk(request, where)
@@ -180,7 +182,7 @@ class WorkerService:
         member_of(request)
         tensor = self._held.tensors.get(key)
         if tensor is None:
-            raise Refusal("gone", f"{key} is no longer held")
+            raise RequestError("gone", f"{key} is no longer held")
         self._held.read.add(key)
         return chunk_of(request, tensor.view(torch.uint8))
 
@@ -191,7 +193,7 @@ class WorkerService:
         if start != self._held.start:
             if epoch_of(start) <= self._held.epoch:
                 raise Superseded(f"a later start of the hub, number {self._held.epoch}, has this worker")
-            self._held = Held(start)
+            self._held = WorkerState(start)
             logger.info("serving start %d of the hub", self._held.epoch)
         return JSONResponse({})
 
@@ -207,7 +209,7 @@ class WorkerService:
             if key not in held.arrivals and key not in held.tensors:
                 try:
                     held.arrivals[key] = Arrival(Upload(nbytes), kind, Member(island, incarnation))
-                except Refusal as refusal:
+                except RequestError as refusal:
                     refused = str(refusal)
             missing = held.arrivals[key].upload.missing() if key in held.arrivals else []
             missing = [(0, nbytes)] if refused else missing
@@ -228,7 +230,7 @@ class WorkerService:
         await asyncio.wait({work}, timeout=ANSWER_S)
         return JSONResponse(work.result() if work.done() else {"wait": True})
 
-    async def _work(self, held: Held, data: Mapping[str, Any]) -> dict[str, Any]:
+    async def _work(self, held: WorkerState, data: Mapping[str, Any]) -> dict[str, Any]:
         calls = {"merge": self._merge, "load": self._load, "write": self._write}
         loop, op = asyncio.get_running_loop(), data["op"]
         try:
@@ -247,14 +249,14 @@ class WorkerService:
             return {"broken": repr(error)}
         return {}
 
-    async def _merge(self, held: Held, data: Mapping[str, Any]) -> dict[str, Any]:
+    async def _merge(self, held: WorkerState, data: Mapping[str, Any]) -> dict[str, Any]:
         """By the code of a hub without workers, on named tensors; what comes out is held by new names."""
         async with self._one_merge:
             return await self._merge_alone(held, data)
 
-    async def _merge_alone(self, held: Held, data: Mapping[str, Any]) -> dict[str, Any]:
+    async def _merge_alone(self, held: WorkerState, data: Mapping[str, Any]) -> dict[str, Any]:
         if data["terms"] != self._settings or self._terms is None or self._merger is None:
-            self._terms = Terms.from_json(data["terms"])
+            self._terms = RunSpec.from_json(data["terms"])
             self._merger, self._settings = self._terms.merger(), data["terms"]
         merger, state, fragment, slot = self._merger, self._terms.blank(), data["fragment"], data["slot"]
         momentum = held.tensors[data["momentum"]] if data["momentum"] else None
@@ -268,7 +270,7 @@ class WorkerService:
             Contribution(island, steps, tokens, held.arrivals.pop(key).upload.data, spare=True)
             for island, steps, tokens, key in data["contributions"]
         ]
-        job = Job(slot, fragment, contributions, merger, state.outer_step(fragment, slot))
+        job = MergeJob(slot, fragment, contributions, merger, state.outer_step(fragment, slot))
         del contributions, momentum, state
         await asyncio.get_running_loop().run_in_executor(self._merging, job.run)
         merger.settle(fragment, slot, committed=True)
@@ -288,14 +290,14 @@ class WorkerService:
             "residuals": {name: kept.numel() for name, kept in residuals.items()},
         }  # fmt: skip
 
-    async def _load(self, held: Held, data: Mapping[str, Any]) -> dict[str, Any]:
+    async def _load(self, held: WorkerState, data: Mapping[str, Any]) -> dict[str, Any]:
         name, key = data["name"], data["key"]
         read = partial(self._parts.read, name, data["entry"])
         tensor = await asyncio.get_running_loop().run_in_executor(self._disk, read)
         (held.residuals if name.startswith("residual.") else held.tensors)[key] = tensor
         return {"numel": tensor.numel(), "digest": digest(tensor) if name.startswith("anchor.") else ""}
 
-    async def _write(self, held: Held, data: Mapping[str, Any]) -> dict[str, Any]:
+    async def _write(self, held: WorkerState, data: Mapping[str, Any]) -> dict[str, Any]:
         key = data["key"]
         tensor = held.residuals[key] if key in held.residuals else held.tensors[key]
         write = partial(self._parts.write, data["file"], data["name"], tensor)

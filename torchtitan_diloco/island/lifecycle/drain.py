@@ -96,7 +96,7 @@ def listen() -> None:
     _early.append(DrainFlag().install())
 
 
-def heard() -> DrainFlag:
+def drain_flag() -> DrainFlag:
     """The flag that has listened since the process began, or a new one; for the trainer."""
     return (_early.pop() if _early else DrainFlag()).install()
 

@@ -31,7 +31,7 @@ OVER = "TORCHTITAN_DILOCO_OVER"
 """Environment variable: an incarnation whose Slurm job has ended; where Slurm has lost the node, its processes live on."""
 
 
-class Held(UserError):
+class LeaseHeld(UserError):
     """Another start of the island is alive. Its folder is not to be written to."""
 
 
@@ -94,7 +94,7 @@ class Lease:
     def take(self, say: Callable[[str], None]) -> None:
         """Hold the island from now on. Waits where it cannot be known yet whether the last holder lives, and says so.
 
-        Raises Held when it does, UserError where the folder cannot be written.
+        Raises LeaseHeld when it does, UserError where the folder cannot be written.
         """
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -139,7 +139,7 @@ class Lease:
         if holder.incarnation == os.environ.get(OVER):
             self._outlive(holder, say)
             return
-        raise Held(
+        raise LeaseHeld(
             f"island.id: island {self._island} in {self._path.parent} is held by {holder}; stop that one or wait for its "
             "end, or give this one an island.id of its own"
         )

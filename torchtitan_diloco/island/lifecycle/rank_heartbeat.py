@@ -21,7 +21,7 @@ MISSED = 3  # beats, after which a rank is said to stand still
 LEFT = "left"
 
 
-class RollCall:
+class RankHeartbeat:
     """Each rank writes a number that grows into the store through which ranks find one another; the gateway reads them.
 
     With threads and connections of its own, since the others are blocked in such a collective. It begins before all ranks
@@ -79,12 +79,12 @@ class RollCall:
                 logger.warning("rank %d of this island stands still", heard.index(self._heard))
 
 
-def call(rank: int, size: int) -> RollCall | None:
+def call(rank: int, size: int) -> RankHeartbeat | None:
     """Begun, where ranks have been started as torchrun does it."""
     host, port = os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT")
     if size == 1 or not (host and port):
         return None
-    roll = RollCall(
+    roll = RankHeartbeat(
         rank, size, dist.TCPStore(host, int(port), is_master=False, timeout=timedelta(seconds=30))
     )
     roll.start()

@@ -18,7 +18,7 @@ from torchtitan_diloco.launcher.launch import RUN_ID
 from torchtitan_diloco.launcher.server import Kind, LocalServer
 from torchtitan_diloco.launcher.signals import StopRequests
 from torchtitan_diloco.launcher.supervisor import Island, Phase, Supervisor
-from torchtitan_diloco.observe.goodput import Happened
+from torchtitan_diloco.observe.goodput import InjectedFault
 from torchtitan_diloco.observe.injection import INJECT
 
 RECORD = "chaos.jsonl"
@@ -26,12 +26,12 @@ RECORD = "chaos.jsonl"
 
 @dataclass(slots=True)
 class _Active:
-    happened: Happened
+    happened: InjectedFault
     lift: Callable[[], None]
     until: float
 
 
-class Chaos:
+class FaultInjector:
     """The clock of the plan starts when every island has committed a slot. A fault that is due waits until its island trains
     and nothing else is the matter with it. ``done``: what has happened; ``began``, ``ended``: epoch seconds, None before."""
 
@@ -40,7 +40,7 @@ class Chaos:
     ) -> None:
         """folder: of the run."""
         self._plan, self._folder, self._stop, self._now = plan, folder, stop, now
-        self.done: list[Happened] = []
+        self.done: list[InjectedFault] = []
         self.began: float | None = None
         self.ended: float | None = None
         self._due = list(plan.faults)
@@ -119,7 +119,7 @@ class Chaos:
 
     def _begin(self, fault: Fault, now: float) -> None:
         until = now + fault.lasts_s
-        happened = Happened(now, fault.kind, fault.island, until)
+        happened = InjectedFault(now, fault.kind, fault.island, until)
         self.done.append(happened)
         lift = self._bring(fault)
         self._active.append(_Active(happened, lift, until))

@@ -16,7 +16,7 @@ from torchtitan_diloco.net.port_file import write_port
 PIECE = 16 << 10
 
 
-class Wire:
+class Proxy:
     """Passes every connection on to one target. slow: bytes a second that all together carry each way while it is slow."""
 
     def __init__(self, host: str, port: int, slow: float) -> None:
@@ -66,7 +66,7 @@ class Wire:
 async def _run(options: argparse.Namespace) -> None:
     target = urlsplit(options.target)
     assert target.hostname and target.port
-    wire = Wire(target.hostname, target.port, options.slow_mbit * 1e6 / 8)
+    wire = Proxy(target.hostname, target.port, options.slow_mbit * 1e6 / 8)
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGUSR1, setattr, wire, "is_slow", True)
     loop.add_signal_handler(signal.SIGUSR2, setattr, wire, "is_slow", False)

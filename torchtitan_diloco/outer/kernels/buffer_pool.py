@@ -22,7 +22,7 @@ ROOMIEST = 1.25
 """A free block is used for what is smaller than it by this factor at most; fragments are nearly of one size."""
 
 
-class Buffers:
+class BufferPool:
     """Free blocks. A tensor from here gives its memory back by itself once nothing refers to it, or to a view of it.
 
     Thread-safe. What was in use at the same time is kept until ``release``.
@@ -84,6 +84,6 @@ def new_block(nbytes: int) -> mmap.mmap:
     return block
 
 
-_buffers = Buffers()
+_buffers = BufferPool()
 empty = _buffers.empty
 release = _buffers.release

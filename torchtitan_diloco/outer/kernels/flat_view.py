@@ -28,7 +28,7 @@ class Values(Protocol):
         """Write the values at ``here`` to ``out``, of that length."""
 
 
-class Strung:
+class Concatenated:
     """The values of several 1-D tensors, one after the other, where they are; of any dtype."""
 
     spare: torch.Tensor | None = None
@@ -53,7 +53,7 @@ class Strung:
                 out[place].copy_(values)
 
 
-class Flat(Strung):
+class Flat(Concatenated):
     """The values of a 1-D tensor, which whoever reads them may overwrite."""
 
     def __init__(self, tensor: torch.Tensor) -> None:

@@ -5,7 +5,7 @@ bits on any CPU and with any number of threads (a fused multiply-add, or ``add_(
 """
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 
 import torch
@@ -33,7 +33,7 @@ class OuterSGD:
     lr: float
     momentum: float = 0.0
     nesterov: bool = False
-    schedule: Schedule = Schedule()
+    schedule: Schedule = field(default_factory=Schedule)
 
     def at(self, slot: int, amendments: Iterable[Amendment] = ()) -> "OuterSGD":
         """What it is at a slot, with the lr of this slot, once the run has changed its settings like this."""

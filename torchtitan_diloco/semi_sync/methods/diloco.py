@@ -19,8 +19,8 @@ from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.semi_sync.base import register_semi_sync
-from torchtitan_diloco.semi_sync.outer_loop import POLL_S, Participant
-from torchtitan_diloco.semi_sync.pending import Flight, Standing, trace_round
+from torchtitan_diloco.semi_sync.outer_loop import POLL_S, OuterLoop
+from torchtitan_diloco.semi_sync.pending import OverdueSnapshot, PendingSync, trace_round
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.semi_sync.waiting import report
 
@@ -30,7 +30,7 @@ REMIND_S = 60.0
 
 
 @register_semi_sync("diloco")
-class DiLoCo(Participant):
+class DiLoCo(OuterLoop):
     """Streaming DiLoCo (arXiv 2501.18512); with one fragment and no overlap it is DiLoCo.
 
     Every fragment is sent once in ``sync_every`` inner steps, one after the other. Its merged result is applied ``overlap``
@@ -113,18 +113,18 @@ class DiLoCo(Participant):
                 step = self.settle(outcome, step, began)
         return step
 
-    def _is_due(self, flight: Flight, step: int) -> bool:
+    def _is_due(self, flight: PendingSync, step: int) -> bool:
         """Whether its result is to be applied: at the latest when its fragment is sent again, whatever H has become."""
         return flight.apply_at <= step or self.clock.reached(step) > flight.slot + len(self.fragments)
 
     def _is_under_way(self, fragment: int) -> bool:
         return any(flight.fragment == fragment for flight in self.flights)
 
-    def _go_on_without(self, due: list[Flight]) -> None:
+    def _go_on_without(self, due: list[PendingSync]) -> None:
         for flight in (flight for flight in due if flight.overdue is None):
             index = flight.fragment
             values = self.parameters.snapshot(self.fragments[index])
-            flight.overdue = Standing(values, self.steps[index], self.tokens[index])
+            flight.overdue = OverdueSnapshot(values, self.steps[index], self.tokens[index])
         if self.transport and time.monotonic() - self.reminded >= REMIND_S:
             self.reminded = time.monotonic()
             if waiting := self.transport.waiting():
@@ -138,7 +138,7 @@ class DiLoCo(Participant):
         index = self.clock.fragment_of(slot)
         fragment = self.fragments[index]
         local = self.parameters.present(fragment)
-        flight = Flight(slot, index, self.clock.due(slot) + self.setup.config.overlap)
+        flight = PendingSync(slot, index, self.clock.due(slot) + self.setup.config.overlap)
         self.flights.append(flight)
         self.flights.sort(key=lambda f: f.slot)
         if self.group.is_gateway:
@@ -169,7 +169,7 @@ class DiLoCo(Participant):
             self.transport.offer(header, payload, self.outer.outer_step(index, slot))
         flight.stall_s = time.monotonic() - began
 
-    def poll(self, flight: Flight, patient: bool) -> Outcome | None:
+    def poll(self, flight: PendingSync, patient: bool) -> Outcome | None:
         """The outcome of a flight, if it is known; on the gateway. patient: else it is "open" where that may take long."""
         assert self.transport is not None and self.outer is not None
         cut_off = not patient and self.transport.is_cut_off
@@ -197,18 +197,20 @@ class DiLoCo(Participant):
         if outcome.status == "committed":
             self.take_over(flight)
             if outcome.asked:
-                self._follow(self.group.tell(self.outer.amendments if self.outer else None))
+                self._follow(self.group.broadcast(self.outer.amendments if self.outer else None))
         elif outcome.status == "behind":
             entries = self.entries
             step = self._take_state(self._heal, step, [flight])
-            if self.group.tell(self.outer and (self.outer.slot <= flight.slot and self.entries == entries)):
+            if self.group.broadcast(
+                self.outer and (self.outer.slot <= flight.slot and self.entries == entries)
+            ):
                 # Whoever is past it has not published it yet, or is gone: ask again.
                 time.sleep(self.retry_s)
                 self.send(flight.slot)
         elif outcome.status == "withdrawn":
             self.withdrawn = True
             self.next_slot = min(self.next_slot, flight.slot)
-        if outcome.status in ("committed", "failed") and not self.group.tell(flight.finite):
+        if outcome.status in ("committed", "failed") and not self.group.broadcast(flight.finite):
             self._throw_away()
             if self.hand_over and outcome.status == "failed":
                 self.data.discard(self.outer)
@@ -219,7 +221,7 @@ class DiLoCo(Participant):
         self._require_hope(outcome.reason)
         return step
 
-    def take_over(self, flight: Flight) -> None:
+    def take_over(self, flight: PendingSync) -> None:
         """Train on from the new anchor, as if it had come in time."""
         index, overdue, alpha = flight.fragment, flight.overdue, self.setup.config.mix_alpha
         if overdue is None:
@@ -265,7 +267,7 @@ class DiLoCo(Participant):
                 if outcome.status == "behind":  # and will see to it when it is back
                     outcome = replace(outcome, status="withdrawn")
                 early = outcome.status == "committed" and not self._is_due(flight, step)
-                if not early or not self.group.tell(flight.finite):
+                if not early or not self.group.broadcast(flight.finite):
                     self.settle(outcome, step, time.monotonic())
                     continue
                 self._trace_round(flight, outcome, flight.stall_s)
@@ -273,13 +275,13 @@ class DiLoCo(Participant):
             landed.append(self.flights.pop(0))
         self.flights = landed
 
-    def _outcome(self, flight: Flight, patient: bool = True) -> Outcome:
+    def _outcome(self, flight: PendingSync, patient: bool = True) -> Outcome:
         phase: Callable[[], Phase] = lambda: (
             "confirm" if self.transport and self.transport.confirming else "offer"
         )
         return self._wait(partial(self.poll, flight, patient), self._withdraw, phase)
 
-    def _trace_round(self, flight: Flight, outcome: Outcome, stall_s: float) -> None:
+    def _trace_round(self, flight: PendingSync, outcome: Outcome, stall_s: float) -> None:
         if self.outer is not None:
             state, method = self.outer.states[flight.fragment], self.setup.config.method
             trace_round(self.setup.trace, method, flight.fragment, state, outcome, stall_s)

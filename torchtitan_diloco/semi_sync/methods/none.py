@@ -32,7 +32,7 @@ class NoSync(SemiSync):
         if self._ledger is not None:
             self._ledger.begin({**self._feed.describe(), "slots": False}, self._feed.holds())
         if step > 0 and not self._feed.placed:  # nothing is read twice
-            ever = self._group.tell(self._ledger.reached() if self._ledger else {})
+            ever = self._group.broadcast(self._ledger.reached() if self._ledger else {})
             self._feed.assign({name: ever.get(name, 0) for name in self._feed.positions()})
         if self._ledger is not None:
             self._settled = self._feed.positions()

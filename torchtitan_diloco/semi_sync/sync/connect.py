@@ -64,7 +64,7 @@ def open_lockstep(
                 f"lighthouse.address = {lighthouse.address}: no Lighthouse answers there ({error}); start one with "
                 "`torchtitan-diloco lighthouse` or correct the address"
             )
-    where = group.tell(where)
+    where = group.broadcast(where)
     if isinstance(where, UserError):
         raise where
     assert where is not None

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any
 
 from torchtitan_diloco.outer.lineage import begins_with_others
-from torchtitan_diloco.semi_sync.sync.progress import Account
+from torchtitan_diloco.semi_sync.sync.progress import ProgressState
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +27,7 @@ class Record:
     settings: Mapping[str, Any]
     holds: Mapping[str, str]
     moments: bool
-    account: Account
+    account: ProgressState
 
     def rank(self) -> tuple[bool, int, int, int, float, str]:
         """Members before newcomers, then whoever is furthest, then the lowest id; of twins the one that was there first."""
@@ -40,11 +40,11 @@ class Record:
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "Record":
         """Raises ValueError, KeyError or TypeError for what ``to_json`` does not give."""
-        return cls(**{**data, "account": Account.from_json(data["account"])})
+        return cls(**{**data, "account": ProgressState.from_json(data["account"])})
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class Election:
     """records: in the group's order. source: index of the one whose state is the run's. behind: indices that must take it.
     refused: by index, why. complete: there are enough islands to found the run, or it is there already.
     """
@@ -56,7 +56,7 @@ class Verdict:
     complete: bool = True
 
 
-def meet(records: Sequence[Record], num_islands: int) -> Verdict:
+def elect(records: Sequence[Record], num_islands: int) -> Election:
     """records: of all islands of the group, in its order."""
     source = max(range(len(records)), key=lambda i: records[i].rank())
     reference = records[source]
@@ -70,7 +70,7 @@ def meet(records: Sequence[Record], num_islands: int) -> Verdict:
         if i not in refused and r.account.identity != reference.account.identity
     )
     complete = any(r.member for r in records) or len(records) - len(refused) >= num_islands
-    return Verdict(records, source, behind, refused, complete)
+    return Election(records, source, behind, refused, complete)
 
 
 def _misfit(record: Record, reference: Record, records: Sequence[Record]) -> str | None:

@@ -23,8 +23,8 @@ from torchtitan_diloco.outer.data_assignment import expand, share_of, stream
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.base import Discarded, SemiSync, Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
-from torchtitan_diloco.semi_sync.sync.progress import Account
-from torchtitan_diloco.semi_sync.sync.quorum import Assembly
+from torchtitan_diloco.semi_sync.sync.progress import ProgressState
+from torchtitan_diloco.semi_sync.sync.quorum import Quorum
 
 logger = logging.getLogger(__name__)
 
@@ -37,8 +37,8 @@ class GradientSync(SemiSync):
         assert setup.replica is not None and setup.make_lockstep is not None
         self.setup, self.group, self.replica = setup, setup.group, setup.replica
         self.clock = SlotClock(setup.config.sync_every, setup.steps)
-        self.account = Account()  # the same on all ranks
-        self.assembly: Assembly | None = None
+        self.account = ProgressState()  # the same on all ranks
+        self.assembly: Quorum | None = None
         self.aligned = False  # the quorum of the next step is there; all islands ask for each of them once
         self.hooked = False  # FSDP averages the gradients, in the backward pass
         self.backwards = 0
@@ -50,7 +50,7 @@ class GradientSync(SemiSync):
 
     def begin(self, progress: int) -> int:
         positions = self.setup.feed.positions() if self.setup.feed else {}
-        origin = combine(self.group.collect(self.replica.digest()))
+        origin = combine(self.group.all_gather(self.replica.digest()))
         self.account.begin(progress, self.clock.reached(progress), origin, positions)
         return progress
 
@@ -61,8 +61,8 @@ class GradientSync(SemiSync):
             return step
         assert step == self.account.step, "the account is that of the checkpoint which the trainer has loaded"
         if step == 0:
-            self.account.origin = combine(self.group.collect(self.replica.digest()))
-        layouts = json.dumps(self.group.collect(self.replica.layout()))
+            self.account.origin = combine(self.group.all_gather(self.replica.digest()))
+        layouts = json.dumps(self.group.all_gather(self.replica.layout()))
         settings = {
             **setup.settings,
             "ranks": self.group.size,
@@ -79,7 +79,7 @@ class GradientSync(SemiSync):
             logger.warning("this island has finished and leaves the others to themselves: %s", error)
             return step
         self.hooked = self.replica.hook(link.average)
-        self.assembly = Assembly(setup, link, self.replica, self.account, settings, self._settle)
+        self.assembly = Quorum(setup, link, self.replica, self.account, settings, self._settle)
         if finished:
             self.assembly.help_others_finish()
             return step
@@ -237,8 +237,8 @@ class GradientSync(SemiSync):
         """Sum up the steps since the last slot; all islands do so after the same step."""
         assert self.assembly is not None
         began, account, cost = time.monotonic(), self.account, self.assembly.link.cost
-        digest = combine(self.group.collect(self.replica.digest()))
-        ranks = self.group.collect((cost.sent, cost.seconds))
+        digest = combine(self.group.all_gather(self.replica.digest()))
+        ranks = self.group.all_gather((cost.sent, cost.seconds))
         sent, exchange_s = sum(sent for sent, _ in ranks), max(seconds for _, seconds in ranks)
         self.setup.trace.event(
             "round",
@@ -285,4 +285,4 @@ class GradientSync(SemiSync):
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
         if "origin" not in description:
             raise ValueError("it belongs to another semi_sync.method")
-        self.account.take(Account.from_json(description))
+        self.account.take(ProgressState.from_json(description))

@@ -12,7 +12,7 @@ FORMAT = 1
 
 
 @dataclass(slots=True)
-class Account:
+class ProgressState:
     """The same on all islands that have made the same steps on the same parameters.
 
     step: inner steps made. slot: the next to close. lineage: hash chain over the steps. origin, digest: of the run's first
@@ -45,7 +45,7 @@ class Account:
     def _beginning(self) -> str:
         return link("", self.step, 0, self.origin, [], ())
 
-    def began_apart(self, other: "Account") -> bool:
+    def began_apart(self, other: "ProgressState") -> bool:
         """Whether both still hold nothing but what was trained elsewhere, and not the same."""
         both = all(account.lineage == account._beginning for account in (self, other))
         return both and self.origin != other.origin
@@ -71,7 +71,7 @@ class Account:
         steps = sum(self.share.values())
         return {island: share / steps for island, share in sorted(self.share.items())}
 
-    def take(self, other: "Account") -> None:
+    def take(self, other: "ProgressState") -> None:
         """Become equal to another island's."""
         for name in self.__slots__:
             setattr(self, name, getattr(other, name))
@@ -82,7 +82,7 @@ class Account:
         return {"format": FORMAT, **values, "positions": dict(sorted(self.positions.items())), "share": share}
 
     @classmethod
-    def from_json(cls, data: Mapping[str, Any]) -> "Account":
+    def from_json(cls, data: Mapping[str, Any]) -> "ProgressState":
         """Raises ValueError or KeyError for what ``to_json`` does not give."""
         if data.get("format") != FORMAT:
             raise ValueError(f"the account has format {data.get('format')!r}, this version reads {FORMAT}")

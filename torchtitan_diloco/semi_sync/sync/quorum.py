@@ -18,8 +18,8 @@ from torchtitan_diloco.exchange.collectives import Lockstep
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.semi_sync.base import Setup
-from torchtitan_diloco.semi_sync.sync.election import Record, Verdict, meet
-from torchtitan_diloco.semi_sync.sync.progress import Account
+from torchtitan_diloco.semi_sync.sync.election import Election, Record, elect
+from torchtitan_diloco.semi_sync.sync.progress import ProgressState
 from torchtitan_diloco.semi_sync.waiting import REPORT_S, report
 
 logger = logging.getLogger(__name__)
@@ -28,7 +28,7 @@ PAUSE_S = 0.2
 LINGER_S = 60.0  # how long a finished island stays for one that was lost and may be back soon
 
 
-class Assembly:
+class Quorum:
     """One rank's view of it; every call is made on all ranks of the island together.
 
     settings: what must be equal on all islands. account: this island's, overwritten where it takes another's state.
@@ -40,7 +40,7 @@ class Assembly:
         setup: Setup,
         link: Lockstep,
         replica: Replica,
-        account: Account,
+        account: ProgressState,
         settings: Mapping[str, Any],
         settle: Callable[[bool], None],
     ) -> None:
@@ -125,7 +125,7 @@ class Assembly:
     def _meet(self) -> str | None:
         """Compare with the islands of the group, and make all of them equal. None when they are; else what is missing."""
         self._settled = False
-        verdict = self._group.tell(self._call() if self._group.is_gateway else None)
+        verdict = self._group.broadcast(self._call() if self._group.is_gateway else None)
         if isinstance(verdict, str):
             return self._give_up(verdict)
         me = [record.incarnation for record in verdict.records].index(self._setup.incarnation)
@@ -151,12 +151,12 @@ class Assembly:
         logger.info("islands %s train in step, from step %d on", sorted(self.members), self._account.step)
         return None
 
-    def _call(self) -> Verdict | str:
+    def _call(self) -> Election | str:
         """On the gateway: what all records amount to, or why there are none."""
         try:
             self.link.connect()  # the other ranks' turn is when it is known that each has a counterpart
             records = self.link.gather(json.dumps(self._record().to_json()).encode())
-            return meet([Record.from_json(json.loads(r)) for r in records], self._setup.config.num_islands)
+            return elect([Record.from_json(json.loads(r)) for r in records], self._setup.config.num_islands)
         except (RuntimeError, ValueError, KeyError, TypeError) as error:
             return str(error).partition("\n")[0]
 
@@ -182,7 +182,7 @@ class Assembly:
         return "the other islands"
 
     @torch.no_grad()
-    def _heal(self, verdict: Verdict, me: int) -> bool:
+    def _heal(self, verdict: Election, me: int) -> bool:
         """Whoever is behind takes the source's state, all of it or nothing. False when it could not be sent."""
         source = verdict.records[verdict.source]
         behind, had_moments = me in verdict.behind, self._replica.has_moments
@@ -213,7 +213,7 @@ class Assembly:
             self._replica.drop_moments()
         self._replica.reshard()
         self._account.take(source.account)
-        size = sum(self._group.collect(sum(buffer.nbytes for _, buffer in taken)))
+        size = sum(self._group.all_gather(sum(buffer.nbytes for _, buffer in taken)))
         self._setup.trace.step = step = self._account.step
         self._setup.trace.event(
             "heal", source=source.island, bytes=size, seconds=time.monotonic() - began, version=step

@@ -10,7 +10,7 @@ import torch
 from tests.helpers.replicas import TIMEOUT_S, lighthouse
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
 from torchtitan_diloco.exchange.gloo.data_plane import serve_store
-from torchtitan_diloco.exchange.gloo.ft_manager import LateGroup, ManagedLockstep
+from torchtitan_diloco.exchange.gloo.ft_manager import DeferredGroup, ManagedLockstep
 
 
 def together(*calls: Callable[[], object]) -> list[object]:
@@ -74,7 +74,7 @@ def test_gateways_of_islands_of_different_size_meet_and_learn_each_others_ids():
 @pytest.fixture
 def groups():
     held, store = serve_store("127.0.0.1", 0, timedelta(seconds=TIMEOUT_S))
-    pair = [LateGroup(timedelta(seconds=TIMEOUT_S), "127.0.0.1") for _ in range(2)]
+    pair = [DeferredGroup(timedelta(seconds=TIMEOUT_S), "127.0.0.1") for _ in range(2)]
 
     def want(quorum: int, address: str = store) -> None:
         for rank, group in enumerate(pair):
@@ -84,7 +84,7 @@ def groups():
     del held
 
 
-def total(group: LateGroup) -> float:
+def total(group: DeferredGroup) -> float:
     value = torch.ones(1)
     group.allreduce([value], torch.distributed.AllreduceOptions()).wait()
     return float(value)

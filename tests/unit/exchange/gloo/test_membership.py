@@ -59,12 +59,12 @@ def quorum(members: Membership, number: int, *peers: Peer) -> bool:
     return members._is_believed(number, frozenset(f"{p.island}:{p.incarnation}" for p in peers), list(peers))
 
 
-def test_fr_38_a_lighthouse_that_was_there_all_the_time_is_believed(members: Membership) -> None:
+def test_a_lighthouse_that_was_there_all_the_time_is_believed(members: Membership) -> None:
     assert quorum(members, 8, peer(0))
 
 
 @pytest.mark.parametrize("lost", [True, False], ids=["its absence was noticed", "it was back at once"])
-def test_fr_38_a_new_lighthouse_that_knows_only_this_island_is_not_believed_until_the_others_had_time(
+def test_a_new_lighthouse_that_knows_only_this_island_is_not_believed_until_the_others_had_time(
     members: Membership, clock: list[float], lost: bool
 ) -> None:
     members._was_lost = lost
@@ -75,7 +75,7 @@ def test_fr_38_a_new_lighthouse_that_knows_only_this_island_is_not_believed_unti
     assert quorum(members, 1, peer(0))
 
 
-def test_fr_38_it_is_believed_as_soon_as_all_are_there_in_whatever_incarnation(members: Membership) -> None:
+def test_it_is_believed_as_soon_as_all_are_there_in_whatever_incarnation(members: Membership) -> None:
     members._was_lost = True
     assert not quorum(members, 1, peer(0))
     assert quorum(members, 2, peer(0), peer(1, incarnation="second"))
@@ -83,7 +83,7 @@ def test_fr_38_it_is_believed_as_soon_as_all_are_there_in_whatever_incarnation(m
     assert quorum(members, 3, peer(0))  # from now on it is one like any other
 
 
-def test_fr_38_islands_that_had_said_goodbye_are_not_waited_for(members: Membership) -> None:
+def test_islands_that_had_said_goodbye_are_not_waited_for(members: Membership) -> None:
     members.peers = [peer(0), peer(1, phase="left"), peer(2, phase="lost")]
     members._was_lost = True
     assert quorum(members, 1, peer(0))

@@ -2,21 +2,21 @@
 
 from collections.abc import Iterator
 
-from torchtitan_diloco.exchange.gloo.pause_detector import Pulse
+from torchtitan_diloco.exchange.gloo.pause_detector import PauseDetector
 
 
-def test_fr_39_a_pause_as_long_as_the_limit_is_noticed_once_and_a_shorter_one_is_not() -> None:
+def test_a_pause_as_long_as_the_limit_is_noticed_once_and_a_shorter_one_is_not() -> None:
     times = iter([0.0, 0.2, 1.9, 2.1, 5.0, 5.2])
     rest: Iterator[bool] = iter([False] * 5 + [True])
     gaps: list[float] = []
-    Pulse(2.0, gaps.append, lambda: next(times), lambda seconds: next(rest)).run()
+    PauseDetector(2.0, gaps.append, lambda: next(times), lambda seconds: next(rest)).run()
     assert gaps == [5.0 - 2.1]
 
 
-def test_fr_39_whoever_runs_first_after_a_pause_sees_it_before_the_pulse_does() -> None:
+def test_whoever_runs_first_after_a_pause_sees_it_before_the_pulse_does() -> None:
     now = [0.0]
     seen: list[bool] = []
-    pulse = Pulse(2.0, lambda gap: None, lambda: now[0], lambda seconds: bool(seen))
+    pulse = PauseDetector(2.0, lambda gap: None, lambda: now[0], lambda seconds: bool(seen))
     assert not pulse.stopped()  # it has not begun
 
     def wait(seconds: float) -> bool:

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from tests.helpers.hub_islands import fragments_of
-from torchtitan_diloco.exchange.gloo.published_state import Front
+from torchtitan_diloco.exchange.gloo.published_state import PublishedState
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.merge.mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
@@ -35,7 +35,7 @@ def ended(state: OuterState, slot: int, status: str = "committed") -> tuple[Head
 
 def test_a_committed_slot_is_offered_before_training_applies_it(state: OuterState) -> None:
     offered: list[OuterState] = []
-    front = Front(offered.append)
+    front = PublishedState(offered.append)
     front.hold(state)
     header, outcome = ended(state, 0)
     front.settle(header, outcome)
@@ -48,7 +48,7 @@ def test_a_committed_slot_is_offered_before_training_applies_it(state: OuterStat
 
 def test_slots_that_end_out_of_turn_are_offered_in_turn(state: OuterState) -> None:
     offered: list[OuterState] = []
-    front = Front(offered.append)
+    front = PublishedState(offered.append)
     front.hold(state)
     first, second = ended(state, 0, "failed"), ended(state, 1)
     front.settle(*second)
@@ -61,7 +61,7 @@ def test_a_slot_that_began_from_another_history_is_not_added_to_what_was_taken_m
     state: OuterState,
 ) -> None:
     offered: list[OuterState] = []
-    front = Front(offered.append)
+    front = PublishedState(offered.append)
     front.hold(state)
     began = state.copy()
     for fragment, slot in enumerate((0, 1)):

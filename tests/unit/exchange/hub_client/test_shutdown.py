@@ -13,7 +13,7 @@ def test_slots_are_given_up_once_the_time_is_over_and_it_is_said_for_whom_it_wai
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     clock = [100.0]
-    mine = shutdown.Doubt(5.0, lambda: clock[0])
+    mine = shutdown.WithdrawalTimeout(5.0, lambda: clock[0])
     hub = Waiting("the hub at http://hub:1", 90.0, "connection refused")
     assert mine.give_up(3, hub) is None
     mine.begin()
@@ -31,7 +31,7 @@ def test_a_goodbye_that_nobody_takes_holds_nobody_up(
 ) -> None:
     monkeypatch.setattr(shutdown, "GOODBYE_S", 0.05)
     over = threading.Event()
-    shutdown.goodbye(over.wait, "the hub at http://hub:1")
+    shutdown.notify_leave(over.wait, "the hub at http://hub:1")
     assert "left without a goodbye: waited 0.05 s for the hub at http://hub:1" in caplog.text
     over.set()
 
@@ -40,4 +40,4 @@ def test_a_goodbye_that_is_refused_is_no_error() -> None:
     def say() -> None:
         raise Unreachable("gone")
 
-    shutdown.goodbye(say, "the hub")
+    shutdown.notify_leave(say, "the hub")

@@ -8,13 +8,13 @@ import torch
 
 from tests.helpers.hub_words import SIZES, Clock, Talker, a_hub, a_run, commit, fresh_state, merge, terms_of
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.core.slot import Open
+from torchtitan_diloco.hub.core.slot import OpenSlot
 from torchtitan_diloco.hub.storage.store import FileStore
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.merge.mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
-from torchtitan_diloco.outer.quorum import call_roll
+from torchtitan_diloco.outer.quorum import select_participants
 from torchtitan_diloco.outer.state import OuterState
 
 
@@ -40,7 +40,7 @@ def test_other_settings_are_refused_and_named_but_who_is_alone_may_change_them()
     hub = a_hub()
     first, second = Talker(hub, 0), Talker(hub, 1)
     first.hello(terms_of(**{"semi_sync.outer.lr": 7.0}))
-    with pytest.raises(Refusal, match=r"semi_sync.outer.lr: 0.7 here, 7.0 in the run"):
+    with pytest.raises(RequestError, match=r"semi_sync.outer.lr: 0.7 here, 7.0 in the run"):
         second.hello()
     again = Talker(hub, 0, "b")
     first.hub.leave(first.member, "failure")
@@ -71,7 +71,7 @@ def test_saying_everything_again_changes_nothing() -> None:
     before = hub.state.describe()
     for talker in talkers:
         assert talker.say(0)["status"] == "committed"
-        with pytest.raises(Refusal, match="takes no payload") as refusal:
+        with pytest.raises(RequestError, match="takes no payload") as refusal:
             talker.send(0)
         assert refusal.value.kind == "gone"
         assert talker.join()["status"] == "take"
@@ -137,7 +137,7 @@ def test_after_wait_s_a_slot_goes_on_without_the_silent_who_is_then_behind() -> 
 
 
 @pytest.mark.parametrize("windows", [0.0, 2.0], ids=["as set", "derived"])
-def test_fr_07_a_slot_waits_two_windows_of_a_slow_island_but_not_for_one_that_is_gone(windows: float) -> None:
+def test_a_slot_waits_two_windows_of_a_slow_island_but_not_for_one_that_is_gone(windows: float) -> None:
     """An hour is less than two windows of 4 steps of 600 s."""
     clock = Clock()
     hub = a_hub(clock, wait_s=3600.0, windows=windows, lease_s=150.0)
@@ -178,7 +178,7 @@ def test_an_island_whose_bulk_does_not_come_holds_up_one_slot_and_returns_once_s
     assert merge(hub) and a.outcome(0)["participants"] == (0,)
     a.take()
     with pytest.raises(
-        Refusal, match=r"nothing of its payload has come for 60 s \(syncer.wait_s\)"
+        RequestError, match=r"nothing of its payload has come for 60 s \(syncer.wait_s\)"
     ) as refusal:
         b.beat()
     assert refusal.value.kind == "stranger"
@@ -250,11 +250,11 @@ def test_a_slot_with_nothing_to_merge_fails_and_changes_nothing(
 def test_a_new_start_of_an_island_takes_the_place_of_what_its_predecessor_had_sent() -> None:
     """Of an island's two starts never one's header is merged with the other's payload."""
     old, new = Talker(a_hub(), 0), Talker(a_hub(), 0, "b")
-    slot = Open(0, 0, 0.0)
+    slot = OpenSlot(0, 0, 0.0)
     slot.hear(old.member, old.header(0))
     slot.uploads[old.member] = Upload(0)
     slot.hear(new.member, new.header(0))
-    slot.roll = call_roll(slot.by_island())
+    slot.roll = select_participants(slot.by_island())
     assert list(slot.headers) == [new.member] and slot.uploading() == [0]
 
 
@@ -280,10 +280,10 @@ def test_nobody_is_admitted_who_was_not_offered_the_state() -> None:
     hub = a_hub()
     a = Talker(hub, 0)
     a.join()
-    with pytest.raises(Refusal, match="has not been offered the run's state") as refusal:
+    with pytest.raises(RequestError, match="has not been offered the run's state") as refusal:
         hub.admit(a.member, 3)
     assert refusal.value.kind == "stranger"
-    with pytest.raises(Refusal, match="has not been admitted"):
+    with pytest.raises(RequestError, match="has not been admitted"):
         a.say(0)
     assert a.beat() == {"member": False, "settling": False}
 
@@ -292,7 +292,7 @@ def test_a_slot_that_the_run_does_not_have_is_refused() -> None:
     hub = a_hub()
     a, _ = a_run(hub)
     slots = terms_of().clock().slots
-    with pytest.raises(Refusal, match=f"has {slots} slots, none of number {slots}"):
+    with pytest.raises(RequestError, match=f"has {slots} slots, none of number {slots}"):
         a.say(slots)
     assert not hub.open
 
@@ -484,7 +484,7 @@ def test_a_run_that_has_ended_may_get_more_steps_from_whoever_is_alone(tmp_path:
     digests = [held.digest for held in a.state.states]
     more = {"training.steps": 5000}
     a.enter(**more)
-    with pytest.raises(Refusal, match=r"training.steps: 4000 here, 5000 in the run"):
+    with pytest.raises(RequestError, match=r"training.steps: 4000 here, 5000 in the run"):
         b.join()
     b.enter(**more)
     assert hub.state is not None and [held.digest for held in hub.state.states] == digests
@@ -502,13 +502,15 @@ def test_settings_of_a_stopped_run_may_change_once_nobody_may_come_back_to_the_o
     changed = {"semi_sync.outer.lr": 0.3, "semi_sync.codec.wire": "int8"}
     for amend, kind in ((True, "busy"), (False, "refused")):  # the first is asked again until they are gone
         with pytest.raises(
-            Refusal, match=r"lr: 0.3 here.*; only a stopped run .* islands \[1\] were in it"
+            RequestError, match=r"lr: 0.3 here.*; only a stopped run .* islands \[1\] were in it"
         ) as refused:
             a.join(amend=amend, **changed)
         assert refused.value.kind == kind
     clock.t += 60.0
     # An old file, or a job that was queued with one, changes nothing by accident.
-    with pytest.raises(Refusal, match=r"codec.wire: 'int8' here, 'fp32' in the run; .* island.amend = true"):
+    with pytest.raises(
+        RequestError, match=r"codec.wire: 'int8' here, 'fp32' in the run; .* island.amend = true"
+    ):
         a.join(**changed)
     a.enter(amend=True, **changed)
     b.enter(**changed)
@@ -522,7 +524,7 @@ def test_a_change_that_the_state_does_not_fit_is_refused(tmp_path: Path, changed
     clock = Clock()
     hub, (a, _) = a_stopped_run(tmp_path, clock)
     clock.t += 60.0
-    with pytest.raises(Refusal, match="this cannot be changed in a run"):
+    with pytest.raises(RequestError, match="this cannot be changed in a run"):
         a.join(amend=True, **changed)
     a.enter()
     hub.store.close()
@@ -534,7 +536,7 @@ def test_while_others_are_in_the_run_nobody_changes_it() -> None:
     commit(hub, [a, b], 0)
     hub.leave(b.member, "drain")
     again = Talker(hub, 1, "b")
-    with pytest.raises(Refusal, match=r"training.steps: 5000 here, 4000 in the run"):
+    with pytest.raises(RequestError, match=r"training.steps: 5000 here, 4000 in the run"):
         again.join(**{"training.steps": 5000})
 
 

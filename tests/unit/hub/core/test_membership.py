@@ -6,10 +6,10 @@ import pytest
 
 from tests.helpers.hub_words import Clock
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.core.membership import Phase, Seat, Seats
-from torchtitan_diloco.hub.storage.incarnations import FILE, Succession
+from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase
+from torchtitan_diloco.hub.storage.incarnations import FILE, IncarnationLog
 from torchtitan_diloco.hub.storage.store import Fenced, FileStore
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.quorum import Member
 
 OLD, NEW = Member(0, "old"), Member(0, "new")
@@ -21,11 +21,11 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def seats(clock: Clock) -> Seats:
-    return Seats(5.0, 600.0, clock)
+def seats(clock: Clock) -> Membership:
+    return Membership(5.0, 600.0, clock)
 
 
-def test_silence_beyond_the_lease_empties_the_seat(seats: Seats, clock: Clock) -> None:
+def test_silence_beyond_the_lease_empties_the_seat(seats: Membership, clock: Clock) -> None:
     seats.take(OLD)
     clock.t += 4.9
     seats.hear(OLD, 0.0)
@@ -35,19 +35,19 @@ def test_silence_beyond_the_lease_empties_the_seat(seats: Seats, clock: Clock) -
     (lost,) = seats.expired()
     assert lost.phase is Phase.LOST and "syncer.heartbeat_timeout_s" in lost.why
     assert seats.expired() == []
-    with pytest.raises(Refusal, match="given up: not heard") as refusal:
+    with pytest.raises(RequestError, match="given up: not heard") as refusal:
         seats.hear(OLD, 0.0)
     assert refusal.value.kind == "stranger"
 
 
-def test_an_island_that_beats_but_does_not_train_is_given_up(seats: Seats) -> None:
+def test_an_island_that_beats_but_does_not_train_is_given_up(seats: Membership) -> None:
     seats.take(OLD)
     seats.hear(OLD, 601.0)
     (lost,) = seats.expired()
     assert "its training loop has not moved for 601 s (syncer.hang_timeout_s)" in lost.why
 
 
-def test_a_second_live_copy_is_refused(seats: Seats, clock: Clock) -> None:
+def test_a_second_live_copy_is_refused(seats: Membership, clock: Clock) -> None:
     seats.take(OLD)
     for _ in range(5):  # it cannot be told from one that has just died, for as long as the lease
         assert "old of island 0 to be gone" in str(seats.take(NEW))
@@ -55,34 +55,38 @@ def test_a_second_live_copy_is_refused(seats: Seats, clock: Clock) -> None:
         seats.hear(OLD, 0.0)
     clock.t += 1.0
     seats.hear(OLD, 0.0)
-    with pytest.raises(Refusal, match="old of island 0 is in the run and alive; each island has its own"):
+    with pytest.raises(
+        RequestError, match="old of island 0 is in the run and alive; each island has its own"
+    ):
         seats.take(NEW)
     assert seats[OLD].phase is Phase.JOINING
 
 
-def test_a_dead_incarnation_is_replaced(seats: Seats, clock: Clock) -> None:
+def test_a_dead_incarnation_is_replaced(seats: Membership, clock: Clock) -> None:
     seats.take(OLD)
     assert isinstance(seats.take(NEW), str)
     clock.t += 5.1
     seats.expired()
     seat = seats.take(NEW)
-    assert isinstance(seat, Seat) and seat.member == NEW
-    with pytest.raises(Refusal, match="new of island 0, which is newer than this one"):
+    assert isinstance(seat, MemberEntry) and seat.member == NEW
+    with pytest.raises(RequestError, match="new of island 0, which is newer than this one"):
         seats.take(OLD)
-    with pytest.raises(Refusal, match="has not joined"):
+    with pytest.raises(RequestError, match="has not joined"):
         seats.hear(OLD, 0.0)
 
 
 @pytest.mark.parametrize("reason, phase", [("done", Phase.LEFT), ("failure", Phase.LOST)])
-def test_who_has_left_may_come_again_and_be_replaced_at_once(seats: Seats, reason: str, phase: Phase) -> None:
+def test_who_has_left_may_come_again_and_be_replaced_at_once(
+    seats: Membership, reason: str, phase: Phase
+) -> None:
     seats.take(OLD)
     assert seats.leave(OLD, reason).phase is phase
-    with pytest.raises(Refusal, match=f"given up: {reason}"):
+    with pytest.raises(RequestError, match=f"given up: {reason}"):
         seats.leave(OLD, reason)
-    assert isinstance(seats.take(NEW), Seat)
+    assert isinstance(seats.take(NEW), MemberEntry)
 
 
-def test_slots_wait_for_members_from_their_first_slot_on_and_for_founders(seats: Seats) -> None:
+def test_slots_wait_for_members_from_their_first_slot_on_and_for_founders(seats: Membership) -> None:
     for island, phase, first, founder in (
         (0, Phase.MEMBER, 0, False),
         (1, Phase.MEMBER, 7, False),
@@ -90,7 +94,7 @@ def test_slots_wait_for_members_from_their_first_slot_on_and_for_founders(seats:
         (3, Phase.JOINING, 0, True),
     ):
         seat = seats.take(Member(island, "a"))
-        assert isinstance(seat, Seat)
+        assert isinstance(seat, MemberEntry)
         seat.phase, seat.first, seat.founder = phase, first, founder
     assert seats.awaited(6) == [0, 3]
     assert seats.awaited(7) == [0, 1, 3]
@@ -98,15 +102,15 @@ def test_slots_wait_for_members_from_their_first_slot_on_and_for_founders(seats:
 
 def test_a_hub_that_is_started_anew_still_knows_who_was_replaced(tmp_path: Path, clock: Clock) -> None:
     first = FileStore(tmp_path)
-    seats = Seats(5.0, 600.0, clock, first.succession)
+    seats = Membership(5.0, 600.0, clock, first.succession)
     seats.take(OLD)
     seats.leave(OLD, "drain")
     seats.take(NEW)
     second = FileStore(tmp_path)
-    after = Seats(5.0, 600.0, clock, second.succession)
-    with pytest.raises(Refusal, match="new of island 0, which is newer than this one"):
+    after = Membership(5.0, 600.0, clock, second.succession)
+    with pytest.raises(RequestError, match="new of island 0, which is newer than this one"):
         after.take(OLD)
-    assert isinstance(after.take(NEW), Seat)
+    assert isinstance(after.take(NEW), MemberEntry)
     with pytest.raises(Fenced):  # the earlier hub does not write over what the later one knows
         seats.succession.end(NEW)
     for store in (first, second):
@@ -117,4 +121,4 @@ def test_a_damaged_list_of_starts_is_named_with_the_remedy(tmp_path: Path) -> No
     for content in ("{", "[1]", '{"0": 5}'):
         (tmp_path / FILE).write_text(content)
         with pytest.raises(UserError, match=f"{FILE} is damaged; remove it"):
-            Succession(tmp_path)
+            IncarnationLog(tmp_path)

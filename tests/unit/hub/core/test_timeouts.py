@@ -2,7 +2,7 @@
 
 from tests.helpers.hub_words import Clock, a_hub, a_run, merge
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.core.timeouts import Awake
+from torchtitan_diloco.hub.core.timeouts import ActiveClock
 
 
 def run(hub: Hub, clock: Clock, seconds: float) -> list[int]:
@@ -16,7 +16,7 @@ def run(hub: Hub, clock: Clock, seconds: float) -> list[int]:
 
 def test_after_a_pause_of_the_hub_leases_and_patience_go_on_where_they_were() -> None:
     clock = Clock()
-    hub = a_hub(Awake(clock), wait_s=8.0)
+    hub = a_hub(ActiveClock(clock), wait_s=8.0)
     a, b = a_run(hub)
     a.say(0)
     a.send(0)

@@ -7,7 +7,7 @@ import pytest
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import FAILURES, ISLANDS, PEERS, READERS, WINDOW_S, Access
 from torchtitan_diloco.net.auth_tokens import digest, read_token, read_tokens
-from torchtitan_diloco.net.errors import Refusal
+from torchtitan_diloco.net.errors import RequestError
 
 SECRET = "s3cret-" + "x" * 20
 
@@ -87,7 +87,7 @@ def door(clock: Clock) -> Access:
 def knock(access: Access, token: str | None, peer: str = "192.0.2.1", island: str = "0") -> str:
     try:
         access.check(ISLANDS, island, token and f"Bearer {token}", peer)
-    except Refusal as refusal:
+    except RequestError as refusal:
         return refusal.kind
     return "in"
 
@@ -101,7 +101,7 @@ def test_an_island_acts_as_itself_only() -> None:
     assert knock(access, None) == "forbidden"
     access.check(READERS, None, f"bearer {SECRET}r", "192.0.2.1")
     for header in (SECRET, f"Basic {SECRET}", "Bearer", "Bearer ", f"Bearer {SECRET}x", "Bearer \udcff"):
-        with pytest.raises(Refusal):
+        with pytest.raises(RequestError):
             access.check(ISLANDS, "0", header, "192.0.2.2")
 
 

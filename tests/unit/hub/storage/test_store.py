@@ -8,7 +8,7 @@ from tests.helpers.hub_words import Talker, a_hub, a_run, commit
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.storage.store import Fenced, FileStore, Snapshot
-from torchtitan_diloco.net.hub_messages import Record
+from torchtitan_diloco.net.hub_messages import SlotRecord
 
 
 def a_stored_run(folder: Path, slots: int = 5, every: int = 1) -> Hub:
@@ -131,7 +131,7 @@ def test_a_torn_last_line_of_the_journal_is_removed_and_the_next_one_is_whole(tm
     store = FileStore(tmp_path)
     hub = a_hub(store=store)
     assert sorted(hub.records) == [0, 1, 2]
-    store.commit(Record(3, "failed", (0, 1), reason="a test"), [0, 1])
+    store.commit(SlotRecord(3, "failed", (0, 1), reason="a test"), [0, 1])
     store.close()
     assert loaded(tmp_path).records[3].reason == "a test"
     assert len(journal.read_bytes().splitlines()) == 4
@@ -146,11 +146,11 @@ def test_a_second_hub_on_the_folder_fences_the_first(tmp_path: Path) -> None:
     second = FileStore(tmp_path)
     assert second.epoch > first.epoch
     with pytest.raises(Fenced, match=f"another hub, number {second.epoch}, was started on"):
-        first.commit(Record(1, "failed", (0,)), [0])
+        first.commit(SlotRecord(1, "failed", (0,)), [0])
     assert hub.terms is not None and hub.state is not None
     with pytest.raises(Fenced):
         first.save(Snapshot(hub.terms, hub.state))
-    second.commit(Record(1, "failed", (0,)), [0])
+    second.commit(SlotRecord(1, "failed", (0,)), [0])
     first.close()
     second.close()
 
@@ -228,7 +228,7 @@ def test_a_line_that_a_fenced_hub_has_left_is_no_damage(tmp_path: Path) -> None:
     mine, first._mine = first._mine, (tmp_path / "epoch").read_text()
     with pytest.raises(Fenced):
         _commit_fenced(first, mine)
-    second.commit(Record(1, "failed", (0,), reason="of the second"), [0])
+    second.commit(SlotRecord(1, "failed", (0,), reason="of the second"), [0])
     for store in (first, second):
         store.close()
     assert loaded(tmp_path).records[1].reason == "of the second"
@@ -244,7 +244,7 @@ def _commit_fenced(store: FileStore, mine: str) -> None:
         look()
 
     store._check_epoch = check  # type: ignore[method-assign]
-    store.commit(Record(1, "failed", (0,), reason="of the first"), [0])
+    store.commit(SlotRecord(1, "failed", (0,), reason="of the first"), [0])
 
 
 def test_lines_lost_behind_the_manifest_are_brought_back_by_the_island_that_holds_them(

@@ -6,18 +6,24 @@ import torch
 
 from tests.helpers.collector import gc_disabled
 from torchtitan_diloco.hub.storage.tensor_files import fragment_of
-from torchtitan_diloco.hub.workers.pool import deal
-from torchtitan_diloco.hub.workers.remote_tensor import FarUpload, Handle, digest_of, far, place_of
+from torchtitan_diloco.hub.workers.pool import assign_fragments
+from torchtitan_diloco.hub.workers.remote_tensor import (
+    Handle,
+    RemoteUpload,
+    digest_of,
+    place_of,
+    remote_tensor,
+)
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.quorum import Member
 
 
 def test_parts_are_dealt_by_bytes_the_largest_first() -> None:
-    assert deal([1000, 300, 700, 50], 2) == [0, 1, 1, 0]
-    assert deal([5, 5, 5, 5], 2) == [0, 1, 0, 1]
-    assert deal([7], 3) == [0]
+    assert assign_fragments([1000, 300, 700, 50], 2) == [0, 1, 1, 0]
+    assert assign_fragments([5, 5, 5, 5], 2) == [0, 1, 0, 1]
+    assert assign_fragments([7], 3) == [0]
     sizes = [97, 31, 60, 60, 12, 88, 45, 3, 71]
-    owners = deal(sizes, 3)
+    owners = assign_fragments(sizes, 3)
     shares = [sum(size for size, owner in zip(sizes, owners, strict=True) if owner == k) for k in range(3)]
     assert max(shares) <= 4 / 3 * sum(sizes) / 3
 
@@ -25,7 +31,7 @@ def test_parts_are_dealt_by_bytes_the_largest_first() -> None:
 @gc_disabled()
 def test_a_worker_is_told_to_let_go_once_nothing_refers_to_a_tensor() -> None:
     dropped: deque[str] = deque()
-    anchor = far(Handle("a", "http://w/parts/a", dropped), 10, torch.float32, "its digest")
+    anchor = remote_tensor(Handle("a", "http://w/parts/a", dropped), 10, torch.float32, "its digest")
     assert (anchor.numel(), anchor.nbytes, anchor.shape, anchor.dtype) == (10, 40, (10,), torch.float32)
     assert place_of(anchor) == "http://w/parts/a" and digest_of(anchor) == "its digest"
     held = {"x": anchor}
@@ -38,7 +44,7 @@ def test_a_worker_is_told_to_let_go_once_nothing_refers_to_a_tensor() -> None:
 @gc_disabled()
 def test_what_was_brought_outlives_its_upload() -> None:
     dropped: deque[str] = deque()
-    upload = FarUpload(Handle("u", ":1/parts/u", dropped), 40, "anchor", Member(0, "a"))
+    upload = RemoteUpload(Handle("u", ":1/parts/u", dropped), 40, "anchor", Member(0, "a"))
     assert upload.missing() == [(0, 40)] and not upload.complete
     assert upload.hear({"missing": [[8, 16]], "digest": "", "refused": ""})
     assert not upload.hear({"missing": [[8, 16]], "digest": "", "refused": ""})

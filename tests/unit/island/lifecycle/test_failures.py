@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch.distributed.checkpoint.api import CheckpointException, _wrap_exception
 
-from torchtitan_diloco.island.lifecycle.failures import misfortune
+from torchtitan_diloco.island.lifecycle.failures import classify_failure
 
 FOLDER = Path("/run/island-0")
 
@@ -48,7 +48,7 @@ def closed_after_a_refusal() -> RuntimeError:
     ids=["full", "quota", "limit", "in its wake", "of a rank", "torch's", "torch's at the end"],
 )
 def test_a_full_disk_is_named_with_the_folder_and_the_remedy(error: Exception) -> None:
-    what = misfortune(error, FOLDER)
+    what = classify_failure(error, FOLDER)
     assert what is not None and what.kind == "disk"
     assert what.sentence.startswith(
         "job.dump_folder: cannot write to /run/island-0: the disk is full; free some space"
@@ -59,12 +59,12 @@ def test_a_real_write_to_a_full_device_is_known() -> None:
     """/dev/full: every write to it fails as on a full disk."""
     with pytest.raises((OSError, RuntimeError)) as failed, open("/dev/full", "wb") as file:
         torch.save({"w": torch.zeros(1_000_000)}, file)
-    assert misfortune(failed.value, FOLDER) is not None
+    assert classify_failure(failed.value, FOLDER) is not None
 
 
 def test_a_loss_that_is_not_finite_is_told_with_its_step() -> None:
     words = "Loss is not finite (global_avg_loss=nan) at step 6. Stopping training."
-    what = misfortune(RuntimeError(words), FOLDER)
+    what = classify_failure(RuntimeError(words), FOLDER)
     assert what is not None and what.kind == "loss"
     assert "of step 6 is not finite" in what.sentence and "optimizer.lr" in what.sentence
 
@@ -79,10 +79,10 @@ def test_torchtitan_still_says_it_in_these_words() -> None:
     "error", [OSError(errno.EACCES, "Permission denied"), RuntimeError("boom"), KeyError("x")]
 )
 def test_whatever_else_happens_may_be_a_defect(error: Exception) -> None:
-    assert misfortune(error, FOLDER) is None
+    assert classify_failure(error, FOLDER) is None
 
 
 def test_errors_that_stand_for_each_other_are_looked_at_once() -> None:
     one, other = RuntimeError("a"), RuntimeError("b")
     one.__context__, other.__context__ = other, one
-    assert misfortune(one, FOLDER) is None
+    assert classify_failure(one, FOLDER) is None

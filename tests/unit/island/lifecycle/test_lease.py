@@ -15,7 +15,7 @@ import pytest
 
 from torchtitan_diloco import durable
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.lifecycle.lease import LEASE, OVER, Held, Lease
+from torchtitan_diloco.island.lifecycle.lease import LEASE, OVER, Lease, LeaseHeld
 
 NEVER = 60.0
 
@@ -71,7 +71,7 @@ def test_a_lease_that_is_given_back_leaves_nothing_and_the_next_start_takes_it_a
         assert list((tmp_path / "island-3").iterdir()) == []
 
 
-def test_fr_41_a_second_copy_on_this_machine_is_refused_and_writes_nothing(
+def test_a_second_copy_on_this_machine_is_refused_and_writes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SLURM_JOB_ID", "77")
@@ -79,19 +79,19 @@ def test_fr_41_a_second_copy_on_this_machine_is_refused_and_writes_nothing(
     first = lease(tmp_path, "first")
     first.take(never)
     sentence = r"^island\.id: island 3 in \S+ is held by process \d+ on \S+, Slurm job 77 of leonardo, since 20\S+ \S+ UTC"
-    with pytest.raises(Held, match=sentence):
+    with pytest.raises(LeaseHeld, match=sentence):
         lease(tmp_path, "second").take(never)
     assert holder(tmp_path)["incarnation"] == "first" and len(list(tmp_path.iterdir())) == 1
     first.release()
 
 
-def test_fr_41_a_second_copy_on_another_machine_is_refused_as_soon_as_the_first_shows_life(
+def test_a_second_copy_on_another_machine_is_refused_as_soon_as_the_first_shows_life(
     tmp_path: Path,
 ) -> None:
     elsewhere(tmp_path)
     said: list[str] = []
     threading.Timer(0.3, lambda: elsewhere(tmp_path, beats=1)).start()
-    with pytest.raises(Held, match=r"process 41 on node7, Slurm job 815, since 2023-11-14 22:13:20 UTC"):
+    with pytest.raises(LeaseHeld, match=r"process 41 on node7, Slurm job 815, since 2023-11-14 22:13:20 UTC"):
         lease(tmp_path, "mine", stale_s=20.0).take(said.append)
     assert len(said) == 1 and "waiting at most 20 s" in said[0] and "node7" in said[0]
     assert holder(tmp_path)["incarnation"] == "theirs"
@@ -111,7 +111,7 @@ NOBODY = "a process that is not known, since lease.json cannot be read"
     ],
     ids=["whole", "torn", "no time", "no such time"],
 )
-def test_fr_41_a_lease_without_life_is_taken_over(
+def test_a_lease_without_life_is_taken_over(
     tmp_path: Path, change: Callable[[Path], object], who: str
 ) -> None:
     elsewhere(tmp_path)
@@ -149,7 +149,7 @@ def test_a_zombie_holds_nothing(tmp_path: Path) -> None:
     born = Path(f"/proc/{child.pid}/stat").read_text().rpartition(")")[2].split()[19]
     theirs = {**asdict(mine._mine), "incarnation": "theirs", "pid": child.pid, "born": born}
     (tmp_path / LEASE).write_text(json.dumps(theirs))
-    with pytest.raises(Held):
+    with pytest.raises(LeaseHeld):
         lease(tmp_path, "second").take(never)
     child.kill()
     end = time.monotonic() + 10
@@ -198,7 +198,7 @@ def test_a_folder_that_cannot_be_written_is_refused_by_its_setting(tmp_path: Pat
 
 
 @pytest.mark.parametrize("reused", [False, True], ids=["dead", "its pid is another's"])
-def test_fr_41_after_a_crash_on_this_machine_nobody_waits(tmp_path: Path, reused: bool) -> None:
+def test_after_a_crash_on_this_machine_nobody_waits(tmp_path: Path, reused: bool) -> None:
     code = (
         "import os, sys; from pathlib import Path; from torchtitan_diloco.island.lifecycle.lease import Lease\n"
         "Lease(Path(sys.argv[1]), 3, 'crashed', print, print).take(print); os._exit(1)"

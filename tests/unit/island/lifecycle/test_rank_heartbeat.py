@@ -8,7 +8,7 @@ import torch.distributed as dist
 
 from tests.helpers.gateway_process import until
 from torchtitan_diloco.island.lifecycle import rank_heartbeat
-from torchtitan_diloco.island.lifecycle.rank_heartbeat import RollCall
+from torchtitan_diloco.island.lifecycle.rank_heartbeat import RankHeartbeat
 
 SIZE = 3
 
@@ -20,7 +20,7 @@ class Rank:
         self.store = dist.TCPStore("127.0.0.1", port, is_master=False)
         self.runs = threading.Event()
         self.runs.set()
-        self.roll = RollCall(number, SIZE, self)  # type: ignore[arg-type]
+        self.roll = RankHeartbeat(number, SIZE, self)  # type: ignore[arg-type]
 
     def set(self, key: str, value: str) -> None:
         self.runs.wait()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from torchtitan_diloco.launcher.chaos.injector import RECORD, Chaos
+from torchtitan_diloco.launcher.chaos.injector import RECORD, FaultInjector
 from torchtitan_diloco.launcher.chaos.plan import Fault, Plan
 from torchtitan_diloco.launcher.signals import StopRequests
 from torchtitan_diloco.launcher.supervisor import Island, Phase
@@ -77,7 +77,7 @@ class Stage:
             island.figures.committed, island.figures.last_inner = committed, self.t
             self.islands.append(island)
         self.supervisor = FakeSupervisor(self.islands)
-        self.chaos = Chaos(Plan(faults, 60.0, 0, 1.0), folder, self.stop, now=lambda: self.t)
+        self.chaos = FaultInjector(Plan(faults, 60.0, 0, 1.0), folder, self.stop, now=lambda: self.t)
         self.chaos.begin(self.supervisor, self.server, self.said.append)  # type: ignore[arg-type]
 
     def at(self, t: float, *trains: int) -> None:

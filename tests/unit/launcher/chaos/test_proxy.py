@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from torchtitan_diloco.launcher.chaos.proxy import Wire
+from torchtitan_diloco.launcher.chaos.proxy import Proxy
 
 SLOW = 100_000  # bytes a second
 
@@ -20,14 +20,14 @@ async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
 
 
 def through_a_wire(
-    use: Callable[[Wire, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]], alive: bool = True
+    use: Callable[[Proxy, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]], alive: bool = True
 ) -> None:
     async def run() -> None:
         far = await asyncio.start_server(echo, "127.0.0.1", 0)
         port = far.sockets[0].getsockname()[1]
         if not alive:
             far.close()
-        wire = Wire("127.0.0.1", port, SLOW)
+        wire = Proxy("127.0.0.1", port, SLOW)
         near = await asyncio.start_server(wire.serve, "127.0.0.1", 0)
         reader, writer = await asyncio.open_connection(*near.sockets[0].getsockname())
         await asyncio.wait_for(use(wire, reader, writer), 20)
@@ -39,7 +39,7 @@ def through_a_wire(
 
 
 def test_what_goes_in_comes_out_on_both_ways_and_an_end_is_passed_on() -> None:
-    async def use(wire: Wire, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def use(wire: Proxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         data = bytes(range(256)) * 2000
         writer.write(data)
         writer.write_eof()
@@ -49,7 +49,7 @@ def test_what_goes_in_comes_out_on_both_ways_and_an_end_is_passed_on() -> None:
 
 
 def test_a_slow_wire_carries_what_it_may() -> None:
-    async def use(wire: Wire, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def use(wire: Proxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         wire.is_slow = True
         began = time.monotonic()
         writer.write(bytes(SLOW // 2))
@@ -65,7 +65,7 @@ def test_a_slow_wire_carries_what_it_may() -> None:
 
 
 def test_where_nobody_listens_the_connection_ends() -> None:
-    async def use(wire: Wire, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def use(wire: Proxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError):
             assert await reader.read(1) == b""
 

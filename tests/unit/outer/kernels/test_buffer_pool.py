@@ -5,14 +5,14 @@ import threading
 import torch
 
 from tests.helpers.collector import gc_disabled
-from torchtitan_diloco.outer.kernels.buffer_pool import SMALL, Buffers
+from torchtitan_diloco.outer.kernels.buffer_pool import SMALL, BufferPool
 
 NUMEL = SMALL  # float32: four times what is worth keeping
 
 
 @gc_disabled()
 def test_memory_comes_back_when_the_last_tensor_that_shares_it_is_gone():
-    buffers = Buffers()
+    buffers = BufferPool()
     first = buffers.empty(NUMEL).fill_(1.0)
     where = first.data_ptr()
     view = first[10:20].view(torch.int32)
@@ -28,7 +28,7 @@ def test_memory_comes_back_when_the_last_tensor_that_shares_it_is_gone():
 
 
 def test_a_block_serves_any_dtype_of_about_its_size_and_no_much_smaller_one():
-    buffers = Buffers()
+    buffers = BufferPool()
     where = buffers.empty(8 * NUMEL).data_ptr()
     payload = buffers.empty(8 * 4 * NUMEL - 100, torch.uint8)
     assert payload.data_ptr() == where and payload.numel() == 8 * 4 * NUMEL - 100
@@ -38,7 +38,7 @@ def test_a_block_serves_any_dtype_of_about_its_size_and_no_much_smaller_one():
 
 @gc_disabled()
 def test_released_memory_is_gone_and_what_is_in_use_stays():
-    buffers = Buffers()
+    buffers = BufferPool()
     held = buffers.empty(NUMEL).fill_(3.0)
     buffers.empty(NUMEL)
     buffers.release()
@@ -46,13 +46,13 @@ def test_released_memory_is_gone_and_what_is_in_use_stays():
 
 
 def test_small_and_empty_tensors_are_plain_ones():
-    buffers = Buffers()
+    buffers = BufferPool()
     assert buffers.empty(0).shape == (0,) and buffers.empty(5, torch.uint8).dtype == torch.uint8
     assert buffers.free_bytes == 0
 
 
 def test_threads_never_share_a_block():
-    buffers = Buffers()
+    buffers = BufferPool()
     wrong = []
 
     def work(mark: int) -> None:

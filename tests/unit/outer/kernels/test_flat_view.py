@@ -9,9 +9,9 @@ from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
 from torchtitan_diloco.outer.codec import SlicedPlan, make_codec
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.kernels.flat_view import Flat, Strung, whole
+from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, whole
 from torchtitan_diloco.outer.kernels.tiles import PIECE
-from torchtitan_diloco.semi_sync.compression import Wire
+from torchtitan_diloco.semi_sync.compression import Compressor
 
 LONG = 2 * PIECE + 12_345
 
@@ -31,7 +31,7 @@ def fragment_of(*parts: tuple[int, torch.dtype]) -> Fragment:
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=6), st.data())
 def test_tensors_strung_together_read_as_one(lengths: list[int], data: st.DataObject):
     tensors = [randn(n, i) for i, n in enumerate(lengths)]
-    one, strung = torch.cat(tensors), Strung(tensors)
+    one, strung = torch.cat(tensors), Concatenated(tensors)
     assert strung.numel == one.numel() and torch.equal(whole(strung), one)
     start = data.draw(st.integers(0, one.numel()))
     stop = data.draw(st.integers(start, one.numel()))
@@ -42,13 +42,13 @@ def test_tensors_strung_together_read_as_one(lengths: list[int], data: st.DataOb
 
 def test_lower_precisions_are_read_as_float32():
     tensors = [randn(5, 1).bfloat16(), randn(3, 2), randn(4, 3).half()]
-    assert torch.equal(whole(Strung(tensors)), torch.cat([t.float() for t in tensors]))
+    assert torch.equal(whole(Concatenated(tensors)), torch.cat([t.float() for t in tensors]))
 
 
 def test_whole_uses_the_spare_memory_if_there_is_some():
     flat = randn(LONG, 1)
     assert whole(Flat(flat)).data_ptr() == flat.data_ptr()
-    strung = whole(Strung([flat]))
+    strung = whole(Concatenated([flat]))
     assert strung.data_ptr() != flat.data_ptr() and torch.equal(strung, flat)
 
 
@@ -62,7 +62,7 @@ def test_delta_counts_from_the_rounded_anchor_where_the_island_trains_in_bfloat1
     expected, kept = anchor - local, anchor.clone()
     expected[low] = anchor[low].bfloat16().float() - local[low]
     parts = [local[p.slice] for p in fragment.pieces]
-    delta = PseudoGradient(fragment, anchor, Flat(local.clone()) if spare else Strung(parts))
+    delta = PseudoGradient(fragment, anchor, Flat(local.clone()) if spare else Concatenated(parts))
     assert torch.equal(whole(delta), expected) and delta.finite
     assert torch.equal(anchor, kept)
 
@@ -72,7 +72,7 @@ def test_delta_counts_from_the_rounded_anchor_where_the_island_trains_in_bfloat1
 def test_one_number_that_is_not_finite_is_seen(value: float, at: int):
     local = randn(LONG, 2)
     local[at] = value
-    delta = PseudoGradient(fragment_of((LONG, torch.float32)), randn(LONG, 1), Strung([local]))
+    delta = PseudoGradient(fragment_of((LONG, torch.float32)), randn(LONG, 1), Concatenated([local]))
     whole(delta)
     assert not delta.finite
 
@@ -87,7 +87,7 @@ def test_encoding_what_is_read_gives_the_bytes_of_encoding_the_tensor(
     plan = SlicedPlan(make_codec(name), slices)
     expected, found = torch.zeros(2, plan.nbytes, dtype=torch.uint8)
     plan.encode(values, expected, seed=3)
-    plan.encode(Strung(parts), found, seed=3)
+    plan.encode(Concatenated(parts), found, seed=3)
     assert torch.equal(found, expected)
 
 
@@ -97,8 +97,8 @@ def test_wire_leaves_the_parameters_as_they_are(wire: str, feedback: bool):
     fragment = fragment_of((LONG, torch.float32))
     local, anchor = randn(LONG, 1), randn(LONG, 2)
     kept = local.clone()
-    out = Wire(CodecConfig(wire=wire, error_feedback=feedback), MergeConfig(), [fragment], "run", 0)
-    payload = out.encode(0, 0, PseudoGradient(fragment, anchor, Strung([local])))
+    out = Compressor(CodecConfig(wire=wire, error_feedback=feedback), MergeConfig(), [fragment], "run", 0)
+    payload = out.encode(0, 0, PseudoGradient(fragment, anchor, Concatenated([local])))
     assert torch.equal(local, kept)
     decoded = out.merge.decode(0, payload).delta
     assert (decoded - (anchor - local)).abs().max() < 0.05
@@ -106,8 +106,8 @@ def test_wire_leaves_the_parameters_as_they_are(wire: str, feedback: bool):
 
 def test_a_delta_that_is_not_finite_leaves_the_residual_alone():
     fragment = fragment_of((LONG, torch.float32))
-    wire = Wire(CodecConfig(wire="int8", error_feedback=True), MergeConfig(), [fragment], "run", 0)
-    delta = PseudoGradient(fragment, torch.full((LONG,), torch.inf), Strung([randn(LONG, 1)]))
+    wire = Compressor(CodecConfig(wire="int8", error_feedback=True), MergeConfig(), [fragment], "run", 0)
+    delta = PseudoGradient(fragment, torch.full((LONG,), torch.inf), Concatenated([randn(LONG, 1)]))
     wire.encode(0, 0, delta)
     wire.settle(0, 0, committed=True, counted=False)
     assert not delta.finite and not wire.residuals()["residual.0"].any()

@@ -14,7 +14,7 @@ from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.kernels import jit, tiles
 from torchtitan_diloco.outer.merge.mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
-from torchtitan_diloco.outer.state import Advance, FragmentState, OuterState
+from torchtitan_diloco.outer.state import FragmentState, OuterState, OuterStepResult
 
 NUMEL = 10_001
 
@@ -41,7 +41,9 @@ def in_pieces(delta: torch.Tensor, length: int) -> Merged:
     return Merged(making, made())
 
 
-def step(rule: OuterSGD, anchor: torch.Tensor, momentum: torch.Tensor | None, merged: Merged) -> Advance:
+def step(
+    rule: OuterSGD, anchor: torch.Tensor, momentum: torch.Tensor | None, merged: Merged
+) -> OuterStepResult:
     fragments = whole_model([TensorSpec("w", (anchor.numel(),), anchor.dtype)])
     outer = OuterState.found(fragments, rule, [anchor])
     outer.states[0] = FragmentState(anchor, momentum, 1, "")
