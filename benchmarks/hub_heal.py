@@ -19,7 +19,7 @@ sys.path.insert(0, str(REPO))
 
 from tests.helpers.hub_islands import RUN, HubIsland, together  # noqa: E402
 from torchtitan_diloco.config.schema.diloco import TransportConfig  # noqa: E402
-from torchtitan_diloco.hub.core.coordinator import Rules  # noqa: E402
+from torchtitan_diloco.hub.core.timeouts import Timeouts  # noqa: E402
 from torchtitan_diloco.hub.http.server import HubServer  # noqa: E402
 
 
@@ -32,7 +32,7 @@ def main(argv: Sequence[str]) -> int:
     print(f"command: {shlex.join(['python', 'benchmarks/hub_heal.py', *argv])}")
     print(f"machine: {machine()}")
     sizes = (options.mb * 1_000_000 // 8,)
-    server = HubServer("127.0.0.1", 0, RUN, Rules(lease_s=60.0))
+    server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=60.0))
     thread = server.in_thread()
     transport = TransportConfig(kind="hub", urls=[server.url], streams=4)
     founders = [HubIsland(i, [], 2, sizes, transport_config=transport) for i in range(2)]

@@ -28,7 +28,7 @@ from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.spool_mirror import Mirror, files
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 
 
@@ -95,7 +95,7 @@ def main(argv: Sequence[str]) -> None:
     sizes = (options.values,)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        server = HubServer("127.0.0.1", 0, RUN, Rules(), folder / "state", spools=[folder / "hub"])
+        server = HubServer("127.0.0.1", 0, RUN, Timeouts(), folder / "state", spools=[folder / "hub"])
         thread = server.in_thread()
         islands = [HubIsland(i, [server.url], sizes=sizes, islands=3, patience_s=3600.0) for i in range(2)]
         config = TransportConfig(kind="spool", dir=str(folder / "site"))

@@ -293,18 +293,18 @@ def _renamed(module: ModuleType) -> dict[str, str]:
 
 def _locate(module: ModuleType, name: str) -> tuple[ModuleType, str] | None:
     """Find the module and the current name of a released attribute that ``module`` itself lacks."""
-    if name in _renamed(module):
-        return module, _renamed(module)[name]
     # `from package import submodule` asks for the attribute first; that must not import anything else.
     full = f"{module.__name__}.{name}"
     if name.startswith("__") or full.removeprefix(PREFIX) in MOVED:
         return None
     if PathFinder.find_spec(full, vars(module).get("__path__", [])):
         return None
-    for home in _homes(module):
-        current = _renamed(home).get(name, name)
-        if current in vars(home):
-            return home, current
+    # Renames of all modules count, because a module also exposes the names that it imports.
+    candidates = [name, *(names[name] for names in RENAMED.values() if name in names)]
+    for home in (module, *_homes(module)):
+        for current in (_renamed(home).get(name, name), *candidates):
+            if current in vars(home):
+                return home, current
     return None
 
 

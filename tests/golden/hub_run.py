@@ -12,7 +12,7 @@ from tests.helpers.hub_islands import together
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Merge
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.hub.workers.process import PoolConfig
 
@@ -40,7 +40,7 @@ class HubRun:
         count = len(self.plans)
         settings = settings_of(self.case, self.plans[0], count)
         server = HubServer(
-            "127.0.0.1", 0, "golden", Rules(), folder / "syncer", crewed=PoolConfig(self.workers)
+            "127.0.0.1", 0, "golden", Timeouts(), folder / "syncer", crewed=PoolConfig(self.workers)
         )
         serving = server.in_thread()
 

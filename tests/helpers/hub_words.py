@@ -7,7 +7,8 @@ import torch
 
 from tests.helpers.hub_islands import RUN, delta_of, fragments_of, settings_of
 from torchtitan_diloco.config.schema.diloco import CodecConfig
-from torchtitan_diloco.hub.core.coordinator import Hub, Rules
+from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.storage.store import Store
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
@@ -102,7 +103,9 @@ class Talker:
 
 
 def a_hub(clock: Callable[[], float] | None = None, store: Store | None = None, **rules: float) -> Hub:
-    return Hub(Rules(**{"lease_s": 5.0, "hang_s": 600.0, "wait_s": 3600.0} | rules), store, clock or Clock())
+    return Hub(
+        Timeouts(**{"lease_s": 5.0, "hang_s": 600.0, "wait_s": 3600.0} | rules), store, clock or Clock()
+    )
 
 
 def a_run(hub: Hub, islands: int = 2, **changed: Any) -> list[Talker]:

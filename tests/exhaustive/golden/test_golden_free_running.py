@@ -20,7 +20,8 @@ from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
 from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, Values, whole
 from torchtitan_diloco.outer.merge.mean import Contribution, Merged, Weight, mean
 from torchtitan_diloco.semi_sync import Setup, make_method
-from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo, Flight
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.semi_sync.pending import PendingSync
 
 WINDOWS = 10
 SIZES = {
@@ -133,7 +134,7 @@ def train_ours(folder: Path, case: Case, plans: Sequence[Plan]) -> tuple[Anchors
     turns.net.run(1.0)
     anchors: Anchors = [[] for _ in range(case.fragments)]
 
-    def poll(flight: Flight, timeout_s: float = 0.0) -> Outcome | None:
+    def poll(flight: PendingSync, timeout_s: float = 0.0) -> Outcome | None:
         """The first island's, keeping every anchor."""
         outcome = DiLoCo.poll(methods[0], flight, timeout_s)
         if outcome is not None and outcome.status == "committed":

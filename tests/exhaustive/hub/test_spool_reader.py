@@ -14,7 +14,8 @@ from tests.helpers.hub_islands import RUN, fragments_of, settings_of
 from torchtitan_diloco.config.schema.diloco import CodecConfig, MergeConfig
 from torchtitan_diloco.exchange.hub_client import spool as spool_link
 from torchtitan_diloco.exchange.hub_client.spool import SpoolLink
-from torchtitan_diloco.hub.core.coordinator import Hub, Rules
+from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.hub.spool import SpoolReader
 from torchtitan_diloco.net.chunks import Unreachable
@@ -43,11 +44,11 @@ class Side:
     """An island that says its messages one by one, and the hub that reads them from the same folder."""
 
     def __init__(
-        self, spool: Path, rules: Rules | None = None, member: Member = ME, started: float = 1.0
+        self, spool: Path, rules: Timeouts | None = None, member: Member = ME, started: float = 1.0
     ) -> None:
         self.spool, self.broken = spool, []
         self.now = 0.0
-        self.hub = Hub(rules or Rules(), now=lambda: self.now)
+        self.hub = Hub(rules or Timeouts(), now=lambda: self.now)
         self.service = Service(self.hub, RUN, self.broken.append)
         self.reader = SpoolReader(spool, self.service, RUN, 1000.0, self.broken.append)
         self.member, self.started = member, started
@@ -191,7 +192,7 @@ def test_a_hub_that_does_not_know_the_island_says_so_and_takes_it_again(tmp_path
 
 def test_silence_within_the_lease_costs_one_wait_and_no_seat(tmp_path):
     async def scenario() -> None:
-        async with side(tmp_path, rules=Rules(lease_s=5.0, wait_s=100.0)) as one:
+        async with side(tmp_path, rules=Timeouts(lease_s=5.0, wait_s=100.0)) as one:
             await one.join()
             while not one.hub.seats.members:
                 await one.turn()
@@ -311,7 +312,7 @@ def test_what_is_not_there_yet_is_out_of_reach(tmp_path):
 
 def test_an_island_that_is_to_stop_leaves_a_slot_when_the_hub_says_so(tmp_path):
     async def scenario() -> None:
-        async with side(tmp_path, rules=Rules(wait_s=100.0)) as one:
+        async with side(tmp_path, rules=Timeouts(wait_s=100.0)) as one:
             await one.join()
             while not one.hub.seats.members:
                 await one.turn()

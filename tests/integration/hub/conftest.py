@@ -8,7 +8,7 @@ import pytest
 
 from tests.helpers.certificates import make_certificates
 from tests.helpers.hub_islands import RUN
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 
 MakeHub = Callable[..., HubServer]
@@ -21,7 +21,7 @@ def make_hub() -> Iterator[MakeHub]:
     started = []
 
     def make(host: str = "127.0.0.1", port: int = 0, **options: Any) -> HubServer:
-        server = HubServer(host, port, RUN, options.pop("rules", Rules(lease_s=3.0)), **options)
+        server = HubServer(host, port, RUN, options.pop("rules", Timeouts(lease_s=3.0)), **options)
         started.append((server, server.in_thread()))
         return server
 

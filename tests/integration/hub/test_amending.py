@@ -20,7 +20,7 @@ from torchtitan_diloco.config.schema.diloco import (
     TransportConfig,
 )
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.observe.requests import ask
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
@@ -40,7 +40,7 @@ def test_a_change_asked_for_on_one_island_holds_for_all(tmp_path: Path) -> None:
     """One reaches the hub over HTTP, the other by files only; each is asked for something."""
     hub, site = tmp_path / "hub", tmp_path / "site"
     server = HubServer(
-        "127.0.0.1", 0, "run", Rules(), tmp_path / "syncer", spools=[hub], spool_timeout_s=3600.0
+        "127.0.0.1", 0, "run", Timeouts(), tmp_path / "syncer", spools=[hub], spool_timeout_s=3600.0
     )
     serving = server.in_thread()
     config = SemiSyncConfig(sync_every=4, num_islands=2)

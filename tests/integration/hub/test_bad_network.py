@@ -11,7 +11,7 @@ import torch
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import FAULTS, Decide, HubProxy, Request, at_random
 from torchtitan_diloco.config.schema.diloco import CodecConfig
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 
 ISLANDS, SLOTS, SIZES = 4, 100, (1000, 300)
@@ -20,7 +20,7 @@ ISLANDS, SLOTS, SIZES = 4, 100, (1000, 300)
 @contextlib.contextmanager
 def a_hub(decide: Decide, folder: Path | None = None, lease_s: float = 30.0) -> Iterator[HubProxy]:
     """A hub behind a proxy. Leases outlast what the proxy does, so that no island is ever missing from a slot."""
-    server = HubServer("127.0.0.1", 0, RUN, Rules(lease_s=lease_s), folder)
+    server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=lease_s), folder)
     thread = server.in_thread()
     try:
         with HubProxy(server.port, decide).running() as proxy:

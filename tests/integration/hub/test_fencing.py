@@ -5,12 +5,12 @@ import pytest
 from tests.helpers.cuts import Proxy
 from tests.helpers.hub_islands import HubIsland, together
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 
 
 def test_an_incarnation_that_was_replaced_ends_when_it_comes_back(make_hub) -> None:
-    hub = make_hub(rules=Rules(lease_s=1.0))
+    hub = make_hub(rules=Timeouts(lease_s=1.0))
     way = Proxy(hub.port)
     old = HubIsland(0, [f"http://127.0.0.1:{way.port}"])
     other = HubIsland(1, [hub.url])
@@ -35,7 +35,7 @@ def test_an_incarnation_that_was_replaced_ends_when_it_comes_back(make_hub) -> N
 
 
 def test_a_restart_is_let_in_though_its_node_has_an_earlier_time(make_hub) -> None:
-    hub = make_hub(rules=Rules(lease_s=1.0))
+    hub = make_hub(rules=Timeouts(lease_s=1.0))
     first = HubIsland(0, [hub.url], islands=1, started=1000.0)
     first.join()
     first.run(2)
@@ -48,7 +48,7 @@ def test_a_restart_is_let_in_though_its_node_has_an_earlier_time(make_hub) -> No
 
 
 def test_two_islands_of_one_number_do_not_share_a_seat(make_hub) -> None:
-    hub = make_hub(rules=Rules(lease_s=1.0))
+    hub = make_hub(rules=Timeouts(lease_s=1.0))
     first = HubIsland(0, [hub.url], islands=1)
     first.join()
     with pytest.raises(UserError, match=r"incarnation a of island 0 is in the run and alive"):

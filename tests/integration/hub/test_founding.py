@@ -10,7 +10,7 @@ from tests.helpers.spool_mirror import Mirror
 from tests.integration.hub.test_spool import Quick
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.merge.mean import Merged
@@ -55,7 +55,13 @@ def test_too_few_of_them_end_when_patience_is_over_and_say_who_is_there(found: s
 def test_an_island_behind_a_spool_founds_the_run_alone_where_it_may(tmp_path: Path) -> None:
     folders = tmp_path / "hub", tmp_path / "site"
     hub = HubServer(
-        "127.0.0.1", 0, RUN, Rules(lease_s=3), tmp_path / "state", spools=[folders[0]], spool_timeout_s=3600.0
+        "127.0.0.1",
+        0,
+        RUN,
+        Timeouts(lease_s=3),
+        tmp_path / "state",
+        spools=[folders[0]],
+        spool_timeout_s=3600.0,
     )
     thread = hub.in_thread()
     island = HubIsland(

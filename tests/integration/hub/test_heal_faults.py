@@ -12,8 +12,8 @@ import torch
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import HubProxy, Request
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.hub.core.coordinator import Rules
 from torchtitan_diloco.hub.core.slot import MergeJob
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.net import chunks
 
@@ -36,7 +36,7 @@ class Bench:
         self.founders: list[HubIsland] = []
 
     def start(self) -> None:
-        self.server = HubServer("127.0.0.1", 0, RUN, Rules(lease_s=20.0), self.folder)
+        self.server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=20.0), self.folder)
         self.thread = self.server.in_thread()
         self.proxy.target = self.quiet.target = self.server.port
 

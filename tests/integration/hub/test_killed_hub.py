@@ -12,7 +12,7 @@ import torch
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 
 ISLANDS, SIZES = 3, (1000, 300)
@@ -46,7 +46,7 @@ def run_all(url: str, slots: int) -> list[Witness]:
 
 
 def undisturbed(slots: int) -> HubIsland:
-    server = HubServer("127.0.0.1", 0, RUN, Rules())
+    server = HubServer("127.0.0.1", 0, RUN, Timeouts())
     thread = server.in_thread()
     try:
         islands = run_all(server.url, slots)

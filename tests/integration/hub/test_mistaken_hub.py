@@ -10,7 +10,7 @@ import pytest
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
@@ -41,7 +41,7 @@ class Hubs:
         for _ in range(3 if other else 1):  # one that was started more often than the run's own
             self.stop()
             self._server = HubServer(
-                "127.0.0.1", self._port, run, Rules(lease_s=3.0), self._folder / folder,
+                "127.0.0.1", self._port, run, Timeouts(lease_s=3.0), self._folder / folder,
                 access=Access({name: digest(token) for name, token in tokens.items()}), cert=cert, key=key,
             )  # fmt: skip
             self._port = self._server.port

@@ -7,7 +7,7 @@ import pytest
 
 from tests.helpers.hub_islands import HubIsland, together
 from tests.helpers.hub_proxy import REFUSED, HubProxy, Request
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 
 WAIT_S = 3.0
 
@@ -15,7 +15,7 @@ WAIT_S = 3.0
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("way", ["PUT", "GET"])
 def test_one_slot_waits_for_an_island_whose_bulk_does_not_pass(make_hub, way: str) -> None:
-    hub = make_hub(rules=Rules(wait_s=WAIT_S))
+    hub = make_hub(rules=Timeouts(wait_s=WAIT_S))
     refusing = threading.Event()
 
     def decide(request: Request) -> str:

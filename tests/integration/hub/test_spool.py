@@ -18,7 +18,7 @@ from tests.helpers.killed import kill
 from tests.helpers.spool_mirror import Mirror, files
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 
 pytestmark = pytest.mark.timeout(180)
@@ -34,8 +34,8 @@ class Quick(SpoolTransport):
 class Run:
     """A hub, a mirrored spool, and islands of which the last is behind the spool."""
 
-    def __init__(self, folder: Path, rules: Rules | None = None) -> None:
-        self.folder, self.rules = folder, rules or Rules(lease_s=3)
+    def __init__(self, folder: Path, rules: Timeouts | None = None) -> None:
+        self.folder, self.rules = folder, rules or Timeouts(lease_s=3)
         self.port = 0
         self.start_hub()
         self.mirror = Mirror(folder / "hub", folder / "site")
@@ -101,7 +101,7 @@ def lineages(islands: list[HubIsland]) -> set[str]:
 @pytest.fixture(scope="module")
 def over_http(tmp_path_factory) -> str:
     """The lineage of the same run with nothing but HTTP."""
-    server = HubServer("127.0.0.1", 0, RUN, Rules(), tmp_path_factory.mktemp("hub"))
+    server = HubServer("127.0.0.1", 0, RUN, Timeouts(), tmp_path_factory.mktemp("hub"))
     thread = server.in_thread()
     islands = [HubIsland(i, [f"http://127.0.0.1:{server.port}"], sizes=SIZES, islands=3) for i in range(3)]
     together([whole(island) for island in islands])
@@ -225,7 +225,7 @@ def test_the_hub_is_started_anew_in_the_middle(tmp_path):
 
 
 def test_a_site_out_of_reach_holds_up_the_others_once_and_comes_back(tmp_path):
-    with Run(tmp_path, Rules(lease_s=3, wait_s=2.0)) as run:
+    with Run(tmp_path, Timeouts(lease_s=3, wait_s=2.0)) as run:
         reached = threading.Event()
 
         def far(island: HubIsland) -> None:

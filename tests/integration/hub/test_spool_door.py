@@ -16,7 +16,7 @@ from tests.helpers.killed import kill
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
@@ -35,7 +35,7 @@ def spool(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def hub(make_hub: Callable[..., HubServer], tmp_path: Path, spool: Path) -> HubServer:
-    return make_hub(folder=tmp_path / "state", spools=[spool], rules=Rules(lease_s=1.0, wait_s=60.0))
+    return make_hub(folder=tmp_path / "state", spools=[spool], rules=Timeouts(lease_s=1.0, wait_s=60.0))
 
 
 def behind(spool: Path, island: int = 1, token_file: str = "", **options: Any) -> HubIsland:
@@ -103,7 +103,7 @@ def test_old_files_do_not_bring_back_an_island_that_has_left(tmp_path: Path, spo
                         (tmp_path / "part").rename(kept / path.name)
 
     def start() -> tuple[HubServer, threading.Thread]:
-        rules = Rules(lease_s=1.0, wait_s=60.0)
+        rules = Timeouts(lease_s=1.0, wait_s=60.0)
         server = HubServer("127.0.0.1", port, RUN, rules, tmp_path / "state", spools=[spool])
         return server, server.in_thread()
 

@@ -11,7 +11,7 @@ import pytest
 from tests.helpers.hub_islands import HubIsland, together
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.net.tls import check_certificate, client_context
@@ -119,5 +119,5 @@ def test_a_key_with_a_passphrase_is_refused_instead_of_asked_for(tmp_path: Path,
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "example.org"])
 def test_without_tokens_a_hub_listens_on_loopback_only(host: str) -> None:
     with pytest.raises(UserError, match=r"syncer\.bind = .*: beyond loopback a hub needs syncer\.tokens"):
-        HubServer(host, 0, "run", Rules())
+        HubServer(host, 0, "run", Timeouts())
     Access({}).require_loopback(host)

@@ -18,7 +18,7 @@ from tests.helpers.hub_proxy import FAULTS, HubProxy, at_random
 from torchtitan_diloco.config.schema.diloco import CodecConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.hub_client.http import HubLink
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.hub.storage.store import Fenced
@@ -180,7 +180,15 @@ def test_workers_on_other_hosts_over_https_with_tokens(
         crewed = PoolConfig(urls=[w.url for w in workers], secret=secret, ca_file=ca)
         access = Access(read_tokens(tokens))
         return HubServer(
-            "127.0.0.1", 0, RUN, Rules(), tmp_path / "hub", access=access, cert=cert, key=key, crewed=crewed
+            "127.0.0.1",
+            0,
+            RUN,
+            Timeouts(),
+            tmp_path / "hub",
+            access=access,
+            cert=cert,
+            key=key,
+            crewed=crewed,
         )
 
     def islands(url: str, incarnation: str) -> list[HubIsland]:
@@ -227,7 +235,7 @@ def test_workers_on_other_hosts_over_https_with_tokens(
 @pytest.mark.timeout(240)
 def test_faults_of_the_network_to_a_worker_change_no_bit(make_worker, make_hub, tmp_path: Path) -> None:
     """Of islands' bulk and of the hub's own requests some get lost, are cut, delayed, or come twice and late."""
-    quiet: HubServer = make_hub(rules=Rules(lease_s=30.0))
+    quiet: HubServer = make_hub(rules=Timeouts(lease_s=30.0))
     secret, worker = private(tmp_path / "secret", SECRET), make_worker()
 
     def run_all(hub: HubServer) -> list[HubIsland]:
@@ -238,7 +246,7 @@ def test_faults_of_the_network_to_a_worker_change_no_bit(make_worker, make_hub, 
     reference = run_all(quiet)[0]
     with HubProxy(worker.port, at_random(3, 0.01)).running() as bad:
         crewed = PoolConfig(urls=[bad.url], secret=secret)
-        hub = HubServer("127.0.0.1", 0, RUN, Rules(lease_s=30.0), tmp_path / "hub", crewed=crewed)
+        hub = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=30.0), tmp_path / "hub", crewed=crewed)
         serving = hub.in_thread()
         try:
             islands = run_all(hub)

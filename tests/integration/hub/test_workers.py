@@ -14,7 +14,7 @@ from tests.golden.island import Case, Plan
 from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.config.schema.diloco import CodecConfig
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.hub.workers.process import PoolConfig
 
@@ -137,7 +137,7 @@ def test_a_run_goes_on_with_another_number_of_workers_and_without_any(tmp_path: 
     islands = [HubIsland(i, ["http://none"], 2, SIZES, INT8) for i in range(2)]
     for number, workers in enumerate((2, 3, 0, 2)):
         crewed = PoolConfig(workers)
-        server = HubServer("127.0.0.1", 0, RUN, Rules(lease_s=20.0), tmp_path / "hub", crewed=crewed)
+        server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=20.0), tmp_path / "hub", crewed=crewed)
         thread = server.in_thread()
         try:
             fresh = [

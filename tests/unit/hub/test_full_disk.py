@@ -13,7 +13,7 @@ from tests.helpers.hub_islands import RUN, HubIsland
 from tests.helpers.hub_words import a_hub, a_run, commit
 from tests.helpers.killed import kill
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.launcher import server as local
@@ -41,7 +41,7 @@ def test_a_slot_that_cannot_be_written_down_is_told_in_one_sentence_and_so_is_th
 
 
 def test_a_hub_that_cannot_write_ends_with_that_sentence(tmp_path: Path) -> None:
-    server = HubServer("127.0.0.1", 0, RUN, Rules(), tmp_path)
+    server = HubServer("127.0.0.1", 0, RUN, Timeouts(), tmp_path)
     raised: list[BaseException] = []
 
     def run() -> None:

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.core.coordinator import Hub, Rules
-from torchtitan_diloco.hub.core.timeouts import ActiveClock
+from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.timeouts import ActiveClock, Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
 from torchtitan_diloco.hub.http.routes import Service
@@ -26,7 +26,7 @@ class HubServer:
     """``run`` serves until ``stop`` is called, in any thread, or something makes it impossible to go on."""
 
     def __init__(
-        self, host: str, port: int, run_id: str, rules: Rules, folder: Path | None = None, every: int = 1,
+        self, host: str, port: int, run_id: str, rules: Timeouts, folder: Path | None = None, every: int = 1,
         access: Access | None = None, cert: str = "", key: str = "", spools: Sequence[Path] = (),
         spool_timeout_s: float = 86400.0, crewed: PoolConfig | None = None, tokens: str = "",
     ) -> None:  # fmt: skip
