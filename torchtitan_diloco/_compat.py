@@ -161,7 +161,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "outer.history": ("outer.lineage",),
     "outer.loops": ("outer.kernels.numba_ops",),
     "outer.meeting": ("semi_sync.sync.election",),
-    "outer.merge": ("outer.merge.mean",),
+    "outer.merge": ("outer.merge.weighted_mean",),
     "outer.merger": ("outer.merge.merger",),
     "outer.names": ("outer.registry",),
     "outer.optimizer": ("outer.optim.sgd", "outer.optim.lr_schedule"),

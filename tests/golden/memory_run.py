@@ -12,7 +12,7 @@ from tests.golden.reference import Result
 from tests.golden.turns import Turns, TurnsTransport
 from torchtitan_diloco.exchange.memory import MemoryNet, Script
 from torchtitan_diloco.exchange.transport import Merge
-from torchtitan_diloco.outer.merge.mean import Contribution, Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 
 
 def run_memory(

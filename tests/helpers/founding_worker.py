@@ -19,7 +19,7 @@ from tests.golden.island import Case, Island, Plan, whole
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
 from torchtitan_diloco.island.parameters import canonical_tensors
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.train import end
 
 

@@ -15,7 +15,7 @@ from tests.helpers.events import events
 from tests.helpers.methods import method_of
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 

@@ -11,7 +11,7 @@ import torch
 from tests.helpers import islands, tiny
 from torchtitan_diloco.exchange.memory import MemoryTransport
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock

@@ -235,7 +235,7 @@ def f():
     assert ("torchtitan_diloco.outer.sibling", True) in seen
     assert ("torchtitan", False) in seen
     assert ("numpy", True) in seen
-    assert ("torchtitan_diloco.exchange.gloo.transport", False) in seen
+    assert ("torchtitan_diloco.exchange.gloo", False) in seen
     assert upward("outer", "exchange") and upward("outer", "config") and upward("train", "config_registry")
     assert not upward("exchange", "outer") and not upward("config", "data")
     assert starts_with("torchtitan.trainer", PURE_FORBIDDEN) and not starts_with(

@@ -11,7 +11,7 @@ from typing import Any, Literal, Protocol, TypeVar
 import torch
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.merge.mean import Contribution, Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.registry import TRANSPORT, add, load_declared

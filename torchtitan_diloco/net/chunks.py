@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import suppress
 
-from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.net.tracebacks import drop_tracebacks
 
 CHUNK = 4 << 20  # bytes of bulk in one request
 SMALLEST_CHUNK = 256 << 10

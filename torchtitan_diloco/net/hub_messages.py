@@ -10,9 +10,9 @@ from torchtitan_diloco.net.errors import OTHER_RUN, Busy, RequestError
 from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.outer.codec import Codec, make_codec
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.merge.mean import Weight
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.slices import count_for
+from torchtitan_diloco.outer.merge.weighted_mean import Weight
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.outcome import SlotResult

@@ -22,7 +22,7 @@ from torchtitan_diloco.outer.lineage import (
     require_one_beginning,
     takes_precedence,
 )
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
 

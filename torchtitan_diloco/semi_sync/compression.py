@@ -11,9 +11,9 @@ from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import Values, whole
 from torchtitan_diloco.outer.kernels.jit import want, warm_up
-from torchtitan_diloco.outer.merge.mean import ELEMENTWISE
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.slices import count_for, cut
+from torchtitan_diloco.outer.merge.weighted_mean import ELEMENTWISE
 
 LARGE = 16_000_000
 """Values of a fragment whose outer steps are worth a second and 100 MB for numba; 64 MB of float32."""

@@ -18,7 +18,7 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
 from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat, Values, whole
-from torchtitan_diloco.outer.merge.mean import Contribution, Merged, Weight, mean
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, mean
 from torchtitan_diloco.semi_sync import Setup, make_method
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.semi_sync.pending import PendingSync

@@ -12,7 +12,7 @@ from tests.helpers.codec_forms import by_torch
 from tests.helpers.faults import Fault, plant
 from torchtitan_diloco.island import parameters
 from torchtitan_diloco.outer import delta, fragments, quorum, slots, state
-from torchtitan_diloco.outer.merge import mean
+from torchtitan_diloco.outer.merge import weighted_mean
 from torchtitan_diloco.outer.optim import sgd
 from torchtitan_diloco.semi_sync import outer_loop
 from torchtitan_diloco.semi_sync.methods import diloco
@@ -67,19 +67,19 @@ FAULTS = [
     Fault("a schedule that is a slot late", slots, "min(1.0, self._way(slot) / ", "min(1.0, self._way(slot + 1) / ", FALLING),
     Fault("a schedule that falls to nothing", sgd, "self.least + (1.0 - self.least) * left", "left", FALLING),
     Fault("lr of local SGD", sgd, "delta *= number(self.lr, delta.dtype)", "delta *= self.lr / 2", LOCAL_SGD),
-    Fault("the last piece left out", mean, "if start < self.delta.numel():", "if False:", PLAIN),
-    Fault("divisor", mean, "value / total", "value / len(raw)", PLAIN),
-    Fault("sum instead of mean", mean, "value / total", "1.0", LOCAL_SGD),
-    Fault("weights swapped", mean, "    shares = weights([(c.steps, c.tokens) for c in ordered], kind)",
+    Fault("the last piece left out", weighted_mean, "if start < self.delta.numel():", "if False:", PLAIN),
+    Fault("divisor", weighted_mean, "value / total", "value / len(raw)", PLAIN),
+    Fault("sum instead of mean", weighted_mean, "value / total", "1.0", LOCAL_SGD),
+    Fault("weights swapped", weighted_mean, "    shares = weights([(c.steps, c.tokens) for c in ordered], kind)",
           "    shares = weights([(c.steps, c.tokens) for c in ordered], kind)[::-1]", PLAIN),
-    Fault("tokens instead of tokens squared over steps", mean, "tokens * tokens / steps if", "float(tokens) if", PLAIN),
-    Fault("steps in the wrong place", mean, "tokens * tokens / steps if", "tokens * steps if", PLAIN),
-    Fault("tokens where steps were asked for", mean, "[float(steps) for steps, _ in counts]",
+    Fault("tokens instead of tokens squared over steps", weighted_mean, "tokens * tokens / steps if", "float(tokens) if", PLAIN),
+    Fault("steps in the wrong place", weighted_mean, "tokens * tokens / steps if", "tokens * steps if", PLAIN),
+    Fault("tokens where steps were asked for", weighted_mean, "[float(steps) for steps, _ in counts]",
           "[float(tokens) for _, tokens in counts]", Case(weight="steps")),
-    Fault("equal weights by steps", mean, "[1.0 if steps else 0.0 for steps, _ in counts]",
+    Fault("equal weights by steps", weighted_mean, "[1.0 if steps else 0.0 for steps, _ in counts]",
           "[float(steps) for steps, _ in counts]", Case(weight="equal")),
-    Fault("order of the islands", mean, "key=lambda c: c.island)", "key=lambda c: -c.island)", PLAIN),
-    Fault("an island left out", mean, "for contribution in ordered], shares,",
+    Fault("order of the islands", weighted_mean, "key=lambda c: c.island)", "key=lambda c: -c.island)", PLAIN),
+    Fault("an island left out", weighted_mean, "for contribution in ordered], shares,",
           "for contribution in ordered[:-1]], shares[:-1],", PLAIN),
     Fault("stale anchor", state, "advance.anchor, advance.momentum, *", "old.anchor, advance.momentum, *", PLAIN),
     Fault("momentum not kept", state, "advance.anchor, advance.momentum, *", "advance.anchor, None, *", PLAIN),

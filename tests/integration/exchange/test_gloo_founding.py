@@ -11,7 +11,7 @@ from tests.integration.exchange.test_gloo_transport import SIZE, Gateway, founde
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.transport import Joined
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 
 
 def with_history(lighthouse: LighthouseConfig, island: int, value: float, slots: int) -> Gateway:

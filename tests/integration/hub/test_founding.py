@@ -13,7 +13,7 @@ from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.outer.lineage import have_diverged
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 
 
 def went_on(island: HubIsland, slots: int, tokens: int) -> None:

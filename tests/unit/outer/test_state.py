@@ -3,7 +3,7 @@
 import torch
 
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
 

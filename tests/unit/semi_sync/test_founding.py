@@ -15,7 +15,7 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.outer.kernels.flat_view import whole
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 SIZE = 6

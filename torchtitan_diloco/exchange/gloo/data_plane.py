@@ -14,10 +14,10 @@ import torch.distributed as dist
 
 from torchtitan_diloco.exchange.gloo.process_group import make_group_class
 from torchtitan_diloco.exchange.peer.effects import Transfer
-from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.listening import bind
 from torchtitan_diloco.net.rate_limit import TokenBucket
+from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member
 

@@ -19,9 +19,9 @@ from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
 from torchtitan_diloco.exchange.gloo.membership import CONNECT_S, GONE, Membership, Peer, other_start
 from torchtitan_diloco.exchange.heal import StateDownloader
-from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.amendments import amended, differences
 from torchtitan_diloco.outer.bootstrap import awaited, may_bootstrap
 from torchtitan_diloco.outer.lineage import several_ends

@@ -10,7 +10,6 @@ import torch
 import xxhash
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.net.auth_tokens import read_token
 from torchtitan_diloco.net.chunks import Chunks, Unreachable
 from torchtitan_diloco.net.errors import Kind, RequestError
@@ -29,6 +28,7 @@ from torchtitan_diloco.net.http_client import (
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tls import client_context, distrust
+from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.net.urllib3_transport import FILLED, ROOM, DirectTransport, is_direct
 from torchtitan_diloco.outer.quorum import Member
 

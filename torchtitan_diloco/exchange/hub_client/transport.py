@@ -18,7 +18,6 @@ from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.hub_client.http import HubLink, Link
 from torchtitan_diloco.exchange.hub_client.retry import RetryPolicy
 from torchtitan_diloco.exchange.hub_client.shutdown import WithdrawalTimeout, notify_leave
-from torchtitan_diloco.exchange.tracebacks import drop_tracebacks
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import (
     Heal,
@@ -35,6 +34,7 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Header

@@ -20,7 +20,7 @@ from torchtitan_diloco.exchange.peer.effects import Abandon, Effect, Finished, O
 from torchtitan_diloco.exchange.peer.messages import Announce, Answer, Ask, Confirm, Epoch, Message
 from torchtitan_diloco.exchange.peer.transfer_plan import first_transfer, second_transfer
 from torchtitan_diloco.exchange.transport import Merge, Outcome
-from torchtitan_diloco.outer.merge.mean import Contribution
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.outcome import IDLE
 from torchtitan_diloco.outer.quorum import Header, Member, select_participants, settled
 from torchtitan_diloco.outer.state import OuterStep

@@ -5,8 +5,8 @@ from typing import Any
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.outer.merge.mean import Contribution
 from torchtitan_diloco.outer.merge.merger import Merger
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState
 

@@ -8,8 +8,8 @@ import torch
 
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.outer.merge.mean import Contribution, Merged, Weight, weights
 from torchtitan_diloco.outer.merge.merger import Merger
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, weights
 from torchtitan_diloco.outer.outcome import IDLE
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet, select_participants, settled
 from torchtitan_diloco.outer.state import FragmentState, OuterStepResult

@@ -32,8 +32,8 @@ from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import message
 from torchtitan_diloco.outer.digest import digest
-from torchtitan_diloco.outer.merge.mean import Contribution
 from torchtitan_diloco.outer.merge.merger import Merger
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import FragmentState, amendments_of
 

@@ -8,8 +8,8 @@ import torch
 from torchtitan_diloco.outer.codec import Codec, SlicedPlan, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.merge.mean import Contribution, Merged, Weight, mean, weights
 from torchtitan_diloco.outer.merge.slices import cut
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, mean, weights
 
 
 class Merger:

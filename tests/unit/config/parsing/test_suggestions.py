@@ -25,7 +25,7 @@ def test_the_table_holds_what_the_registries_hold() -> None:
     from torchtitan_diloco.exchange import find_transport
     from torchtitan_diloco.exchange.transport import _TRANSPORTS
     from torchtitan_diloco.outer.codec import registered, registry
-    from torchtitan_diloco.outer.merge.mean import ELEMENTWISE
+    from torchtitan_diloco.outer.merge.weighted_mean import ELEMENTWISE
     from torchtitan_diloco.semi_sync.base import _METHODS
 
     assert find_transport("gloo")

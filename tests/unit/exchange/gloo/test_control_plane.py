@@ -16,7 +16,7 @@ from torchtitan_diloco.net import chunks
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState

@@ -6,7 +6,7 @@ import torch
 from tests.helpers.hub_islands import fragments_of
 from torchtitan_diloco.exchange.gloo.published_state import PublishedState
 from torchtitan_diloco.exchange.transport import Outcome
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState

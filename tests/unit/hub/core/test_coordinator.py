@@ -12,7 +12,7 @@ from torchtitan_diloco.hub.core.slot import OpenSlot
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.quorum import select_participants
 from torchtitan_diloco.outer.state import OuterState

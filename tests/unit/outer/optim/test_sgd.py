@@ -12,7 +12,7 @@ from torchtitan_diloco.outer.codec import make_codec
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
 from torchtitan_diloco.outer.kernels import jit, tiles
-from torchtitan_diloco.outer.merge.mean import Merged
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import FragmentState, OuterState, OuterStepResult
 
