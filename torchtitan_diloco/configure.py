@@ -29,7 +29,7 @@ def trainer_config(resolved: Resolved) -> Any:
 
     config = resolved.config
     shared = agreement(config)
-    if config.semi_sync.method == "sync":
+    if config.semi_sync.traits.per_step:
         shared |= lockstep_agreement(config)
         # A captured backward pass would not call FSDP's hooks again.
         config.training.disable_cuda_graphs = True

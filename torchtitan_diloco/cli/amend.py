@@ -16,6 +16,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.launcher.folder import CONFIG
@@ -104,9 +105,13 @@ def require_amendable(config: RunConfig, changes: dict[str, Any], can: str) -> N
     for key in changes:
         if key not in AMENDABLE:
             raise UserError(f"{key} cannot be changed while a run goes on; {can}")
-        if method in ("none", "sync") or (method == "local_sgd" and key.startswith("semi_sync.outer.")):
+        if not method_traits(method).has_slots or (
+            method_traits(method).plain_average and key.startswith("semi_sync.outer.")
+        ):
             why = (
-                "has no outer optimizer" if method == "local_sgd" else "has no slots from which it could hold"
+                "has no outer optimizer"
+                if method_traits(method).plain_average
+                else "has no slots from which it could hold"
             )
             raise UserError(f'{key} cannot be changed in this run: semi_sync.method = "{method}" {why}')
 

@@ -75,10 +75,10 @@ def main(argv: Sequence[str]) -> int:
         fresh=True,
     )
     config = request.config
-    if config.semi_sync.method == "none":
+    if config.semi_sync.traits.standalone:
         raise UserError('semi_sync.method = "none": islands that do not meet cannot harm one another')
     plan = load_plan(options.plan, request.ranks, seed=options.seed)
-    if plan.needs_hub and config.transport.kind != "hub":
+    if plan.needs_hub and not config.transport.traits.hub_http:
         raise UserError(
             f'--plan {options.plan}: cut and slow need transport.kind = "hub" (it is "{config.transport.kind}"): islands '
             "that dial one another have no wire that could be cut here"

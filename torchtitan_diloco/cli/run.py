@@ -95,7 +95,7 @@ def request_of(
         fresh=fresh,
         drain_limit_s=drain_limit_s,
     )
-    if config.semi_sync.method == "sync" and len(set(request.ranks.values())) > 1:
+    if config.semi_sync.traits.per_step and len(set(request.ranks.values())) > 1:
         raise UserError(
             f"--ranks {ranks or ', '.join(map(str, request.ranks.values()))}: all islands need the same number of "
             'processes with semi_sync.method = "sync"; give one number'
@@ -104,7 +104,7 @@ def request_of(
         require_ranks(for_island(config, island), number)
         require_expanded(for_island(config, island))
     require_expanded(config, [DUMP_FOLDER, "model.hf_assets_path"])
-    if config.transport.kind in ("hub", "spool") and not config.transport.urls:
+    if config.transport.traits.uses_hub and not config.transport.urls:
         require_expanded(config, ["syncer.dir", "syncer.spools"])
     return request
 

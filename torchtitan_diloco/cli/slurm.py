@@ -118,7 +118,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
         raise UserError(f"--chain {options.chain}: give a number above 0")
     resolved = load_config(options.file, overrides).with_model()
     run = resolved.config
-    several = run.semi_sync.method != "none" and run.semi_sync.num_islands > 1
+    several = not run.semi_sync.traits.standalone and run.semi_sync.num_islands > 1
     if options.island is None and several and not run.islands:
         last = run.semi_sync.num_islands - 1
         raise UserError(f"--island: say which island this is, 0 to {last} (semi_sync.num_islands)")

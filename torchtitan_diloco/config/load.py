@@ -259,7 +259,7 @@ class _Loader:
 
     def check_lockstep(self) -> None:
         """With method sync, islands must be alike in more than in what their tables could not say anyway."""
-        if not self.islands or self.config(self.layers(None)).semi_sync.method != "sync":
+        if not self.islands or not self.config(self.layers(None)).semi_sync.traits.per_step:
             return
         first, *others = self.islands
         base = self.config(self.layers(first))

@@ -24,9 +24,9 @@ _ALL = {
 
 def timeouts(config: RunConfig) -> Iterator[str]:
     """A line for each."""
-    if config.semi_sync.method == "none":
+    if config.semi_sync.traits.standalone:
         return
-    for setting, bounds in ((_GLOO if config.transport.kind == "gloo" else _HUB) | _ALL).items():
+    for setting, bounds in ((_GLOO if config.transport.traits.peer_to_peer else _HUB) | _ALL).items():
         value = get(config, setting)
         shown = "3600 s or two measured windows" if value is None else f"{value:g} s"
         yield f"{setting} = {shown}: {bounds}"

@@ -55,7 +55,7 @@ def newest(run: Path, config: RunConfig, island: int | None, step: int | None) -
         )
     if island is not None and island not in folders:
         raise UserError(f"--island: {run} has no island {island}; there are {_listed(folders)}")
-    if island is None and config.semi_sync.method == "none" and len(folders) > 1:
+    if island is None and config.semi_sync.traits.standalone and len(folders) > 1:
         raise UserError(
             f'--island: the islands of this run have trained on their own (semi_sync.method = "none"); say which of '
             f"{_listed(folders)}"

@@ -15,7 +15,7 @@ from torchtitan_diloco.net.reachability import needs_hub
 def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
     """Raises UserError where ``island.port`` cannot be had: taken, or to be shared by several islands on one machine."""
     port, islands = config.island.port, config.semi_sync.num_islands
-    if not port or config.semi_sync.method == "none":
+    if not port or config.semi_sync.traits.standalone:
         return
     if islands > 1:
         raise UserError(

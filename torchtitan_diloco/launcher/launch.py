@@ -269,7 +269,7 @@ def _island(config: RunConfig, number: int, ranks: int, folder: Path) -> Island:
 def _last_steps(config: RunConfig, ranks: Mapping[int, int]) -> dict[int, int]:
     """Of each island, inner steps of its own in the whole run."""
     steps, every = config.training.steps, config.semi_sync.sync_every
-    if config.semi_sync.method == "none":
+    if config.semi_sync.traits.standalone:
         return dict.fromkeys(ranks, steps)
     return {i: own_steps(steps, every, for_island(config, i).island.own_sync_every) for i in ranks}
 

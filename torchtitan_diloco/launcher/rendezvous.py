@@ -27,9 +27,9 @@ class Rendezvous:
 
 def rendezvous_of(config: RunConfig) -> Rendezvous | None:
     """None where the islands train on their own."""
-    if config.semi_sync.method == "none":
+    if config.semi_sync.traits.standalone:
         return None
-    if config.semi_sync.method != "sync" and config.transport.kind in ("hub", "spool"):
+    if not config.semi_sync.traits.per_step and config.transport.traits.uses_hub:
         return _hub(config)
     return _lighthouse(config)
 
@@ -39,7 +39,7 @@ def _hub(config: RunConfig) -> Rendezvous:
 
     def check() -> None:
         folder = config.transport.dir
-        if config.transport.kind == "spool" and (not folder or folder not in config.syncer.spools):
+        if config.transport.traits.hub_files and (not folder or folder not in config.syncer.spools):
             raise UserError(
                 'transport.kind = "spool": the islands of `run` are on this machine, as is the hub that it starts; '
                 f"give both one folder, transport.dir and syncer.spools = [the same] (now {folder!r} and "
@@ -71,7 +71,7 @@ def _lighthouse(config: RunConfig) -> Rendezvous:
 
 def join_timeout_s(config: RunConfig) -> float:
     """How long a quorum waits for an island that beats and has not asked."""
-    if config.semi_sync.method != "sync":
+    if not config.semi_sync.traits.per_step:
         return config.lighthouse.join_timeout_s
     # It is in its inner step, in which the others would wait for it anyway; without it they would leave it behind.
     return max(config.lighthouse.join_timeout_s, config.transport.exchange_timeout_s)

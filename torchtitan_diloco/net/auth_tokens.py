@@ -71,7 +71,7 @@ def require_files(transport: TransportConfig) -> None:
     """Raises UserError where an island could not read its token, or the authority that it checks an https hub against."""
     if transport.token_file:
         read_token(transport.token_file)
-    if transport.ca_file and transport.kind == "hub":  # a spool dials nobody
+    if transport.ca_file and transport.traits.hub_http:  # a spool dials nobody
         client_context(transport.ca_file)
 
 

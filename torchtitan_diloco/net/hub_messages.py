@@ -6,6 +6,7 @@ from typing import Any, Literal, get_args
 
 import torch
 
+from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.net.errors import OTHER_RUN, Busy, RequestError
 from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.outer.codec import Codec, make_codec
@@ -77,7 +78,7 @@ class RunSpec:
         )
 
     def optimizer(self) -> OuterSGD:
-        if self.settings["semi_sync.method"] == "local_sgd":
+        if method_traits(self.settings["semi_sync.method"]).plain_average:
             return OuterSGD(lr=1.0)
         get = lambda name: self.settings[f"semi_sync.outer.{name}"]
         schedule = Schedule(get("schedule"), get("min_lr_factor"), self.clock())

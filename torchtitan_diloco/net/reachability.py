@@ -6,6 +6,7 @@ from collections.abc import Callable
 from urllib.parse import urlsplit
 
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.errors import Unanswered, UserError
 
 WAIT_S = 30.0
@@ -40,14 +41,14 @@ def why_unreachable(address: str, timeout_s: float = TRY_S) -> str:
 
 def no_spool_folder(config: RunConfig) -> bool:
     """Whether an island of this configuration would lack the folder that it exchanges through."""
-    return config.transport.kind == "spool" and needs_hub(config) and not config.transport.dir
+    return config.transport.traits.hub_files and needs_hub(config) and not config.transport.dir
 
 
 def missing_rendezvous(config: RunConfig) -> str:
     """What an island of this configuration lacks to look for the others, in a sentence; "" where nothing is missing."""
     if no_spool_folder(config):
         return NO_SPOOL_FOLDER
-    if config.transport.kind == "hub" and needs_hub(config) and not config.transport.urls:
+    if config.transport.traits.hub_http and needs_hub(config) and not config.transport.urls:
         # Whether it answers is seen when the island joins: a site's proxy may be the only way to it.
         return (
             "transport.urls is empty: start a hub with `torchtitan-diloco syncer FILE.toml` and give its address "
@@ -97,9 +98,11 @@ def await_lighthouse(
 def needs_lighthouse(config: RunConfig) -> bool:
     """Only of methods and transports of our own is it known."""
     method = config.semi_sync.method
-    return method == "sync" or (method in ("diloco", "local_sgd") and config.transport.kind == "gloo")
+    return method_traits(method).per_step or (
+        method_traits(method).outer_loop and config.transport.traits.peer_to_peer
+    )
 
 
 def needs_hub(config: RunConfig) -> bool:
     """Whether the islands of this run meet at a hub."""
-    return config.semi_sync.method in ("diloco", "local_sgd") and config.transport.kind in ("hub", "spool")
+    return config.semi_sync.traits.outer_loop and config.transport.traits.uses_hub

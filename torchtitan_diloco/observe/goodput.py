@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.reading import Event
 
 STOPS = ("kill", "freeze", "walltime", "disk_full", "nan", "cut")
@@ -180,7 +181,7 @@ def _undone(
     """
     sent: dict[int, list[int]] = {fragment: [0] for fragment in range(fragments)}  # after which steps
     for event in (e for own in events.values() for e in own if e["event"] == "round" and e["committed"]):
-        if event.get("method") == "sync":  # every step is a slot
+        if method_traits(event.get("method", "")).per_step:  # every step is a slot
             return 0.0
         if island in event.get("participants", ()):
             sent[event["round"] % fragments].append(-(-(event["round"] + 1) * sync_every // fragments))

@@ -41,7 +41,7 @@ def peers_of(run: RunConfig, me: int) -> list[Peer]:
 def gloo_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
     """config: of this island."""
     probes = [_lighthouse(config.lighthouse.address)]
-    if run.semi_sync.num_islands > 1 or config.semi_sync.method == "sync":
+    if run.semi_sync.num_islands > 1 or config.semi_sync.traits.per_step:
         remedy = "see whether a name server answers this machine, or write addresses in place of names"
         place = config.island.advertise or "island.advertise"
         probes.append(Probe("own address", "here", place, remedy, lambda until: _islands(config, run, until)))
@@ -124,7 +124,7 @@ def _is_loopback(host: str) -> bool:
 def _unknown(config: RunConfig, host: str, count: int) -> Row:
     """Islands whose addresses the file does not have: nothing is dialled, so nothing is claimed."""
     messages = f"port {config.island.port} (island.port)" if config.island.port else "any of the ports below"
-    ranks = ", on every rank," if config.semi_sync.method == "sync" else ""
+    ranks = ", on every rank," if config.semi_sync.traits.per_step else ""
     return Row(
         f"{count} other island{'s' if count > 1 else ''}",
         "in",

@@ -22,7 +22,7 @@ def network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
     if needs_lighthouse(config):
         return gloo_probes(config, run)
     if needs_hub(config):
-        return hub_probes(config) if config.transport.kind == "hub" else spool_probes(config)
+        return hub_probes(config) if config.transport.traits.hub_http else spool_probes(config)
     return [_nothing(config)]
 
 

@@ -163,7 +163,7 @@ def _memory(config: RunConfig) -> Probe:
             psutil.virtual_memory().available, float(os.environ.get("SLURM_MEM_PER_NODE") or "inf") * 2**20
         )
         outer = OUTER_BYTES[semi_sync.fragments == 1] * parameters(config)
-        if not outer or semi_sync.method not in ("diloco", "local_sgd"):
+        if not outer or not semi_sync.traits.outer_loop:
             return [probe.row("ok", f"{size(free)} free")]
         seen = f"{size(free)} free, and the outer loop takes up to {size(outer)} of this node's"
         return [probe.row("ok" if free > outer else "warn", seen)]

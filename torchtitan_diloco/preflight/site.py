@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.net.auth_tokens import require_files
 from torchtitan_diloco.net.reachability import missing_rendezvous, needs_hub
 from torchtitan_diloco.preflight.disk_space import disk_space_probe, purge_probe
@@ -65,7 +66,7 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
         if lacks := missing_rendezvous(replace(config, transport=replace(config.transport, kind=kind))):
             return [transport.row("fail", *lacks.split(": ", 1))]
         proxied = profile.site.proxy or any("HTTPS_PROXY=" in line for line in config.slurm.setup)
-        if kind == "hub" and profile.site.network == "login" and not proxied:
+        if transport_traits(kind).hub_http and profile.site.network == "login" and not proxied:
             return [transport.row("warn", f"jobs on {profile.name} reach nothing beyond its login nodes")]
         return [transport.row("ok", f"it suits what gets out of {profile.name}")]
 
@@ -75,7 +76,7 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
     yield transport
     if not needs_hub(config):
         return
-    if kind == "spool":
+    if transport_traits(kind).hub_files:
         yield from spool_probes(replace(config, transport=replace(config.transport, kind=kind)))
         return
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.sites.load import Profile, load_site, site_names
 
 
@@ -15,19 +16,27 @@ def sites_of(config: RunConfig, near: Path | None = None) -> dict[int, Profile]:
 
 def kind_at(config: RunConfig, site: Profile) -> str:
     """The transport.kind of an island there: where nothing gets out, a hub is met through files."""
-    closed = site.site.network == "closed" and config.transport.kind == "hub"
+    closed = site.site.network == "closed" and config.transport.traits.hub_http
     return "spool" if closed else config.transport.kind
 
 
 def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterator[str]:
     """A sentence for each reason why the islands at these sites could not exchange. Islands of one site always can."""
     method, kind = config.semi_sync.method, config.transport.kind
-    if method == "none":
+    if method_traits(method).standalone:
         return
     apart = {i: site.name for i, site in sites.items() if site.site.network != "mutual"}
-    if (method == "sync" or kind == "gloo") and apart and len({site.name for site in sites.values()}) > 1:
-        what = f'semi_sync.method = "{method}"' if method == "sync" else f'transport.kind = "{kind}"'
-        instead = '"diloco" with transport.kind = "hub"' if method == "sync" else '"hub"'
+    if (
+        (method_traits(method).per_step or transport_traits(kind).peer_to_peer)
+        and apart
+        and len({site.name for site in sites.values()}) > 1
+    ):
+        what = (
+            f'semi_sync.method = "{method}"'
+            if method_traits(method).per_step
+            else f'transport.kind = "{kind}"'
+        )
+        instead = '"diloco" with transport.kind = "hub"' if method_traits(method).per_step else '"hub"'
         yield (
             f"{what} needs nodes that reach one another, and nothing from outside reaches those of {_named(apart)}; use "
             f"{instead}, which every island dials"

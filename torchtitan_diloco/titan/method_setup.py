@@ -35,7 +35,7 @@ def build_setup(
     folder = Path(config.dump_folder)
     network = config.island, config.lighthouse, config.transport
     feed = trainer.dataloader if isinstance(trainer.dataloader, CorpusDataLoader) else None
-    one_history = config.semi_sync.method != "none" or config.semi_sync.num_islands == 1
+    one_history = not config.semi_sync.traits.standalone or config.semi_sync.num_islands == 1
     keeps_ledger = feed is not None and group.is_gateway and one_history
     return Setup(
         config=config.semi_sync,

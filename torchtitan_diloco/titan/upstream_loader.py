@@ -30,7 +30,7 @@ def partition_training_data(trainer: Trainer) -> None:
                 "%s is a custom loader and must split its data by island itself", type(loader).__name__
             )
         return
-    if island >= islands and config.semi_sync.method != "none":
+    if island >= islands and not config.semi_sync.traits.standalone:
         raise UserError(
             f"island.id: training.dataset is split among islands 0 to {islands - 1}, so island {island} would repeat "
             "their samples; raise semi_sync.num_islands, use [[data.sources]], or set data.shared = false if every "

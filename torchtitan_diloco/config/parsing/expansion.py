@@ -129,7 +129,7 @@ def unexpanded(config: RunConfig, keys: Collection[str] = PATHS) -> list[str]:
 def island_paths(config: RunConfig) -> list[str]:
     """Return the path settings that this island uses."""
     unused = {
-        "transport.dir": config.transport.kind in ("gloo", "hub"),
+        "transport.dir": config.transport.traits.uses_sockets,
         "validation.dataset_path": not config.validation.enable,
         "training.dataset_path": bool(config.data.sources),
     }

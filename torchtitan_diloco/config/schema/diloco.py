@@ -4,6 +4,8 @@ slurm."""
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from torchtitan_diloco.config.traits import MethodTraits, TransportTraits, method_traits, transport_traits
+
 
 @dataclass(kw_only=True, slots=True)
 class DataSource:
@@ -117,6 +119,10 @@ class TransportConfig:
     """File with this island's token for the hub on one line, readable by its owner only; "" = none."""
     dir: str = ""
     """With "spool", the folder of the exchanged files, on a file system that all machines of the island see."""
+
+    @property
+    def traits(self) -> TransportTraits:
+        return transport_traits(self.kind)
 
 
 @dataclass(kw_only=True, slots=True)
@@ -237,6 +243,10 @@ class SemiSyncConfig:
     """Merge rule."""
     codec: CodecConfig = field(default_factory=CodecConfig)
     """Wire format."""
+
+    @property
+    def traits(self) -> MethodTraits:
+        return method_traits(self.method)
 
 
 @dataclass(kw_only=True, slots=True)

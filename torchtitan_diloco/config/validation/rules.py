@@ -9,6 +9,7 @@ from torchtitan_diloco.config.parsing.expansion import ISLAND_OUTPUTS
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import DATASETS, is_dataset
+from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.ranges import RANGES, TABLE_RANGES, broken_range, broken_ranges
 from torchtitan_diloco.config.validation.table_rules import broken_tables
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
@@ -72,7 +73,7 @@ def _experts_fit(expert: int, *degrees: int) -> bool:
 def _codec_takes(setting: str) -> Callable[..., bool]:
     """What a third party's codec takes is for that to say; with sync another rule refuses it."""
     return lambda value, wire, method: (
-        value is None or method == "sync" or setting in WIRE_SETTINGS.get(wire, (setting,))
+        value is None or method_traits(method).per_step or setting in WIRE_SETTINGS.get(wire, (setting,))
     )
 
 
@@ -104,7 +105,7 @@ _MEANINGLESS_IN_LOCKSTEP: dict[str, Any] = {
 def _lockstep_rule(key: str, anyway: Any) -> Rule:
     return _rule(
         f"{key} semi_sync.method",
-        lambda value, method: method != "sync" or value == anyway,
+        lambda value, method: not method_traits(method).per_step or value == anyway,
         '({0}) cannot be had with semi_sync.method = "sync", which averages gradients in every step; remove it',
     )
 
@@ -154,7 +155,9 @@ RULES: tuple[Rule, ...] = (
     _rule(
         "transport.kind semi_sync.num_islands semi_sync.method",
         # With sync another rule refuses it, and with none it is not used.
-        lambda kind, islands, method: kind != "memory" or islands == 1 or method in ("sync", "none"),
+        lambda kind, islands, method: (
+            not transport_traits(kind).in_process or islands == 1 or not method_traits(method).has_slots
+        ),
         '("memory") joins islands that live in one process, and each of these {1} is started in its own; use "gloo"',
     ),
     _rule(
@@ -314,7 +317,7 @@ RULES: tuple[Rule, ...] = (
         _rule(
             # Other methods wait for islands in no collective of the model, see docs/architecture.md, Time-outs.
             f"transport.exchange_timeout_s {inside} semi_sync.method",
-            lambda exchange, collective, method: method != "sync" or exchange < collective,
+            lambda exchange, collective, method: not method_traits(method).per_step or exchange < collective,
             f'({{0:g}} s) must be less than {inside} ({{1}} s) with semi_sync.method = "sync": ranks that wait for one '
             "whose peer is lost would be ended before it gives that peer up",
         )
@@ -343,7 +346,7 @@ RULES: tuple[Rule, ...] = (
     ),
     _rule(
         "syncer.heartbeat_timeout_s lighthouse.heartbeat_interval_s transport.kind",
-        lambda silence, beat, kind: kind not in ("hub", "spool") or beat < silence,
+        lambda silence, beat, kind: not transport_traits(kind).uses_hub or beat < silence,
         "({0} s) must be more than lighthouse.heartbeat_interval_s ({1} s), at which islands give a sign of life",
     ),
     _rule(
@@ -353,7 +356,9 @@ RULES: tuple[Rule, ...] = (
     ),
     _rule(
         "lighthouse.heartbeat_timeout_s transport.exchange_timeout_s transport.kind semi_sync.method",
-        lambda silence, exchange, kind, method: kind != "gloo" or method == "none" or silence < exchange,
+        lambda silence, exchange, kind, method: (
+            not transport_traits(kind).peer_to_peer or method_traits(method).standalone or silence < exchange
+        ),
         "({0:g} s) must be less than transport.exchange_timeout_s ({1:g} s): exchanges would fail, again and again, "
         "before the island that they fail for is gone; lower it or raise the other",
     ),

@@ -97,7 +97,7 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             f'semi_sync.method = "{c.semi_sync.method}": [semi_sync.outer] is not used, '
             + _OUTER_IS_NOT_USED[c.semi_sync.method]
         )
-    if c.semi_sync.method == "sync":
+    if c.semi_sync.traits.per_step:
         if not c.training.disable_cuda_graphs:
             found.append(
                 'semi_sync.method = "sync": CUDA graphs are off, as if training.disable_cuda_graphs were true'
@@ -110,20 +110,20 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             found.append(
                 '[[islands]] semi_sync.sync_every: has no effect with semi_sync.method = "sync", which averages in every step'
             )
-    elif c.semi_sync.method != "none" and c.semi_sync.sync_every > c.training.steps:
+    elif not c.semi_sync.traits.standalone and c.semi_sync.sync_every > c.training.steps:
         found.append(
             f"semi_sync.sync_every ({c.semi_sync.sync_every}) is more than training.steps ({c.training.steps}): "
             "the islands exchange only once, at the last step"
         )
-    if c.semi_sync.method not in ("none", "sync"):
+    if c.semi_sync.traits.has_slots:
         found += [
             note.format(key, *(get(c, k) for k in also))
             for key, also, useless, note in _USELESS
             if not origins[key].startswith(DEFAULT) and useless(get(c, key), *(get(c, k) for k in also))
         ]
-    if c.semi_sync.method == "none" and c.semi_sync.num_islands > 1:
+    if c.semi_sync.traits.standalone and c.semi_sync.num_islands > 1:
         found.append(f'semi_sync.method = "none": the {c.semi_sync.num_islands} islands train on their own')
-    if c.semi_sync.method == "none":
+    if c.semi_sync.traits.standalone:
         found += [
             f'{key}: has no effect with semi_sync.method = "none", which exchanges nothing'
             for key, origin in origins.items()

@@ -1,0 +1,70 @@
+"""Declared properties of methods and transports. Other code asks for a trait instead of comparing names.
+
+The tables are separate from the implementations so that commands can read them without importing torch.
+"""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class MethodTraits:
+    """Properties of a ``semi_sync.method``. The defaults apply to third-party methods."""
+
+    standalone: bool = False
+    """Islands exchange nothing."""
+    per_step: bool = False
+    """All ranks all-reduce gradients at every step, through the Lighthouse and whatever ``transport.kind`` is."""
+    outer_loop: bool = False
+    """The gateway keeps an outer state and exchanges it over ``transport.kind``."""
+    plain_average: bool = False
+    """The global parameters are the mean of the local ones; ``semi_sync.outer`` is unused."""
+
+    @property
+    def has_slots(self) -> bool:
+        """Whether islands synchronize in slots, every ``sync_every`` steps."""
+        return not (self.standalone or self.per_step)
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class TransportTraits:
+    """Properties of a ``transport.kind``. The defaults apply to third-party transports."""
+
+    peer_to_peer: bool = False
+    """Islands find each other through the Lighthouse and connect directly."""
+    hub_http: bool = False
+    """Islands connect to a hub at ``transport.urls``."""
+    hub_files: bool = False
+    """Islands reach a hub through files in ``transport.dir``."""
+    in_process: bool = False
+    """The transport cannot reach another process."""
+
+    @property
+    def uses_hub(self) -> bool:
+        return self.hub_http or self.hub_files
+
+    @property
+    def uses_sockets(self) -> bool:
+        return self.peer_to_peer or self.hub_http
+
+
+METHODS = {
+    "none": MethodTraits(standalone=True),
+    "sync": MethodTraits(per_step=True),
+    "local_sgd": MethodTraits(outer_loop=True, plain_average=True),
+    "diloco": MethodTraits(outer_loop=True),
+}
+
+TRANSPORTS = {
+    "gloo": TransportTraits(peer_to_peer=True),
+    "memory": TransportTraits(in_process=True),
+    "hub": TransportTraits(hub_http=True),
+    "spool": TransportTraits(hub_files=True),
+}
+
+
+def method_traits(name: str) -> MethodTraits:
+    return METHODS.get(name, MethodTraits())
+
+
+def transport_traits(name: str) -> TransportTraits:
+    return TRANSPORTS.get(name, TransportTraits())
