@@ -6,5 +6,5 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/venv.sh
 install_package .installed . .installed-dev
 
-echo "training two islands on this machine, about 2 minutes; Ctrl-C stops the run and saves, the same command goes on"
+echo "Training two islands on this machine (1 to 2 minutes). Press Ctrl-C to save and stop; run the same command to resume."
 exec .venv/bin/torchtitan-diloco run train_configs/quickstart.toml --islands 2 --ranks 1 "$@"
