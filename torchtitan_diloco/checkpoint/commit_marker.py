@@ -1,7 +1,7 @@
-"""What makes a folder a checkpoint: ``complete.json``, its seal, which is written last and says what belongs to it.
+"""The checkpoint commit marker, ``complete.json``, which is written last and lists the checkpoint's files.
 
-A checkpoint is written in ``unfinished-step-N`` and becomes ``step-N`` once it is sealed. No torch in here: commands look at
-checkpoints too.
+A checkpoint is written to ``unfinished-step-N`` and renamed to ``step-N`` once committed. Commands use this module, so it
+does not import torch.
 """
 
 import json
@@ -18,7 +18,7 @@ from torchtitan_diloco.durable import sync, write_whole
 
 SEAL = "complete.json"
 UNFINISHED, DELETED = "unfinished-", "deleted-"
-"""Before the name of a folder that is still written, and of one that is on its way out."""
+"""Name prefixes of folders that are being written or deleted."""
 
 PIECE = 1 << 22  # bytes
 FORMAT = 1
@@ -29,9 +29,14 @@ Files = Mapping[str, tuple[int, str]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommitMarker:
-    """number: of the save, through all starts of the island; the newest has the highest, whatever its step. states: what was
-    saved, by TorchTitan's names, and "outer". readers: ranks that read data of their own. asked: what the start that saved
-    it was asked to load; it is asked only once."""
+    """The content of ``complete.json``.
+
+    Attributes:
+        number: Save counter across incarnations. The newest checkpoint has the highest, regardless of its step.
+        states: TorchTitan's names of the saved states, plus "outer".
+        readers: Number of ranks that read distinct data.
+        asked: Load options of the incarnation that saved, recorded so that they apply only once.
+    """
 
     step: int
     number: int
@@ -46,13 +51,13 @@ class CommitMarker:
 
     @property
     def is_resumable(self) -> bool:
-        """Whether training can go on from it: one without the optimizer is a result."""
+        """Whether training can resume from this checkpoint, which needs optimizer state after step 0."""
         return "optimizer" in self.states or self.step == 0
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A folder that is, or was to be, a checkpoint. why_not: what is wrong with one that has no seal."""
+    """A checkpoint folder with its commit marker (``seal``), or the reason it has none (``why_not``)."""
 
     path: Path
     seal: CommitMarker | None
@@ -60,7 +65,7 @@ class Found:
 
 
 def hashed(path: Path) -> tuple[int, str]:
-    """Bytes and XXH3-128 of a file, which is some GB/s; both are done without the interpreter's lock. Raises OSError."""
+    """Return a file's size and XXH3-128. Reading and hashing (several GB/s) release the GIL. Raises OSError."""
     state, size = xxhash.xxh3_128(), 0
     with open(path, "rb", buffering=0) as file:
         buffer = bytearray(PIECE)
@@ -72,13 +77,13 @@ def hashed(path: Path) -> tuple[int, str]:
 
 
 def write_marker(folder: Path, seal: CommitMarker) -> None:
-    """Once this returns, the folder's files count. Raises OSError."""
+    """Commit the checkpoint in ``folder``. Raises OSError."""
     content = {"format": FORMAT, **asdict(seal)}
     write_whole(folder / SEAL, [json.dumps({**content, "checksum": _checksum(content)}, indent=1).encode()])
 
 
 def read_marker(folder: Path) -> CommitMarker:
-    """Raises ValueError saying what is wrong with the folder."""
+    """Read the commit marker. Raises ValueError if it is missing or invalid."""
     try:
         content = json.loads((folder / SEAL).read_bytes())
         if content.pop("checksum") != _checksum(content):
@@ -90,7 +95,7 @@ def read_marker(folder: Path) -> CommitMarker:
     except FileNotFoundError:
         raise ValueError(f"it has no {SEAL}, which is written last") from None
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
-        raise ValueError(f"its {SEAL} is damaged, or of another release") from None
+        raise ValueError(f"its {SEAL} is damaged, or from another release") from None
 
 
 def _checksum(content: Mapping[str, Any]) -> str:
@@ -98,7 +103,7 @@ def _checksum(content: Mapping[str, Any]) -> str:
 
 
 def broken(folder: Path, files: Files, names: Collection[str]) -> str:
-    """What is wrong with the first of these files that is not as it was written; "" where all are."""
+    """Describe the first missing or damaged file in ``names``; return "" if all are intact."""
     for name in names:
         size, digest = files[name]
         try:
@@ -115,7 +120,7 @@ def broken(folder: Path, files: Files, names: Collection[str]) -> str:
 
 
 def checkpoints(folder: Path) -> list[Found]:
-    """All checkpoints in a folder, the newest first, then those that are none."""
+    """List the checkpoints in a folder, newest first, followed by incomplete ones."""
     found = []
     for path in folder.iterdir() if folder.is_dir() else ():
         if re.fullmatch(rf"({UNFINISHED})?step-\d+", path.name) and path.is_dir():
@@ -138,7 +143,7 @@ def last_checkpoint(folder: str | Path) -> int | None:
 
 
 def publish(unfinished: Path, target: Path) -> Path | None:
-    """Give a sealed folder its name. Returns what had it before, by its new name, to be deleted. Raises OSError."""
+    """Rename a committed folder to ``target``. Return the replaced folder, if any, for deletion. Raises OSError."""
     replaced = set_aside(target) if target.exists() else None
     unfinished.rename(target)
     sync(target.parent)
@@ -146,7 +151,7 @@ def publish(unfinished: Path, target: Path) -> Path | None:
 
 
 def set_aside(path: Path) -> Path:
-    """Rename a checkpoint that is to be deleted, which takes a while, so that nobody takes it for one. Raises OSError."""
+    """Rename a checkpoint so that it is not selected during its slow deletion. Raises OSError."""
     aside = path.with_name(f"{DELETED}{path.name}")
     number = 0
     while aside.exists():

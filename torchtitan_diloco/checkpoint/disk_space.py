@@ -1,4 +1,4 @@
-"""Whether the checkpoints of a run fit on the disk, said when it starts and not when it is full."""
+"""Check at startup whether a run's checkpoints fit on the disk."""
 
 import shutil
 from pathlib import Path
@@ -7,10 +7,12 @@ from torchtitan_diloco.checkpoint.commit_marker import checkpoints
 
 
 def space_shortage(folder: Path, nbytes: int, keep: int, free: int | None = None) -> str:
-    """What to say where ``keep`` checkpoints and the one being written do not fit; "" where they do.
+    """Return a warning if ``keep`` checkpoints plus one in progress do not fit, else "". Quotas are not checked.
 
-    nbytes: of one, where none is there to go by. keep: 0 = all, of which one is looked for. free: bytes on the disk, which is
-    asked by default. Quotas are not seen.
+    Args:
+        nbytes: Estimated checkpoint size, used if no checkpoint exists.
+        keep: Number retained; 0 (all) counts as one.
+        free: Free bytes; queried from the file system by default.
     """
     there = [one.seal.nbytes for one in checkpoints(folder) if one.seal]
     nbytes, held, count = there[0] if there else nbytes, sum(there), max(keep, 1) + 1
@@ -28,7 +30,7 @@ def space_shortage(folder: Path, nbytes: int, keep: int, free: int | None = None
 
 
 def size(nbytes: float) -> str:
-    """Bytes for people, in three digits."""
+    """Format a byte count with three significant digits."""
     for unit, name in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB")):
         if nbytes >= unit:
             return f"{nbytes / unit:.3g} {name}"

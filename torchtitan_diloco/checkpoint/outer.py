@@ -1,7 +1,7 @@
 """The outer part of a checkpoint: ``outer.json`` and one safetensors file for each tensor, shared between checkpoints.
 
 A method's tensors are replaced, never changed in place. So one that is the same object as at the last save has the same
-values, and its file gets a second name in the new checkpoint instead of being written again.
+values, and its file is hard-linked into the new checkpoint instead of being written again.
 """
 
 import json
@@ -21,17 +21,17 @@ from torchtitan_diloco.outer import safetensors_io
 
 DESCRIPTION = "outer.json"
 State = tuple[dict[str, Any], dict[str, torch.Tensor]]
-"""As a method's ``state`` gives it: JSON, and flat tensors by name."""
+"""The result of a method's ``state``: JSON metadata and flat tensors by name."""
 
 
 class OuterParts:
-    """Writes and reads the outer parts of an island's checkpoints, and knows which files hold what is in memory now."""
+    """Write and read outer state, tracking which files hold the tensors now in memory."""
 
     def __init__(self) -> None:
         self._files: dict[str, tuple[weakref.ref[torch.Tensor], Path, tuple[int, str]]] = {}
 
     def write(self, folder: Path, state: State) -> dict[str, tuple[int, str]]:
-        """It is on the disk when this returns: bytes and hash of each file. Raises OSError."""
+        """Write the state durably and return each file's size and hash. Raises OSError."""
         description, tensors = state
         folder.mkdir(parents=True, exist_ok=True)
         files = {f"{name}.safetensors": self._put(folder, name, tensor) for name, tensor in tensors.items()}
@@ -52,16 +52,17 @@ class OuterParts:
         return content.size, content.hexdigest()
 
     def are_in(self, folder: Path, state: State, files: Mapping[str, tuple[int, str]]) -> None:
-        """``folder`` has these tensors, now and for as long as it is there."""
+        """Record that ``folder`` holds these tensors, so that later saves can link to them."""
         self._files = {
             name: (weakref.ref(tensor), folder / f"{name}.safetensors", files[f"{name}.safetensors"])
             for name, tensor in state[1].items()
         }
 
     def read(self, folder: Path, tensors: bool = True) -> State | None:
-        """What ``write`` was given (without its tensors); None where there is no outer part.
+        """Read the outer state, optionally without tensors; return None if there is none.
 
-        Raises UserError when something of it is missing or damaged.
+        Raises:
+            UserError: A file is missing or damaged.
         """
         try:
             description = json.loads((folder / DESCRIPTION).read_bytes())
@@ -79,7 +80,7 @@ class OuterParts:
 
 
 class _Hashed:
-    """Passes the pieces of a file on; afterwards it knows the file's length and XXH3-128."""
+    """Iterate over a file's chunks while computing its size and XXH3-128."""
 
     def __init__(self, pieces: Iterable[bytes | memoryview]) -> None:
         self._pieces, self._state, self.size = pieces, xxhash.xxh3_128(), 0
@@ -110,12 +111,12 @@ def _read(path: Path, size: int, digest: str) -> torch.Tensor:
 
 def _damaged(path: Path, why: str) -> UserError:
     return UserError(
-        f"checkpoint.folder: {path} is damaged ({why}); remove {path.parent} to go on from an older one"
+        f"checkpoint.folder: {path} is damaged ({why}); remove {path.parent} to resume from an older one"
     )
 
 
 def _link(source: Path, target: Path) -> bool:
-    """Give a file a second name or, where the file system has no such thing, copy it. False where it is gone."""
+    """Hard-link a file, or copy it if links are unsupported. Return False if the source is missing."""
     try:
         target.unlink(missing_ok=True)
         os.link(source, target)
@@ -128,7 +129,7 @@ def _link(source: Path, target: Path) -> bool:
 
 
 def write_outer(folder: Path, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
-    """One outer part for itself. Raises OSError."""
+    """Write outer state without sharing files with earlier saves. Raises OSError."""
     OuterParts().write(folder, (description, tensors))
 
 

@@ -1,4 +1,4 @@
-"""From the files that ranks write to one durable checkpoint: outer part, hashes, seal, its name, and who goes for it."""
+"""Finalize a checkpoint: write outer state, hash the files, commit, rename and prune."""
 
 import logging
 import re
@@ -34,31 +34,31 @@ from torchtitan_diloco.errors import NO_ROOM, refused_by_disk, unwritable
 logger = logging.getLogger(__name__)
 
 OF_RANK = re.compile(r"__(\d+)_")
-"""Begins the names of a rank's own files (DCP)."""
+"""Prefix of DCP's per-rank file names."""
 
 
 class Ranks:
-    """All ranks of the island, as they speak of checkpoints: over gloo, in whatever thread, with as much time as disks take.
+    """A gloo group of the island's ranks for checkpointing, usable from any thread, with a timeout for slow disks.
 
-    One rank needs no group (and no torch.distributed).
+    A single rank works without torch.distributed.
     """
 
     def __init__(self) -> None:
         distributed = dist.is_available() and dist.is_initialized()
         self.rank = dist.get_rank() if distributed else 0
         self.size = dist.get_world_size() if distributed else 1
-        # After its time-out, half an hour by default, a group is of no use any more.
+        # A group is unusable after a timeout, which defaults to 30 minutes.
         self.group: Any = dist.new_group(backend="gloo", timeout=timedelta(days=1)) if distributed else None
 
     def collect(self, value: Any) -> list[Any]:
-        """Every rank's value, on every rank."""
+        """All-gather ``value``."""
         values = [value] * self.size
         if self.size > 1:
             dist.all_gather_object(values, value, group=self.group)
         return values
 
     def tell(self, value: Any) -> Any:
-        """The value of rank 0, on every rank."""
+        """Broadcast ``value`` from rank 0."""
         box = [value]
         if self.size > 1:
             dist.broadcast_object_list(box, src=0, group=self.group)
@@ -67,7 +67,12 @@ class Ranks:
 
 @dataclass(kw_only=True)
 class Save:
-    """One save. state: of the run's outer loop, on the rank that holds it. last: the run's last, which nothing follows."""
+    """A save in progress.
+
+    Attributes:
+        state: The outer state, on the rank that holds it.
+        last: Whether this is the run's final save.
+    """
 
     step: int
     target: Path
@@ -81,13 +86,19 @@ class Save:
 
     @property
     def folder(self) -> Path:
-        """Where it is written."""
+        """The temporary folder being written."""
         return self.target.with_name(f"{UNFINISHED}{self.target.name}")
 
 
 class Saving:
-    """keep: the newest checkpoints that stay; 0 = all. slow_s: seconds after which a save under way is reported, again and
-    again. delete: takes a folder that is to go, and need not wait for it. event: of the island's trace."""
+    """Coordinate saves across ranks.
+
+    Args:
+        keep: Number of checkpoints to retain; 0 = all.
+        slow_s: Interval in seconds at which an unfinished save is reported.
+        delete: Deletes a folder, possibly asynchronously.
+        event: Writes to the island's event log.
+    """
 
     def __init__(
         self,
@@ -100,27 +111,26 @@ class Saving:
         event: Callable[..., None],
     ) -> None:
         self.durable: int | None = None
-        """Step of the last save of this start that is on the disk; the same on all ranks."""
+        """Step of this incarnation's last durable save; the same on all ranks."""
         self.made_room = False
-        """Whether the last save that a disk refused would find more room now; the same on all ranks."""
+        """Whether disk space was freed after the last failed save; the same on all ranks."""
         self.refusal = ""
-        """Why the last one that was not saved was not; on the first rank."""
+        """Reason for the last failed save; set on rank 0."""
         self._ranks, self._parts, self._keep, self._slow_s = ranks, parts, keep, slow_s
         self._delete, self._event = delete, event
         self._count = 0
 
     def begin(self, save: Save) -> None:
-        """Before any rank writes to its folder."""
+        """Prepare a save. Call before any rank writes to its folder."""
         if self._ranks.rank == 0 and save.folder.exists():
-            logger.warning("%s was broken off, and is written anew", save.folder)
+            logger.warning("%s was interrupted and will be rewritten", save.folder)
             shutil.rmtree(save.folder, ignore_errors=True)
         threading.Thread(target=self._watch, args=(save,), daemon=True, name="save-watch").start()
 
     def finish(self, save: Save, written: "Future[Any]") -> None:
-        """Wait until all have ``written`` what TorchTitan saves, and make a checkpoint of it. On all ranks, in any thread.
+        """Wait for TorchTitan's writes, then commit the checkpoint. Call on all ranks, from any thread.
 
-        A file system that refuses is told, and training goes on: raises OSError only where nothing follows this save. Another
-        error is raised as it is.
+        An OSError is logged and training continues, unless this is the final save. Other errors propagate.
         """
         files: dict[str, tuple[int, str]] = {}
         failed: BaseException | None = None
@@ -130,12 +140,12 @@ class Saving:
             written.result()
             files |= {name: hashed(save.folder / name) for name in self._own(save.folder) - files.keys()}
         except (Exception, CheckpointException) as error:  # noqa: BLE001 - raised below, once all ranks know
-            wait([written])  # nobody writes there any more, now that it is given up
+            wait([written])  # let writers finish before the folder is removed
             failed = refused_by_disk(error) or error
-        told = self._ranks.collect((files, failed if isinstance(failed, OSError | None) else repr(failed)))
-        problem = next((why for _, why in told if why is not None), None)
+        results = self._ranks.collect((files, failed if isinstance(failed, OSError | None) else repr(failed)))
+        problem = next((why for _, why in results if why is not None), None)
         if problem is None:
-            problem = self._ranks.tell(self._publish(save, [files for files, _ in told]))
+            problem = self._ranks.tell(self._publish(save, [files for files, _ in results]))
         save.over.set()
         if problem is None:
             self.durable = save.step
@@ -143,16 +153,16 @@ class Saving:
             self._prune(save.target.parent)
             return
         if self._ranks.rank == 0:
-            self._give_up(save, problem)
+            self._abort(save, problem)
         if not isinstance(problem, OSError):
             raise failed or RuntimeError(f"another rank could not save step {save.step}: {problem}")
-        self.made_room = self._ranks.tell(self._make_room(save.target.parent, problem))
+        self.made_room = self._ranks.tell(self._free_space(save.target.parent, problem))
         if save.last:
-            problem.filename = str(save.target)  # where there is to be room
+            problem.filename = str(save.target)  # report where space is needed
             raise problem
 
     def _own(self, folder: Path) -> set[str]:
-        """The files to hash on this rank: its own, and on the first those that are no rank's."""
+        """Return the files this rank hashes: its own, plus the shared files on rank 0."""
         names = (str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
         return {
             name
@@ -161,7 +171,7 @@ class Saving:
         }
 
     def _publish(self, save: Save, files: list[dict[str, tuple[int, str]]]) -> OSError | None:
-        """On the first rank, which says why it could not be done."""
+        """Commit and rename the checkpoint on rank 0; return the error, if any."""
         if self._ranks.rank != 0:
             return None
         try:
@@ -183,12 +193,12 @@ class Saving:
             self._parts.are_in(save.target, save.state, seal.files)
         seconds = time.monotonic() - save.began
         logger.info("step %d is on the disk: %.3f GB in %.1f s", save.step, seal.nbytes / 1e9, seconds)
-        said = {"path": str(save.target), "seconds": seconds, "bytes": seal.nbytes}
-        self._event("checkpoint", step=save.step, **said, durable=True)
+        details = {"path": str(save.target), "seconds": seconds, "bytes": seal.nbytes}
+        self._event("checkpoint", step=save.step, **details, durable=True)
         return None
 
     def _prune(self, folder: Path) -> None:
-        """Let go of all but the newest complete ones, and of what was broken off once as many have followed it."""
+        """Delete all but the newest ``keep`` checkpoints, and incomplete ones after ``keep`` successful saves."""
         if self._ranks.rank != 0 or not self._keep:
             return
         found = checkpoints(folder)
@@ -200,41 +210,38 @@ class Saving:
                 logger.warning("%s is deleted: it was not complete (%s)", one.path, one.why_not)
                 old.append(one)
         for one in old:
-            with suppress(OSError):  # the next time, then
+            with suppress(OSError):  # retried after the next save
                 self._delete(set_aside(one.path))
 
-    def _make_room(self, folder: Path, refused: OSError) -> bool:
-        """Where a full disk has refused a save: give up the oldest checkpoint for the next, and keep one fewer from now on.
-
-        Else each later save would be refused as well. On the first rank.
-        """
+    def _free_space(self, folder: Path, refused: OSError) -> bool:
+        """On a full disk, delete the oldest checkpoint and retain one fewer, so that later saves succeed. Rank 0 only."""
         if self._ranks.rank != 0 or refused.errno not in NO_ROOM:
             return False
         held = min(self._keep, sum(one.seal is not None for one in checkpoints(folder)))
         if held < 2:
             return False
         self._keep = held - 1
-        # At once: the next save needs what it takes.
+        # Delete synchronously: the next save needs the space.
         self._delete = partial(shutil.rmtree, ignore_errors=True)
-        self._tell(
-            f"the oldest checkpoint in {folder} is given up for the next one, and {self._keep} kept from now on; free some "
+        self._report(
+            f"the oldest checkpoint in {folder} is deleted to free space for the next one, and {self._keep} kept from now on; free some "
             "space, or lower checkpoint.keep_latest_k"
         )
         self._prune(folder)
         return True
 
-    def _give_up(self, save: Save, reason: OSError | str) -> None:
+    def _abort(self, save: Save, reason: OSError | str) -> None:
         why = unwritable(save.target, reason, "checkpoint.folder") if isinstance(reason, OSError) else reason
         self.refusal = str(why)
-        self._tell(f"step {save.step} is not saved: {why}")
-        shutil.rmtree(save.folder, ignore_errors=True)  # what the next one needs, too
+        self._report(f"step {save.step} is not saved: {why}")
+        shutil.rmtree(save.folder, ignore_errors=True)  # free space for the next save
 
-    def _tell(self, message: str) -> None:
+    def _report(self, message: str) -> None:
         logger.error("%s", message)
         self._event("error", kind="checkpoint", message=message)
 
     def _watch(self, save: Save) -> None:
-        """Say which ranks a save waits for, when it takes long: the others have no file open any more."""
+        """Report the ranks that still have files open during a slow save."""
         while not save.over.wait(self._slow_s):
             so_far = f"step {save.step} is not on the disk after {time.monotonic() - save.began:.0f} s"
             if _writes_in(save.folder.resolve()):
@@ -242,7 +249,7 @@ class Saving:
                     "%s: rank %d on %s still writes", so_far, self._ranks.rank, socket.gethostname()
                 )
             if self._ranks.rank == 0:
-                self._tell(f"{so_far}; the log says which ranks still write it")
+                self._report(f"{so_far}; see the log for the ranks that are still writing")
 
 
 def _writes_in(folder: Path) -> bool:

@@ -1,4 +1,4 @@
-"""Which checkpoint a start goes on from: the newest that is complete and undamaged. What is not is named, and left alone."""
+"""Select the newest intact checkpoint to resume from. Unusable ones are logged and left in place."""
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
@@ -27,8 +27,13 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """seal: of the checkpoint to load; None: the island has none. excludes: whether ``exclude_from_loading`` has yet to be
-    obeyed. goes_back: whether ``load_step`` gives up what the island has saved since."""
+    """The selected checkpoint.
+
+    Attributes:
+        seal: Its commit marker; None if the island has no checkpoint.
+        excludes: Whether ``exclude_from_loading`` has yet to be applied.
+        goes_back: Whether ``load_step`` discards later progress.
+    """
 
     seal: CommitMarker | None
     excludes: bool
@@ -38,10 +43,11 @@ class Choice:
 def choose(
     folder: Path, asked: Mapping[str, Any], required: bool, ranks: Ranks, delete: Callable[[Path], None]
 ) -> Choice:
-    """On all ranks together, which share the reading. required: there has to be one.
+    """Select a checkpoint. Call on all ranks, which verify the files in parallel.
 
-    Raises UserError, naming what is wrong with each, where there were complete checkpoints and none can be used: nobody is to
-    find out days later that a run has begun anew.
+    Raises:
+        UserError: No checkpoint is usable, although one is ``required`` or was completed earlier. A run must not silently
+            restart from scratch.
     """
     found: list[Found] = ranks.tell(_tidy(folder, delete) if ranks.rank == 0 else None)
     newest = next((one.seal for one in found if one.seal), None)
@@ -49,10 +55,12 @@ def choose(
     step = asked["load_step"] if obeyed.get("load_step") != asked["load_step"] else -1
     excludes = step != -1 or obeyed.get("exclude_from_loading") != asked["exclude_from_loading"]
     wrong = []
-    for one in sorted(found, key=lambda one: one.seal is not None):  # the newest; but first those to be named
+    for one in sorted(
+        found, key=lambda one: one.seal is not None
+    ):  # log incomplete ones, then try the newest
         if step not in (-1, step_of(one.path)):
             continue
-        why = _why_not(one, ranks)
+        why = _rejection_reason(one, ranks)
         if not why and one.seal:
             return Choice(one.seal, excludes, step != -1 and one.seal != newest)
         wrong.append(f"{one.path.name} ({why})")
@@ -66,33 +74,35 @@ def choose(
         )
     if any(not one.path.name.startswith(UNFINISHED) for one in found):
         raise Absent(
-            f"checkpoint.folder: {folder} holds no checkpoint to go on from: {', '.join(wrong)}; put a copy there, or move "
-            'them away and set checkpoint.load = "optional" to take the state of the other islands or, without any, begin '
-            "anew; a checkpoint of plain TorchTitan belongs elsewhere, with checkpoint.initial_load_path naming it"
+            f"checkpoint.folder: {folder} holds no checkpoint to resume from: {', '.join(wrong)}; put a copy there, or move "
+            'them away and set checkpoint.load = "optional" to heal from other islands or, without any, start '
+            "from scratch; move a plain TorchTitan checkpoint elsewhere and set checkpoint.initial_load_path to it"
         )
     if required:
         raise Absent(
-            f'checkpoint.load = "required": there is no checkpoint in {folder}; see whether its file system is mounted, or '
-            'set it to "auto" to begin anew'
+            f'checkpoint.load = "required": there is no checkpoint in {folder}; check that its file system is mounted, or '
+            'set it to "auto" to start from scratch'
         )
     return Choice(None, True)
 
 
 def require_none_before(folder: Path, island: Path | None, ranks: Ranks) -> None:
-    """Raises UserError where there is no checkpoint any more, though the island has saved some: a file system that is not
-    mounted, or a purge, is not to cost a run its weeks. island: its folder, on the first rank."""
+    """Raise UserError if the event log records a checkpoint, although none was found.
+
+    This protects against an unmounted or purged file system. ``island`` is the island's folder, on rank 0.
+    """
     events = EventTail(island / "events.jsonl").read() if island is not None else ()
     step = ranks.tell(max((int(e["step"]) for e in events if e["event"] == "checkpoint"), default=0))
     if step:
         raise Absent(
-            f"checkpoint.folder: {folder} holds no checkpoint, though this island has saved step {step}; see whether its "
+            f"checkpoint.folder: {folder} holds no checkpoint, though this island has saved step {step}; check that its "
             'file system is mounted, and put a copy there, or set checkpoint.load = "optional" to take the state of the '
-            "other islands or, without any, begin anew"
+            "other islands or, without any, start from scratch"
         )
 
 
 def _tidy(folder: Path, delete: Callable[[Path], None]) -> list[Found]:
-    """End what a start that was killed had begun: a deletion, and the naming of a complete checkpoint."""
+    """Finish the deletions and renames that a killed incarnation left incomplete."""
     with suppress(OSError):  # it may be read-only
         for path in folder.glob(f"{DELETED}*"):
             delete(path)
@@ -102,7 +112,7 @@ def _tidy(folder: Path, delete: Callable[[Path], None]) -> list[Found]:
     return checkpoints(folder)
 
 
-def _why_not(one: Found, ranks: Ranks) -> str:
+def _rejection_reason(one: Found, ranks: Ranks) -> str:
     if one.seal is None:
         return one.why_not
     if not one.seal.is_resumable:
@@ -112,6 +122,6 @@ def _why_not(one: Found, ranks: Ranks) -> str:
 
 
 def _share(names: Sequence[str], ranks: Ranks) -> list[str]:
-    """The files that this rank looks at: those it will load, where as many ranks have saved them, and some of the others."""
+    """Return the files this rank verifies: those it loads if the world size is unchanged, plus some shared ones."""
     whose = [int(found[1]) if (found := OF_RANK.match(name)) else i for i, name in enumerate(names)]
     return [name for name, rank in zip(names, whose, strict=True) if rank % ranks.size == ranks.rank]

@@ -1,4 +1,4 @@
-"""The copy of the training state that a save in the background writes, while training goes on."""
+"""Stage the training state for asynchronous saves."""
 
 from copy import deepcopy
 from typing import Any
@@ -9,9 +9,9 @@ from torch.distributed.tensor import DTensor
 
 
 class KeptCopy(DefaultStager):
-    """As DCP's own stager, which keeps its memory from save to save too, but makes every tensor anew.
+    """A stager that reuses tensor objects between saves.
 
-    Training waits for that longer than for the copying itself.
+    DCP's stager reuses memory but recreates each tensor, which blocks training for longer than the copy.
     """
 
     def __init__(self) -> None:
@@ -20,7 +20,7 @@ class KeptCopy(DefaultStager):
 
     @torch.no_grad()
     def stage(self, state_dict: dict[str, Any], **_: Any) -> dict[str, Any]:
-        """The copy is whole when this returns, and is written over by the next one."""
+        """Copy the state synchronously. The next call overwrites the copy."""
         return {name: self._copied(name, value) for name, value in state_dict.items()}
 
     def _copied(self, name: str, value: Any) -> Any:
@@ -43,5 +43,5 @@ class KeptCopy(DefaultStager):
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
-    """What this rank holds of it."""
+    """Return this rank's shard."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor

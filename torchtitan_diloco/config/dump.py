@@ -18,7 +18,7 @@ def to_toml(config: RunConfig) -> str:
     """The configuration as TOML: every key, absent ones (None) left out. Loading it gives an equal configuration.
 
     With job.base, absent ones are written as "none", since a key left out would come from the base. With [[islands]],
-    island.id is left out: it says whose configuration this is, which is for the command line to say.
+    island.id is left out: the command line selects the island.
     """
     config = deepcopy(config)
     escape_paths(config)
@@ -69,6 +69,8 @@ def shown(value: Any) -> str:
     if isinstance(value, list):
         return f"[{', '.join(map(shown, value))}]"
     if is_dataclass(value):
-        said = {f.name: getattr(value, f.name) for f in fields(value) if getattr(value, f.name) != f.default}
-        return f"{{{', '.join(f'{name} = {shown(held)}' for name, held in said.items())}}}"
+        explicit = {
+            f.name: getattr(value, f.name) for f in fields(value) if getattr(value, f.name) != f.default
+        }
+        return f"{{{', '.join(f'{name} = {shown(held)}' for name, held in explicit.items())}}}"
     return f'"{value}"' if isinstance(value, str) else str(value)

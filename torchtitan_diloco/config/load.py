@@ -1,4 +1,4 @@
-"""Reads a TOML file and command-line overrides into a `RunConfig`, or says everything that is wrong with them."""
+"""Load a TOML file and command-line overrides into a `RunConfig`, reporting all errors at once."""
 
 import os
 from collections.abc import Iterator, Sequence
@@ -32,7 +32,7 @@ __all__ = ["ConfigError", "Resolved", "agreement", "load_config", "take_config_f
 
 _ID, _COUNT = "island.id", "semi_sync.num_islands"
 _ADDING = ("slurm.directives", "slurm.setup")
-"""Lists to which the command line adds each time that it names them; of all else the last value counts."""
+"""Lists that repeated command-line options append to; for other keys the last value wins."""
 _SOURCES, _SHARED = "data.sources", "data.shared"
 
 
@@ -44,7 +44,7 @@ def load_config(path: str | Path, overrides: Sequence[str] = ()) -> Resolved:
     order. All islands of the file are checked.
 
     Args:
-        path: TOML file. In its paths ``~`` and variables are expanded (see `config.expansion`); relative paths stay
+        path: TOML file. In its paths ``~`` and variables are expanded (see `parsing.expansion`); relative paths stay
             relative to the working directory.
         overrides: Arguments such as ``["--training.steps", "10", "--debug.deterministic"]``; they win over the file.
 
@@ -147,7 +147,7 @@ class _Loader:
                 self.command.where[KEY] = COMMAND_LINE
                 self.add_islands(value, {}, COMMAND_LINE)
             else:
-                # What a parser of text returns has passed the check; None cannot pass it a second time.
+                # Parsed values are checked again, and the check expects "none" instead of None.
                 reader.value(override.key, path, "none" if value is None else value)
         self.notes += reader.notes
 
@@ -161,7 +161,7 @@ class _Loader:
             self.problems.add(
                 self.written.where.get(_ID),
                 _ID,
-                "with [[islands]] the command line says which island this is (--island.id N); remove it",
+                "with [[islands]] the command line selects the island (--island.id N); remove it",
             )
         wanted = self.command.values.get(_ID)
         self.picked = next((island for island in self.islands if island.table.id == wanted), None)
@@ -196,7 +196,7 @@ class _Loader:
                 island.layer.put("island.name", island.table.name, island.layer.where.get("name"))
 
     def settle_sizes(self) -> None:
-        """The [slurm] section says the size of islands whose tables do not; on the command line, that of all."""
+        """Apply [slurm] sizes as island defaults, or as overrides if given on the command line."""
         for name in ("nodes", "ranks"):
             for island in self.islands:
                 layers = [self.command] if name in island.layer.where else [self.written, self.command]
@@ -205,7 +205,7 @@ class _Loader:
                         setattr(island.table, name, value)
 
     def settle_shared_data(self) -> None:
-        """Islands that name different corpora are not held to the same ones, unless the file says so."""
+        """Default data.shared to false if islands name different corpora."""
         if any(_SHARED in layer.values or _SHARED in layer.bad for layer in self.layers(None)):
             return
         first, *others = (self.paths(island) for island in self.islands)
@@ -219,9 +219,9 @@ class _Loader:
                 return
 
     def paths(self, island: Island) -> list[str]:
-        """Of an island's corpora."""
-        said = [layer.values[_SOURCES] for layer in self.layers(island) if _SOURCES in layer.values]
-        return sorted(source.path for source in said[-1]) if said else []
+        """Return the sorted paths of an island's corpora."""
+        sources = [layer.values[_SOURCES] for layer in self.layers(island) if _SOURCES in layer.values]
+        return sorted(source.path for source in sources[-1]) if sources else []
 
     def start_from_base(self) -> None:
         """Fill the lowest layer, and refuse a base or a model that TorchTitan does not have."""
@@ -242,7 +242,7 @@ class _Loader:
     # ---- rules
 
     def check_rules(self) -> None:
-        """Check every island as it will be; what holds for some of them only says for which."""
+        """Validate each island's configuration, naming the islands if an error affects only some."""
         found: dict[tuple[str, int | str | None, str], list[int]] = {}
         views: list[Island | None] = [*self.islands] or [None]
         for island in views:
@@ -251,14 +251,14 @@ class _Loader:
         for (key, where, message), ids in found.items():
             some = f" (island {', '.join(map(str, ids))})" if len(ids) < len(self.islands) else ""
             self.problems.add(where, key, message + some)
-        told = {(key, where) for key, where, _ in found}
+        reported = {(key, where) for key, where, _ in found}
         for old in (*self.deferred, *(old for island in self.islands for old in island.deferred)):
-            if (old.key, old.where) not in told and old.note():
+            if (old.key, old.where) not in reported and old.note():
                 self.notes.append(old.note())
         self.check_lockstep()
 
     def check_lockstep(self) -> None:
-        """With method sync, islands must be alike in more than in what their tables could not say anyway."""
+        """Check the additional settings that must match across islands with method "sync"."""
         if not self.islands or not self.config(self.layers(None)).semi_sync.traits.per_step:
             return
         first, *others = self.islands
@@ -299,7 +299,7 @@ class _Loader:
                 yield old.key, old.where, message
 
     def named(self, key: str, where: Where | None, island: Island | None) -> str:
-        """The key as it is written there: an island's own number of steps, a setting under its old name."""
+        """Return the key as the user wrote it: in an island table, or under its old name."""
         for written, own in OWN_KEY.items():
             if island and key == own and key in island.layer.values:
                 return f"{KEY}[{self.islands.index(island)}].{written}"

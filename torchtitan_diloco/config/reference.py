@@ -36,7 +36,7 @@ _INTRODUCTION = """\
 One TOML file describes a run. Its sections and keys are those of TorchTitan v0.2.2, the last release that reads TOML,
 and ours: `data`, `island`, `islands`, `lighthouse`, `transport`, `semi_sync`, `syncer`, `walltime`, `slurm`.
 `torchtitan-diloco validate FILE` checks a file and shows every value with its origin. A value comes from the first of these
-places that says it:
+places that sets it:
 
 1. the command line, `--section.key value`
 2. the `[[islands]]` table of the island that `--island.id N` names
@@ -64,8 +64,8 @@ The path settings are """
 _ISLANDS = """\
 ## `[[islands]]`
 
-One table per island; `semi_sync.num_islands` is their number. Below a table stand the settings that the island has for
-itself, as sub-tables:
+One table per island; `semi_sync.num_islands` is their number. Settings specific to an island are
+written as sub-tables:
 
 ```toml
 [[islands]]
@@ -132,8 +132,8 @@ def page() -> str:
 
 
 def _section(title: str, table: type, rows: list[tuple[str, ...]]) -> str:
-    said = " ".join((inspect.getdoc(table) or "").split()).partition(": ")[2].rstrip(".")
-    head = f"## `{title}`\n\n" + (f"{said[:1].upper()}{said[1:]}.\n\n" if said else "")
+    summary = " ".join((inspect.getdoc(table) or "").split()).partition(": ")[2].rstrip(".")
+    head = f"## `{title}`\n\n" + (f"{summary[:1].upper()}{summary[1:]}.\n\n" if summary else "")
     return head + _table("Key", "Type", "Default", "Meaning", rows=iter(rows))
 
 
@@ -244,8 +244,8 @@ def _retired() -> str:
             yield f"`{key}`", accepted, remedy
 
     return (
-        "## Keys that TorchTitan 0.3 cannot honour\n\nAn error with the remedy, unless the value says what happens "
-        "anyway or nothing uses it: a `[quantize]` table whose name is not in `model.converters`, the overlap of a pipeline "
+        "## Keys that TorchTitan 0.3 cannot honour\n\nAn error with the remedy, unless the value matches current "
+        "behaviour or nothing uses it: a `[quantize]` table whose name is not in `model.converters`, the overlap of a pipeline "
         "that is not there.\n\n" + _table("Key", "Accepted", "Otherwise", rows=rows())
     )
 

@@ -1,4 +1,4 @@
-"""What loading a configuration gives."""
+"""The result of loading a configuration."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,23 +14,23 @@ class Resolved:
     """A configuration with where each value comes from."""
 
     config: RunConfig
-    """Of the island that the command line names; of the run as a whole where there are [[islands]] and it names none."""
+    """The selected island's configuration, or the run's if none of the [[islands]] is selected."""
     origins: dict[str, str]
     """Dotted key -> "default", "base NAME", "FILE:LINE" or "command line"; for every key."""
     path: Path
     """The file as given."""
     notes: list[str]
-    """What is worth knowing and not wrong."""
+    """Non-fatal notes for the user."""
     expanded: frozenset[str] = frozenset()
     """Path settings in which ``~`` or a variable was expanded."""
 
     def with_model(self) -> "Resolved":
-        """This, if something says which model to train. Raises ConfigError where only the defaults do."""
+        """Return self. Raises ConfigError if no model was chosen explicitly."""
         named = (self.origins[key] != DEFAULT for key in ("model.name", "model.flavor"))
         if not self.config.job.base and not any(named):
             raise ConfigError(
                 [
-                    f"{self.path}: model.name, model.flavor: neither is given, and nor is job.base; say which model to "
+                    f"{self.path}: model.name, model.flavor: neither is given, and nor is job.base; choose which model to "
                     f'train, for instance [model] name = "{self.config.model.name}", flavor = "{self.config.model.flavor}"'
                 ]
             )
@@ -44,7 +44,7 @@ class Resolved:
         if self.config.islands and self.origins["island.id"] != COMMAND_LINE:
             ids = ", ".join(str(table.id) for table in self.config.islands)
             raise UserError(
-                f"island.id: {self.path} has [[islands]]; say which one this is: --island.id N (there are {ids})"
+                f"island.id: {self.path} has [[islands]]; select one: --island.id N (there are {ids})"
             )
         require_expanded(self.config)
         return self

@@ -1,4 +1,4 @@
-"""Where the tokenizer of a configuration lies, shipped ones included, and its digest."""
+"""Locate and hash a configuration's tokenizer, including bundled ones."""
 
 import hashlib
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The common parameters of a run as files for everybody else: found, named as TorchTitan or Hugging Face does, written."""
+"""Export a run's global parameters in TorchTitan or Hugging Face format."""
 
 import warnings
 from dataclasses import dataclass, field
@@ -24,7 +24,7 @@ Dtype = Literal["float32", "bfloat16"]
 
 @dataclass(slots=True)
 class Exported:
-    """What was written. bytes: its size. for_transformers: whether that can load it. notes: what its reader has to know."""
+    """An export's size in bytes, whether ``transformers`` can load it, and notes for the user."""
 
     bytes: int
     for_transformers: bool = False
@@ -32,9 +32,10 @@ class Exported:
 
 
 def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dtype: Dtype) -> Exported:
-    """Write the common parameters in ``checkpoint`` to the new folder ``to``, which is there whole or not at all.
+    """Write the global parameters in ``checkpoint`` atomically to the new folder ``to``.
 
-    config: of the run. Raises UserError where it does not fit the checkpoint, that is damaged, or the disk refuses.
+    Raises:
+        UserError: The checkpoint is damaged or does not match ``config``, or the write fails.
     """
     cpu.install()
     from torchtitan_diloco.export import formats
@@ -47,7 +48,7 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
         parameters, buffers = model.without_hf_name()
         if parameters:
             raise UserError(
-                f"--format: TorchTitan does not know what Hugging Face calls {some(parameters)} of this model; give "
+                f"--format: TorchTitan has no Hugging Face name for {some(parameters)} of this model; give "
                 "--format safetensors, or dcp"
             )
         if buffers:
@@ -57,7 +58,7 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
         if checkpoint.outer["own"]["layout"] != fingerprint(fragments):
             raise UserError(
                 f"RUN: {checkpoint.folder} was written with another [model], or other [semi_sync] fragments, than the "
-                "configuration says; give the one that the run was started with (--config)"
+                "configuration specifies; give the one that the run was started with (--config)"
             )
         parts = model.filled(Anchors(checkpoint, fragments))
     else:

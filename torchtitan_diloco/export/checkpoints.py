@@ -1,4 +1,4 @@
-"""Which checkpoint of a run to take, and the common parameters that are in it."""
+"""Select a checkpoint to export and read its global parameters."""
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,8 +24,7 @@ AT_ONCE = 1 << 24
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """A complete checkpoint of an island. files: with their hashes. outer: the description of its outer part; empty where
-    there is none."""
+    """A complete checkpoint of an island, with file hashes and outer state metadata (empty if absent)."""
 
     island: int
     step: int
@@ -35,18 +34,19 @@ class Checkpoint:
 
     @property
     def anchors(self) -> bool:
-        """Whether the common parameters are in it as such; else they are the island's own."""
+        """Whether anchors are stored; otherwise the island's parameters are the global ones."""
         return "outer" in self.outer
 
     def rank(self) -> tuple[int, int, int]:
-        """Of several islands' newest: the longest history, then the latest step."""
+        """Return the sort key across islands: most committed tokens, then latest step."""
         return tokens_of(self.outer["outer"]) if self.anchors else 0, self.step, -self.island
 
 
 def newest(run: Path, config: RunConfig, island: int | None, step: int | None) -> Checkpoint:
-    """The island's or, of all islands', the one with the longest history; of that step, if one is given.
+    """Return the checkpoint with the most progress, optionally restricted to an island and a step.
 
-    Raises UserError where there is none, saying what there is.
+    Raises:
+        UserError: No checkpoint matches; the message lists the alternatives.
     """
     folders = {int(p.name[7:]): p for p in run.glob("island-*") if p.name[7:].isdigit() and p.is_dir()}
     if not folders:
@@ -57,7 +57,7 @@ def newest(run: Path, config: RunConfig, island: int | None, step: int | None) -
         raise UserError(f"--island: {run} has no island {island}; there are {_listed(folders)}")
     if island is None and config.semi_sync.traits.standalone and len(folders) > 1:
         raise UserError(
-            f'--island: the islands of this run have trained on their own (semi_sync.method = "none"); say which of '
+            f'--island: the islands of this run have trained on their own (semi_sync.method = "none"); choose one of '
             f"{_listed(folders)}"
         )
     found: list[Checkpoint] = []
@@ -70,7 +70,7 @@ def newest(run: Path, config: RunConfig, island: int | None, step: int | None) -
     whose = f"island {island} of {run}" if island is not None else str(run)
     if not found:
         raise UserError(f"RUN: {whose} has no complete checkpoint")
-    # The newest of an island was saved last: it may have gone back, and a later step be of what was given up.
+    # Use save order: after a rewind, a higher step may belong to discarded history.
     fitting: dict[int, Checkpoint] = {}
     for checkpoint in found:
         if step in (None, checkpoint.step):
@@ -98,10 +98,10 @@ def _outer(folder: Path) -> dict[str, Any]:
 
 
 class Anchors:
-    """The common parameters in a checkpoint, read from the disk tensor by tensor."""
+    """The global parameters in a checkpoint, read from the disk tensor by tensor."""
 
     def __init__(self, checkpoint: Checkpoint, fragments: Sequence[Fragment]) -> None:
-        """Raises UserError where a fragment is missing or is not what its digest says."""
+        """Verify the anchors. Raises UserError if a fragment is missing or does not match its digest."""
         self._files: dict[str, Path] = {}
         self._pieces: dict[str, list[tuple[int, Piece]]] = {}
         for fragment in fragments:
@@ -116,7 +116,7 @@ class Anchors:
                 for values in self._read(fragment.index, 0, fragment.numel):
                     checksum.add(values.numpy())
                 if checksum.digest() != entry["digest"]:
-                    raise ValueError(f"fragment {fragment.index} is not what its digest says")
+                    raise ValueError(f"fragment {fragment.index} does not match its digest")
         except (OSError, SafetensorError, ValueError, KeyError) as error:
             raise UserError(
                 f"RUN: the outer part of {checkpoint.folder} is damaged ({error}); give another --step or --island"
@@ -125,7 +125,7 @@ class Anchors:
     def _read(self, fragment: int, start: int, stop: int) -> Iterator[torch.Tensor]:
         name = f"anchor.{fragment}"
         for begin in range(start, stop, AT_ONCE):
-            # Opened each time: the file is mapped, and what was read of it would count as this process's memory.
+            # Reopen for each chunk, or the mapped pages would count toward this process's memory.
             with safe_open(self._files[name], "pt") as file:
                 yield file.get_slice(name)[begin : min(begin + AT_ONCE, stop)]
 

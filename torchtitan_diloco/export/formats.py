@@ -19,13 +19,13 @@ from torch.futures import Future
 from torchtitan_diloco.export.model import Part
 
 SHARD_BYTES = 1 << 30
-"""Of a file, which is in memory while it is written, and one of safetensors twice."""
+"""Shard size. A shard is held in memory while it is written, twice for safetensors."""
 
 ASSETS = (
     "tokenizer.json", "tokenizer_config.json", "tokenizer.model", "special_tokens_map.json", "added_tokens.json",
     "vocab.json", "vocab.txt", "merges.txt", "chat_template.jinja", "generation_config.json",
 )  # fmt: skip
-"""What a model's folder holds at Hugging Face beside weights and config.json."""
+"""Files of a Hugging Face model besides the weights and config.json."""
 
 
 def cast(parts: Iterable[Part], dtype: torch.dtype) -> Iterator[Part]:
@@ -59,15 +59,15 @@ def write_safetensors(folder: Path, parts: Iterable[Part], shard_bytes: int = SH
     index = {"metadata": {"total_size": total}, "weight_map": {n: named[i] for n, i in sorted(where.items())}}
     described = folder / "model.safetensors.index.json"
     described.write_text(json.dumps(index, indent=2) + "\n")
-    for name in named.values():  # safetensors makes files that nobody else may read
+    for name in named.values():  # safetensors creates owner-only files
         shutil.copymode(described, folder / name)
 
 
 class _Shards(dcp.FileSystemWriter):
-    """One file after the other: DCP's own writer keeps the tensors of a file until its end."""
+    """Write several files in sequence, because DCP retains a file's tensors until the file is complete."""
 
     def __init__(self, folder: Path, sizes: Mapping[str, int], shard_bytes: int) -> None:
-        # Nothing copied ahead, which it does in another order where there is a GPU.
+        # Disable copy-ahead, which reorders tensors when a GPU is present.
         super().__init__(folder, per_thread_copy_ahead=0)
         self._sizes, self._shard_bytes = sizes, shard_bytes
 
@@ -90,8 +90,8 @@ class _Shards(dcp.FileSystemWriter):
         return done
 
 
-class _WhenWritten(DefaultSavePlanner):
-    """Takes each tensor from the parts at the moment in which it is written: in the order of the state dict."""
+class _LazyPlanner(DefaultSavePlanner):
+    """Fetch each tensor lazily as it is written, in state dict order."""
 
     def __init__(self, parts: Iterator[Part]) -> None:
         super().__init__()
@@ -110,17 +110,14 @@ def write_dcp(
     dtype: torch.dtype,
     shard_bytes: int = SHARD_BYTES,
 ) -> None:
-    """TorchTitan's own format, with the model only. blank: the whole state dict, without values."""
+    """Write a model-only DCP checkpoint. ``blank`` is the full state dict on the meta device."""
     (whole,) = cast([dict(blank)], dtype)
     writer = _Shards(folder, {name: tensor.nbytes for name, tensor in whole.items()}, shard_bytes)
-    dcp.save(whole, storage_writer=writer, planner=_WhenWritten(iter(parts)), no_dist=True)
+    dcp.save(whole, storage_writer=writer, planner=_LazyPlanner(iter(parts)), no_dist=True)
 
 
 def copy_assets(source: Path, folder: Path, dim: int, layers: int, vocabulary: int) -> str:
-    """Tokenizer and config.json of the folder that model.hf_assets_path names.
-
-    Returns what is to be said of it: ``config.json`` is copied only if it describes a model of this size.
-    """
+    """Copy the tokenizer, and config.json if it matches the model size. Return a warning, or ""."""
     for name in ASSETS:
         if (source / name).is_file():
             shutil.copyfile(source / name, folder / name)
@@ -133,7 +130,7 @@ def copy_assets(source: Path, folder: Path, dim: int, layers: int, vocabulary: i
     here = {"hidden_size": dim, "num_hidden_layers": layers, "vocab_size": vocabulary}
     other = {key: described[key] for key in here if described.get(key) != here[key]}
     if other:
-        said = ", ".join(f"{key} {here[key]}, not {value}" for key, value in other.items())
-        return f"transformers needs a config.json as well, and that in {source} is of another model ({said})"
+        differences = ", ".join(f"{key} {here[key]}, not {value}" for key, value in other.items())
+        return f"transformers needs a config.json as well, and that in {source} is of another model ({differences})"
     shutil.copyfile(source / "config.json", folder / "config.json")
     return ""

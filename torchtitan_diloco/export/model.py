@@ -1,4 +1,4 @@
-"""The names and shapes by which TorchTitan keeps a model in files, made by the model itself, one block at a time."""
+"""Build TorchTitan's state dict from the model, one block at a time."""
 
 from collections.abc import Iterator
 from copy import deepcopy
@@ -20,12 +20,12 @@ Part = dict[str, torch.Tensor]
 
 
 class BlankModel:
-    """A run's model without memory for its values, but for the block that is looked at."""
+    """A model on the meta device that materializes one block at a time."""
 
     def __init__(self, config: RunConfig) -> None:
-        """Raises UserError where the settings name no model that there is."""
+        """Build the model. Raises UserError if it is unknown."""
         config = deepcopy(config)
-        config.model.converters = []  # they change how a model computes, and need the hardware for it, but no name
+        config.model.converters = []  # converters need specific hardware and do not affect names
         self.spec = run_model(config)
         with torch.device("meta"):
             self._model: nn.Module = self.spec.model.build()
@@ -33,13 +33,13 @@ class BlankModel:
         self.specs = [TensorSpec(name, tuple(tensor.shape), tensor.dtype) for name, tensor in parameters]
         """The parameters by their canonical names."""
         self.blank: Part = self._model.state_dict()
-        """All that TorchTitan saves of the model, by the names it has there, without values."""
+        """TorchTitan's state dict, on the meta device."""
         names = {id(tensor): name for name, tensor in parameters}
         # Tied parameters are one, under the name that comes first.
         self._names = {p: [names[id(t)] for _, t in canonical_tensors([b])] for p, b in self._blocks()}
 
     def _blocks(self) -> Iterator[tuple[str, nn.Module]]:
-        """(prefix, module): layers and what is beside them."""
+        """Yield (prefix, module) for each layer and each other top-level module."""
         for name, child in self._model.named_children():
             if isinstance(child, nn.ModuleDict | nn.ModuleList):
                 yield from ((f"{name}.{key}.", block) for key, block in child.named_children())
@@ -48,7 +48,7 @@ class BlankModel:
 
     @torch.no_grad()
     def filled(self, anchors: Anchors) -> Iterator[Part]:
-        """The state dict with the common parameters, float32, block by block. TorchTitan's hooks split what it fuses."""
+        """Yield the global parameters in float32, block by block. TorchTitan's hooks split fused tensors."""
         for prefix, block in self._blocks():
             block.to_empty(device="cpu")
             for name, (_, tensor) in zip(self._names[prefix], canonical_tensors([block]), strict=True):
@@ -57,7 +57,7 @@ class BlankModel:
             block.to("meta")
 
     def loaded(self, checkpoint: Checkpoint) -> Iterator[Part]:
-        """The same from what TorchTitan saved of an island, where its own parameters are the common ones."""
+        """Yield the island's saved parameters block by block, for checkpoints without anchors."""
         for prefix, _ in self._blocks():
             part = {
                 n: torch.empty_like(t, device="cpu") for n, t in self.blank.items() if n.startswith(prefix)
@@ -66,7 +66,7 @@ class BlankModel:
             yield part
 
     def adapter(self) -> Any:
-        """TorchTitan's, to and from the names of Hugging Face; it keeps nothing of what it has converted."""
+        """Return a fresh instance of TorchTitan's Hugging Face state dict adapter."""
         return self.spec.state_dict_adapter(self.spec.model, None)
 
     def without_hf_name(self) -> tuple[list[str], list[str]]:

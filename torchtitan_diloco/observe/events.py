@@ -1,4 +1,4 @@
-"""The durable trace of an island: ``events.jsonl`` (append-only) and ``state.json`` (how it stands now)."""
+"""The durable trace of an island: ``events.jsonl`` (append-only) and ``state.json`` (current state)."""
 
 import json
 import logging
@@ -15,20 +15,18 @@ from torchtitan_diloco.errors import unwritable
 logger = logging.getLogger(__name__)
 
 INCARNATION = "TORCHTITAN_DILOCO_INCARNATION"
-"""Environment variable by which a launcher names this start of the island; without it the island makes up a name."""
+"""Environment variable with the launcher's incarnation id; if unset, the island generates one."""
 
 
 def write_json(path: Path, value: Any) -> None:
-    """Replace ``path`` by the value, whole or not at all. Raises OSError."""
+    """Write JSON atomically. Raises OSError."""
     write_whole(path, [f"{json.dumps(value, indent=1)}\n".encode()])
 
 
 class Trace:
-    """Writes one island's events and state. Only rank 0 of an island has one that writes (``folder`` given).
+    """Write an island's events and state. Only rank 0 passes ``folder`` and writes.
 
-    listener: is told of every event that is written.
-
-    A disk that refuses costs neither training nor a checkpoint: what was to be written waits for the next event.
+    ``listener`` is called with each event. A failed write never interrupts training and is retried at the next event.
     """
 
     def __init__(self, folder: Path | None, island: int, incarnation: str) -> None:
@@ -38,8 +36,8 @@ class Trace:
         self.step = 0
         self.listener: Callable[[dict[str, Any]], None] = lambda event: None
         self._file = None
-        self._state: dict[str, Any] | None = None  # what state.json does not say yet
-        self._told, self._writing = False, Lock()
+        self._state: dict[str, Any] | None = None  # not yet written to state.json
+        self._warned, self._writing = False, Lock()
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
             self._file = Lines(folder / "events.jsonl")
@@ -59,7 +57,7 @@ class Trace:
         self.listener({**head, **fields})
 
     def state(self, state: str, reason: str = "", phase: str = "") -> None:
-        """state: "running", "done", "resume" or "fatal". phase: what the island was doing when it had to stop."""
+        """Record ``state`` ("running", "done", "resume" or "fatal") and the ``phase`` in which the island stopped."""
         if self.folder is None:
             return
         if state == "resume":  # the exit code is 0, and TorchTitan says that training has completed
@@ -78,7 +76,7 @@ class Trace:
         )
 
     def _write_state(self, state: dict[str, Any] | None = None) -> None:
-        """state: a new one; None: the one that the disk has refused, if it has."""
+        """Write ``state``; with None, retry a failed write."""
         with self._writing:
             self._state = state or self._state
             if self._state is None or self.folder is None:
@@ -87,11 +85,13 @@ class Trace:
             try:
                 write_json(path, self._state)
             except OSError as error:
-                if not self._told:
-                    logger.warning("%s; until then it says what it said before", unwritable(path, error))
-                self._told = True
+                if not self._warned:
+                    logger.warning(
+                        "%s; until then the file keeps its previous state", unwritable(path, error)
+                    )
+                self._warned = True
             else:
-                self._state, self._told = None, False
+                self._state, self._warned = None, False
 
     def close(self) -> None:
         self._write_state()

@@ -1,4 +1,4 @@
-"""What faults have cost a run, from the events of its islands: pure arithmetic on what they wrote.
+"""Compute the cost of faults from the islands' events.
 
 Goodput: tokens in committed slots over the tokens that the same islands commit in the same wall time without faults, each at
 its own median inner step.
@@ -16,16 +16,16 @@ from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.reading import Event
 
 STOPS = ("kill", "freeze", "walltime", "disk_full", "nan", "cut")
-"""Faults after which their island may make no steps for a while. A cut-off one trains on to where it needs the others."""
+"""Faults that may pause an island. A disconnected island trains until it needs its peers."""
 ENDS = ("kill", "walltime")
-"""Faults that end the incarnation they befall."""
+"""Faults that end the affected incarnation."""
 HARMLESS_TO_OTHERS = ("kill", "freeze", "cut", "meeting")
 """Faults that the other islands are to notice within the heartbeat window."""
 
 
 @dataclass(frozen=True, slots=True)
 class InjectedFault:
-    """A fault as it was brought. t, until: epoch seconds. island: None for what all meet at."""
+    """An injected fault. Times are epoch seconds; ``island`` is None for the hub or Lighthouse."""
 
     t: float
     kind: str
@@ -34,13 +34,13 @@ class InjectedFault:
 
     @property
     def stops(self) -> bool:
-        """Whether its island may make no step meanwhile."""
+        """Whether the fault may pause its island."""
         return self.kind in STOPS
 
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """Of an undisturbed island. step_s: median seconds of an inner step; tokens: of one inner step."""
+    """Median duration and token count of an island's inner step without faults."""
 
     step_s: float
     tokens: int
@@ -48,11 +48,17 @@ class Pace:
 
 @dataclass(slots=True)
 class Goodput:
-    """goodput, expected: shares of what is committed without faults; expected is 1 - what the faults took by themselves (from
-    each to its island's next inner step, and the steps that it undid). downtime_s: island-seconds by kind of fault. undone_s:
-    of inner steps that an island had made since its last slot when a fault had it take another's state. stall_s:
-    island-seconds that waited for exchanges, those of the faults included. gap_s: longest pause between inner steps of
-    islands that nothing had befallen, while something had befallen another, by kind. problems: of digests and losses."""
+    """Goodput statistics of a run.
+
+    Attributes:
+        goodput: Committed tokens as a fraction of the fault-free total.
+        expected: 1 minus the direct cost of faults: time until the next inner step, and discarded steps.
+        undone_s: Seconds of inner steps discarded by heals after faults.
+        stall_s: Island-seconds spent waiting for exchanges, including during faults.
+        downtime_s: Island-seconds by fault kind.
+        gap_s: Longest pause between inner steps of unaffected islands, by fault kind.
+        problems: Digest mismatches and non-finite losses.
+    """
 
     wall_s: float
     committed: int
@@ -71,7 +77,7 @@ class Goodput:
 
 
 def pace_of(events: Sequence[Event]) -> Pace:
-    """Raises ValueError where there is no inner step."""
+    """Measure an island's step time. Raises ValueError if there is no inner step."""
     inner = [e for e in events if e["event"] == "inner"]
     if not inner:
         raise ValueError("an island has made no inner step")
@@ -87,10 +93,15 @@ def measure(
     sync_every: Mapping[int, int],
     overlap: int = 0,
 ) -> Goodput:
-    """events: of each island, in their order, with an `inner` event for every step. began, ended: epoch seconds.
+    """Compute goodput between ``began`` and ``ended`` (epoch seconds).
 
-    sync_every: inner steps of each island in a window, of which ``overlap`` are made while its delta is under way: no slot
-    holds them. Raises ValueError where an island has made no inner step.
+    Args:
+        events: Each island's events in order, with an `inner` event for every step.
+        sync_every: Each island's inner steps per window.
+        overlap: Steps per window taken during the exchange, which belong to no slot.
+
+    Raises:
+        ValueError: An island has no inner step.
     """
     paces = {island: pace_of(own) for island, own in events.items()}
     wall_s = ended - began
@@ -148,9 +159,10 @@ def measure(
 def _downtime(
     events: Sequence[Event], fault: InjectedFault, began: float, ended: float, step_s: float
 ) -> float:
-    """Seconds without inner steps, of the pauses that begin before the fault is over (for one that ends the incarnation:
-    before the next one's first step), each less the step with which it ends. Before ``began`` and after ``ended`` nothing
-    counts."""
+    """Sum the pauses that begin before the fault ends, less one step each, between ``began`` and ``ended``.
+
+    A fault that ends the incarnation lasts until the next incarnation's first step.
+    """
     steps = [e for e in events if e["event"] == "inner" and e["t"] <= ended]
     before = {e["incarnation"] for e in events if e["t"] <= fault.t}
     over = min(fault.until, ended)
@@ -173,11 +185,9 @@ def _undone(
     sync_every: int,
     overlap: int,
 ) -> float:
-    """Inner steps that the island had made since its last slots, each time it took another's state after a fault, and those
-    that it made again from its own checkpoint.
+    """Count the inner steps discarded by a heal, or repeated from a checkpoint, after a fault.
 
-    stopped: when faults befell it. What it gives up without a fault before it is not theirs. The events of all say which
-    slots hold its delta, as it may have died after it had sent one.
+    ``stopped`` holds the fault times. All islands' events are used, because the island may have died after sending a delta.
     """
     sent: dict[int, list[int]] = {fragment: [0] for fragment in range(fragments)}  # after which steps
     for event in (e for own in events.values() for e in own if e["event"] == "round" and e["committed"]):
@@ -218,7 +228,7 @@ def _gaps(events: Mapping[int, Sequence[Event]], faults: Sequence[InjectedFault]
 
 
 def _back(events: Sequence[Event], fault: InjectedFault) -> float:
-    """When its island has made an inner step again."""
+    """Return the time of the island's first inner step after the fault."""
     after = [float(e["t"]) for e in events if e["event"] == "inner" and e["t"] > fault.until]
     return after[0] if after else math.inf
 
@@ -238,13 +248,13 @@ def different_digests(events: Mapping[int, Sequence[Event]]) -> list[str]:
 
 
 def _bad_losses(events: Mapping[int, Sequence[Event]], faults: Sequence[InjectedFault]) -> list[str]:
-    """Losses that are no number, but on an island in which one was planted."""
+    """Report non-finite losses, except on islands with an injected NaN."""
     planted = {fault.island for fault in faults if fault.kind == "nan"}
     problems = []
     for island, own in events.items():
         bad = [e["step"] for e in own if e["event"] == "inner" and not _is_number(e.get("loss"))]
         if bad and island not in planted:
-            problems.append(f"island {island}: {len(bad)} losses are no numbers, the first at step {bad[0]}")
+            problems.append(f"island {island}: {len(bad)} losses are not finite, the first at step {bad[0]}")
     return problems
 
 

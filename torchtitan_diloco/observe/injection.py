@@ -1,4 +1,4 @@
-"""What a chaos run leaves in an island's folder to have something happen inside its trainer (`debug.inject_faults`)."""
+"""The file through which a chaos run injects a fault into a trainer (`debug.inject_faults`)."""
 
 INJECT = "inject"
-"""File with the word ``nan``; the trainer takes it away once it has obeyed."""
+"""File containing ``nan``; the trainer removes it after injecting the fault."""

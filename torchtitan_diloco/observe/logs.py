@@ -1,4 +1,4 @@
-"""What goes to a log, and what does not."""
+"""Logging setup and filters."""
 
 import logging
 import sys
@@ -7,13 +7,13 @@ from contextlib import contextmanager
 
 
 def log_to_stderr() -> None:
-    """As a server of its own does, which nobody else has set up."""
+    """Configure logging for a standalone server."""
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     hush_clients()
 
 
 def hush_clients() -> None:
-    """httpx tells of every request at level INFO: some a second, for weeks."""
+    """Suppress httpx's per-request INFO messages."""
     for noisy in ("httpx", "httpcore"):
         logging.getLogger(noisy).setLevel(logging.WARNING)
 

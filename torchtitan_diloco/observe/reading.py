@@ -1,7 +1,4 @@
-"""What an island's trace says: follow its events.jsonl, read its state.json, add up the figures of a closing table.
-
-Pure readers of the run folder, used while the run is live and afterwards; no torch.
-"""
+"""Read and summarize events.jsonl and state.json, during or after a run. Does not import torch."""
 
 import json
 import math
@@ -13,7 +10,7 @@ from typing import Any
 Event = dict[str, Any]
 
 SILENT_S = 10.0
-"""So much more than three times its usual pause between two `inner` events makes an island a silent one."""
+"""An island is silent after this many seconds plus three times its usual interval between `inner` events."""
 NUMBERS = ("t", "step", "tokens", "seconds", "round", "exchange_s", "stall_s")
 NEEDED: Mapping[str, tuple[str, ...]] = {
     "inner": ("t", "step"),
@@ -23,7 +20,7 @@ NEEDED: Mapping[str, tuple[str, ...]] = {
     "rewind": ("step",),
     "amend": ("changes",),
 }
-"""What those who read events take for granted: fields that are numbers where they are there, and those of a kind that are."""
+"""Required fields by event kind. Fields in `NUMBERS` must be numeric if present."""
 
 
 class EventTail:
@@ -34,7 +31,7 @@ class EventTail:
     """
 
     def __init__(self, path: str | Path, last: int | None = None) -> None:
-        """last: begin that many bytes before the end that the file has now; None: at its beginning."""
+        """Start ``last`` bytes before the end of the file, or at its beginning if None."""
         self.path = Path(path)
         self.torn = 0
         skips = last is not None and self.path.exists()
@@ -58,11 +55,7 @@ class EventTail:
 
 
 def curve(events: Iterable[Event]) -> dict[int, Event]:
-    """Step -> the `inner` event that counts: one for each step, also where an island went on from an older one.
-
-    The file keeps all that happened. Of a step that was trained again the later event counts, and of the steps after the
-    one at which the island went on last (`join`) none from before that.
-    """
+    """Map each step to its latest `inner` event. A `join` discards earlier events beyond the resumed step."""
     steps: dict[int, Event] = {}
     for event in events:
         if event["event"] == "join":
@@ -111,14 +104,14 @@ class IslandFigures:
     """
 
     step: int = 0
-    """The furthest step that it trained to, or ended with; since it went back (`checkpoint.load_step`), if it did."""
+    """Highest step reached since the last rewind (`checkpoint.load_step`), if any."""
     current_step: int = 0
-    """Where it stands: behind `step` while steps lost in a crash are repeated, past it once it has taken another's state."""
+    """Current step: below `step` while repeating lost steps, above it after a heal."""
     tokens: int = 0
     first_loss: float | None = None
     last_loss: float | None = None
     tokens_per_second: float | None = None
-    """Of the latest `inner` event, exchange stalls included."""
+    """Throughput in the latest `inner` event, exchange stalls included."""
     slot: int | None = None
     """Number of the latest slot that committed or failed."""
     committed: int = 0
@@ -131,21 +124,21 @@ class IslandFigures:
     waiting: str = ""
     """For whom and why the island waits now; empty while it works."""
     error: str = ""
-    """What has ended the latest incarnation, in its own words."""
+    """The error that ended the latest incarnation."""
     disk_full: bool = False
     """Whether that was a full disk."""
     troubles: list[str] = field(default_factory=list)
-    """What has gone wrong and ended nothing, such as a save on a full disk; who has told people of it empties this."""
+    """Non-fatal errors, such as a failed save. The caller clears the list after reporting them."""
     ended: bool = False
     """Whether the latest incarnation has written `end`: trained to the last step and saved."""
     digests: dict[int, str] = field(default_factory=dict)
     """Committed slot -> anchor digest, the latest `KEPT_DIGESTS` of them; none of a history that was given up."""
     amended: set[str] = field(default_factory=set)
-    """Settings that the run has changed on its way."""
+    """Settings amended during the run."""
     taken_from: int | None = None
-    """The island whose state it has taken and has not added a committed slot to since."""
+    """Source island of the last heal, until the next committed slot."""
     _gap_s: float = 0.0
-    """Between the latest two `inner` events of this incarnation; 0 before there are two."""
+    """Seconds between the latest two `inner` events of this incarnation; 0 before there are two."""
     _counted: int = 0
     """Steps up to here are in `tokens`, or were not trained by this island but adopted from a peer."""
     _step_tokens: int = 0
@@ -161,7 +154,7 @@ class IslandFigures:
         return self.stall_s / self.inner_wall_s if self.inner_wall_s > 0 else None
 
     def silent_s(self, now: float) -> float:
-        """Seconds without an `inner` event, where that is far longer than usual and the island has not said why; else 0."""
+        """Seconds without an `inner` event, where that is far longer than usual and the island is not waiting; else 0."""
         silent = now - self.last_inner
         usual = not self._gap_s or self.ended or bool(self.waiting) or silent < SILENT_S + 3 * self._gap_s
         return 0.0 if usual else silent
@@ -171,26 +164,26 @@ class IslandFigures:
         return max(self.digests, default=None)
 
     def add(self, events: Iterable[Event]) -> bool:
-        """Take the events in; True if they hold progress: a step or a committed slot not reached before."""
+        """Accumulate events; return True if they reach a new step or committed slot."""
         progress = False
         for event in events:
             kind = event["event"]
             if kind == "rewind":
-                self._go_back(int(event["step"]))
+                self._rewind(int(event["step"]))
             before = (self.step, max(self._applied, default=-1))
             if kind == "waiting":
                 self.waiting = _waiting(event)
             elif kind == "inner":
                 self._inner(event)
             elif kind == "drain":
-                # Steps since the last `inner` event, of which there will be none for them.
+                # Count the steps since the last `inner` event, which are not logged separately.
                 self._trained_to(int(event.get("step") or 0))
             elif kind == "round":
                 self._round(event)
             elif kind in ("join", "heal"):
                 self.current_step = int(event.get("step") or 0)
                 self._counted = max(self._counted, self.current_step)
-                # Where the whole run went on from there, other bits take the place of these.
+                # If the whole run resumed from this step, later digests will change.
                 self.digests = {
                     s: d for s, d in self.digests.items() if self._applied[s] <= self.current_step
                 }
@@ -259,8 +252,8 @@ class IslandFigures:
             del self._applied[oldest]
             self.digests.pop(oldest, None)
 
-    def _go_back(self, step: int) -> None:
-        """What came after that step was given up, and counts neither here nor as progress."""
+    def _rewind(self, step: int) -> None:
+        """Discard all progress after ``step``."""
         self.tokens -= self._step_tokens * max(0, self._counted - step)
         self.step = self.current_step = self._counted = step
         for slot in [slot for slot, at in self._applied.items() if at > step]:
@@ -284,9 +277,9 @@ class Agreement:
 
 
 def anchors(figures: Mapping[int, IslandFigures]) -> dict[int, dict[int, str]]:
-    """Island -> slot -> digest: of the slots that it committed, and of the last one where it ended by taking that state.
+    """Map island -> slot -> digest, for committed slots and for a final state obtained by healing.
 
-    There is no event of its own for the latter; a heal refuses bits that do not match the digest of where they come from.
+    The latter uses the source island's digest, which the heal verified.
     """
     return {
         island: own.digests | _last(_origin(island, figures)) if own.ended else own.digests
@@ -332,7 +325,7 @@ def anchor_agreement(figures: Mapping[int, IslandFigures]) -> Agreement:
 
 
 def read_island(island_folder: str | Path) -> IslandFigures:
-    """The figures of everything an island has written so far."""
+    """Summarize all events of an island."""
     figures = IslandFigures()
     figures.add(EventTail(Path(island_folder) / "events.jsonl").read())
     return figures

@@ -1,4 +1,4 @@
-"""What all threads of a process are doing, written down where a file asks for it: not everywhere may debuggers attach."""
+"""Dump all thread stacks when a file is touched, for sites where debuggers cannot attach."""
 
 import logging
 import os
@@ -16,23 +16,20 @@ LOOK_S = 2.0
 
 
 def stacks() -> str:
-    """The Python stack of every thread, the innermost call last.
-
-    Without the lines of source, which may lie on the very file system that everything waits for.
-    """
+    """Format every thread's stack, innermost call last. Omit source lines, whose file system may be hung."""
     threads = {thread.ident: thread for thread in threading.enumerate()}
-    said = []
+    lines = []
     for ident, frame in sys._current_frames().items():
-        said.append(f"thread {threads[ident].name if ident in threads else ident}:")
+        lines.append(f"thread {threads[ident].name if ident in threads else ident}:")
         calls = reversed([*traceback.walk_stack(frame)])
-        said += [f"  {f.f_code.co_filename}:{line} {f.f_code.co_qualname}" for f, line in calls]
-    return "\n".join(said) + "\n"
+        lines += [f"  {f.f_code.co_filename}:{line} {f.f_code.co_qualname}" for f, line in calls]
+    return "\n".join(lines) + "\n"
 
 
 class StackWriter:
-    """Looks for the request in ``folder``, and appends to ``logs/stacks-rank-<rank>.txt`` there.
+    """Poll ``folder`` for a request and append to its ``logs/stacks-rank-<rank>.txt``.
 
-    The request is not removed, since every rank has to see it. One from before this start is no request.
+    The request file is kept so that every rank sees it. Requests older than this process are ignored.
     """
 
     def __init__(self, folder: Path, rank: int, look_s: float = LOOK_S) -> None:
@@ -49,11 +46,11 @@ class StackWriter:
             time.sleep(self._look_s)
             try:
                 self.look()
-            except OSError as error:  # a full disk, which must not end the looking
+            except OSError as error:  # keep polling if the disk is full
                 logger.warning("the stacks could not be written: %s", error)
 
     def look(self) -> bool:
-        """Write the stacks if they have been asked for since the last look."""
+        """Write the stacks if requested since the last poll."""
         touched = self._touched()
         if touched == self._seen:
             return False

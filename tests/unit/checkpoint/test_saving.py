@@ -122,7 +122,9 @@ def test_a_disk_that_has_no_room_for_one_more_gives_up_its_oldest(
         assert [one.seal.step for one in checkpoints(folder) if one.seal] == saved[:-2:-1]
         refused, given_up = (event["message"] for event in events(tmp_path, "error"))
         assert "the disk is full" in refused
-        assert "is given up for the next one, and 1 kept from now on; free some space" in given_up
+        assert (
+            "is deleted to free space for the next one, and 1 kept from now on; free some space" in given_up
+        )
 
 
 def test_a_stop_that_saves_nothing_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,13 +32,13 @@ def test_a_setting_without_a_meaning_is_refused_by_name(key: str) -> None:
     ((blamed, *_), message), *others = broken_relations(config)
     assert blamed == key and others == []
     assert message.endswith(
-        'cannot be had with semi_sync.method = "sync", which averages gradients in every step; remove it'
+        'is not supported with semi_sync.method = "sync", which averages gradients in every step; remove it'
     )
 
 
 def test_the_refusal_says_where_the_setting_is_written(tmp_path: Path) -> None:
     assert problems(tmp_path, '[semi_sync]\nmethod = "sync"\noverlap = 2\n') == [
-        'FILE:3: semi_sync.overlap: (2) cannot be had with semi_sync.method = "sync", which averages gradients in every '
+        'FILE:3: semi_sync.overlap: (2) is not supported with semi_sync.method = "sync", which averages gradients in every '
         "step; remove it"
     ]
 
@@ -54,11 +54,11 @@ def test_a_silence_that_outlasts_an_exchange_is_refused_and_the_time_outs_are_to
     told = list(timeouts(config))
     assert (
         told[0]
-        == "lighthouse.heartbeat_timeout_s = 5 s: silence of an island until the others go on without it"
+        == "lighthouse.heartbeat_timeout_s = 5 s: time without a heartbeat before an island is evicted"
     )
     assert not any("syncer" in line for line in told)
     config.transport.kind = "hub"
-    assert "syncer.wait_s = 3600 s or two measured windows: a slot's wait for islands that live" in timeouts(
+    assert "syncer.wait_s = 3600 s or two measured windows: a slot's wait for live islands" in timeouts(
         config
     )
     config.semi_sync.method = "none"

@@ -43,11 +43,11 @@ ONE_MISTAKE = {
     ),
     "workers and spools": (
         '[syncer]\nworkers = 2\nspools = ["spool"]',
-        "FILE:3: syncer.spools: cannot be had with workers, which islands have to dial; remove syncer.workers and",
+        "FILE:3: syncer.spools: is not supported with workers, which need connections; remove syncer.workers and",
     ),
     "workers that anybody may use": (
         '[syncer]\nworker_urls = ["http://a:1"]',
-        "FILE:2: syncer.worker_secret: must name a file where there are syncer.worker_urls, or strangers could use those",
+        "FILE:2: syncer.worker_secret: must name a file where there are syncer.worker_urls, to authenticate requests",
     ),
     "workers to whom tokens go in the clear": (
         '[syncer]\ncert = "c.pem"\nworker_secret = "s"\nworker_urls = ["http://a:1"]',
@@ -225,11 +225,11 @@ ONE_MISTAKE = {
     ),
     "a data set that TorchTitan does not have": (
         "[training]\ndataset = 'c5'",
-        'FILE:2: training.dataset: ("c5") is no data set of TorchTitan 0.3, which has c4, c4_test, c4_validation; prepare',
+        'FILE:2: training.dataset: ("c5") is not a data set of TorchTitan 0.3, which has c4, c4_test, c4_validation; prepare',
     ),
     "one to validate on": (
         "[validation]\nenable = true\ndataset = 'c5'",
-        'FILE:3: validation.dataset: ("c5") is no data set of TorchTitan 0.3',
+        'FILE:3: validation.dataset: ("c5") is not a data set of TorchTitan 0.3',
     ),
     "nothing that is compiled": (
         "[compile]\ncomponents = ['modle']",
@@ -241,7 +241,7 @@ ONE_MISTAKE = {
     ),
     "model without text": (
         "[model]\nname = 'flux'",
-        'FILE:2: model.name: "flux" is no text model; there are llama3, qwen3, deepseek_v3, gpt_oss',
+        'FILE:2: model.name: "flux" is not a text model; there are llama3, qwen3, deepseek_v3, gpt_oss',
     ),
     "rule between settings": (
         "[lighthouse]\nheartbeat_timeout_s = 0.5",

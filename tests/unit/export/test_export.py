@@ -379,12 +379,12 @@ def test_experts_that_torchtitan_does_not_know_at_hugging_face_are_not_lost_in_s
     assert lost["qwen3"] == ([], [f"layers.{layer}.moe.expert_bias_E" for layer in range(2)])
     assert small.export(tmp_path / "hf", "--format", "hf") == 0
     monkeypatch.setattr(warm_start, "unknown_to_hf", lambda adapter, state_dict: ["norm.weight"])
-    with pytest.raises(UserError, match=r"does not know what Hugging Face calls norm\.weight of this model"):
+    with pytest.raises(UserError, match=r"has no Hugging Face name for norm\.weight of this model"):
         loaded(small, tmp_path / "hf", IslandCheckpointManager, initial_load_in_hf=True)
     capsys.readouterr()
     monkeypatch.setattr(BlankModel, "without_hf_name", lambda self: lost["gpt_oss"])
     assert small.export(tmp_path / "out", "--format", "hf") == 2
-    assert "does not know what Hugging Face calls layers.0.moe.routed_experts" in capsys.readouterr().err
+    assert "has no Hugging Face name for layers.0.moe.routed_experts" in capsys.readouterr().err
     monkeypatch.setattr(BlankModel, "without_hf_name", lambda self: lost["qwen3"])
     assert small.export(tmp_path / "out", "--format", "hf") == 0
     assert "note: without layers.0.moe.expert_bias_E and 1 more, which Hugging" in capsys.readouterr().out

@@ -172,7 +172,7 @@ def test_two_digests_of_a_version_are_a_problem() -> None:
 def test_a_loss_that_is_no_number_is_a_problem_where_none_was_planted(loss: Any) -> None:
     events = {0: trace(seconds(101, 110)), 1: trace(seconds(101, 102)) + trace([103.0], loss=loss)}
     assert measure(events, [], 100.0, 110.0, 1, EVERY).problems == [
-        "island 1: 1 losses are no numbers, the first at step 1"
+        "island 1: 1 losses are not finite, the first at step 1"
     ]
     planted = [InjectedFault(102.5, "nan", 1, 103.0)]
     assert measure(events, planted, 100.0, 110.0, 1, EVERY).problems == []

@@ -1,4 +1,4 @@
-"""Settings of v0.2 that are a mistake or none depending on other settings, which are not all known when they are read."""
+"""Deferred checks of v0.2 settings whose validity depends on other settings."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -14,29 +14,29 @@ _CONVERTERS = "model.converters"
 
 @dataclass(frozen=True, slots=True)
 class Deferred:
-    """What was written, and what to say about it."""
+    """A setting to check once the configuration is complete."""
 
     key: str
     value: Any
     where: Where | None
     mistake: str
-    """Said where it would have an effect."""
+    """Error message if the setting would take effect."""
     at: str
-    """Key and place in words, for the note where it has none."""
+    """Key and location, for the note if the setting has no effect."""
 
     def problem(self, config: RunConfig, bad: set[str]) -> str:
-        """What is wrong with it in this configuration; "" where nothing is. ``bad``: keys reported already."""
+        """Return the error message, or "". ``bad`` holds the keys already reported."""
         if self.key in SAME_AS:
             used = get(config, SAME_AS[self.key])
             return "" if type(self.value) is type(used) and self.value == used else f"{self.mistake} ({used})"
         if self.key == _OVERLAP:
             return self.mistake if config.parallelism.pipeline_parallel_degree > 1 else ""
-        # Converters that could not be read may have named this one: tell of both at once.
+        # An invalid converter list may have included this converter, so report both errors.
         used = _CONVERTERS in bad or _converter(self.key) in config.model.converters
         return self.mistake if used else ""
 
     def note(self) -> str:
-        """What to say where nothing is wrong; "" for what is simply right."""
+        """Return the note for an accepted setting, or ""."""
         if self.key in SAME_AS:
             return ""
         if self.key == _OVERLAP:
@@ -45,7 +45,7 @@ class Deferred:
 
 
 def depends_on_others(key: str, value: Any) -> bool:
-    """Whether the answer to this setting of v0.2 must wait."""
+    """Whether the check of this v0.2 setting must be deferred."""
     if key.startswith("quantize."):
         return key in RETIRED or value in OLD_VALUES.get(key, ())
     return key in SAME_AS or key == _OVERLAP

@@ -9,11 +9,11 @@ from torchtitan_diloco.config.schema.legacy import FAULT_TOLERANCE_MOVED, FAULT_
 
 SECTION = "fault_tolerance"
 _DEFAULT_SYNC_STEPS = 5
-"""What TorchTitan v0.2 took where ``sync_steps`` was absent."""
+"""TorchTitan v0.2's default for ``sync_steps``."""
 
 
 def read_fault_tolerance(reader: Reader, written: Any) -> None:
-    """Take the table over into the reader's layer, whose own sections have been read already."""
+    """Translate the table into the reader's layer. Call after reading the other sections."""
     here = (*reader.root, SECTION)
     if not isinstance(written, dict):
         reader.problem(here, f"must be a table, written [{SECTION}], got {describe(written)}")
@@ -36,7 +36,7 @@ def read_fault_tolerance(reader: Reader, written: Any) -> None:
         elif key in FAULT_TOLERANCE_RETIRED and enable:
             harmless, remedy = FAULT_TOLERANCE_RETIRED[key]
             if type(value) is type(harmless) and value == harmless:
-                reader.note(path, "has no effect: it says what happens anyway")
+                reader.note(path, "has no effect: it matches the current behaviour")
             else:
                 reader.problem(path, remedy)
     if enable is False:
@@ -48,7 +48,7 @@ def read_fault_tolerance(reader: Reader, written: Any) -> None:
 
 
 def _complete(reader: Reader, written: dict[str, Any]) -> None:
-    """Answer for the keys of an enabled table that were left to v0.2's defaults."""
+    """Apply v0.2's defaults to an enabled table."""
     here = (*reader.root, SECTION)
     if "semi_sync_method" not in written and "semi_sync.method" not in reader.layer.values:
         reader.layer.put("semi_sync.method", "sync", reader.at(here))

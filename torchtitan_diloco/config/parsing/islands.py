@@ -20,7 +20,7 @@ KEY = "islands"
 
 @dataclass(slots=True)
 class Island:
-    """One table: what it says of itself, and its settings."""
+    """A parsed [[islands]] table and its settings."""
 
     table: IslandTable
     layer: Layer
@@ -30,14 +30,14 @@ class Island:
     deferred: list[Deferred] = field(default_factory=list)
 
     def world(self) -> int | None:
-        """Processes of the island; None where the table does not say."""
+        """Return the island's world size, or None if unspecified."""
         return None if self.table.ranks is None else self.table.nodes * self.table.ranks
 
 
 def read_islands(
     problems: Problems, written: Any, lines: dict[KeyPath, int], otherwise: Where | None = None
 ) -> list[Island]:
-    """All tables in order, as far as they could be read; what is wrong with them is reported."""
+    """Read the tables in order, adding errors to ``problems``."""
     if not isinstance(written, list):
         got = describe(written)
         problems.add(
@@ -54,7 +54,7 @@ def read_islands(
         values = None
         if isinstance(entry, dict):
             own = {name: value for name, value in entry.items() if name in kinds(IslandTable)}
-            typos = {name: _meant(name, value, root) for name, value in entry.items() if name not in own}
+            typos = {name: _suggestion(name, value, root) for name, value in entry.items() if name not in own}
             for name, message in typos.items():
                 if message:
                     reader.problem((*root, name), message)
@@ -68,7 +68,7 @@ def read_islands(
         else:
             taken.add(table.id)
         found.append(Island(table, layer, reader.at(root), reader.notes, reader.deferred))
-    # Something must stand in place of a table without an id, or those after it would be called by its number.
+    # Keep placeholders for tables without an id, so that later indexes stay correct.
     free = (number for number in range(len(found)) if number not in taken)
     for table, number in zip(nameless, free, strict=False):
         table.id = number
@@ -76,8 +76,8 @@ def read_islands(
     return found
 
 
-def _meant(name: str, value: Any, root: KeyPath) -> str:
-    """What to say of a key that is near one of the table's own, which are more likely meant than the run's."""
+def _suggestion(name: str, value: Any, root: KeyPath) -> str:
+    """Return a suggestion if the key resembles an island table key, which is likelier than a run setting."""
     if name in kinds(RunConfig) or isinstance(value, dict):
         return ""
     message = unknown_item_key(name, dotted(root), IslandTable)
@@ -112,4 +112,4 @@ def _check(problems: Problems, islands: list[Island]) -> None:
             )
         first.setdefault(number, f"{KEY}[{i}]")
         if number < 0:
-            island.layer.bad.add("island.id")  # said once, of the table
+            island.layer.bad.add("island.id")  # already reported for the table

@@ -15,14 +15,14 @@ Where = int | str
 
 @dataclass(slots=True)
 class Layer:
-    """What one place says."""
+    """The settings from one source."""
 
     values: dict[str, Any] = field(default_factory=dict)
     """Dotted key -> checked value."""
     where: dict[str, Where] = field(default_factory=dict)
-    """Dotted key, also of entries ("data.sources[0].path") -> where it stands."""
+    """Dotted key, also of entries ("data.sources[0].path") -> location."""
     bad: set[str] = field(default_factory=set)
-    """Keys already reported, about which rules have nothing to say."""
+    """Keys with reported errors, which the rules skip."""
 
     def put(self, key: str, value: Any, where: Where | None) -> None:
         self.values[key] = value
@@ -40,7 +40,7 @@ def combine(layers: Iterable[Layer]) -> RunConfig:
 
 
 def place(key: str, layers: Sequence[Layer]) -> Where | None:
-    """Where a key stands in the last layer that says something about it or about the array entry it belongs to."""
+    """Return the location of a key, or of its array entry, in the last layer that sets it."""
     for layer in reversed(layers):
         for name in _with_arrays(key):
             if name in layer.where:
@@ -57,7 +57,7 @@ def _with_arrays(key: str) -> Iterator[str]:
 
 
 def origin(key: str, layers: Sequence[Layer], file: str) -> str:
-    """The same in words: "default", "FILE:LINE", "base NAME" or "command line"."""
+    """Describe a key's origin: "default", "FILE:LINE", "base NAME" or "command line"."""
     where = place(key, layers)
     if where is None:
         return DEFAULT

@@ -62,7 +62,7 @@ def parse_overrides(argv: Sequence[str]) -> Iterator[Override]:
         has_value = following is not None and not following.startswith("--")
         mistake = _mistake(key)
         if mistake:
-            # Its value, if it has one, belongs to it and is no second mistake.
+            # Skip the option's value, to avoid a second error.
             index += bool(not equals and has_value)
             yield Override(key, mistake=mistake)
         elif negated:

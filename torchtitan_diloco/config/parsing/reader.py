@@ -20,7 +20,7 @@ from torchtitan_diloco.config.schema.legacy import (
 from torchtitan_diloco.config.validation.errors import Problems
 
 Refusal = Callable[[str], str | None]
-"""Key -> why it must not stand here; None if it may."""
+"""Key -> reason it is not allowed here, or None."""
 
 
 def dotted(path: KeyPath) -> str:
@@ -59,10 +59,10 @@ class Reader:
         self.renamed: dict[str, str] = {}
         """Key -> the old name under which it was written."""
         self.deferred: list[Deferred] = []
-        """What is right or wrong depending on settings that are not known yet."""
+        """Settings to check once all others are known."""
 
     def at(self, path: KeyPath) -> Where | None:
-        """Where a path stands, or the nearest table around it."""
+        """Return the location of a path or its nearest enclosing table."""
         found = (self.lines[path[:n]] for n in range(len(path), 0, -1) if path[:n] in self.lines)
         return next(found, self.otherwise)
 
@@ -75,7 +75,7 @@ class Reader:
         self.layer.bad.add(dotted(path[len(self.root) :]))
 
     def read(self, written: dict[str, Any], path: KeyPath | None = None) -> None:
-        """Read a table with all that is below it. ``path``: where it stands; the root if not given."""
+        """Recursively read the table at ``path`` (default: the root)."""
         path = self.root if path is None else path
         for name, value in written.items():
             here = (*path, name)
@@ -98,7 +98,7 @@ class Reader:
                 self.unknown(key, here, value)
 
     def value(self, key: str, here: KeyPath, value: Any) -> None:
-        """Take the value of a key of the schema; report it where it is wrong."""
+        """Validate and store the value of a schema key."""
         why = self.refusal(key)
         if why:
             self.problem(here, f"cannot differ between islands: {why}")
@@ -112,7 +112,7 @@ class Reader:
                 checked = check_value(keys()[key], value)
                 if key in NAME_MODULES and checked is not None:
                     checked = self.renamed_modules(here, checked)
-                # v0.2's default of lists that may be absent: one meaning, or rules, islands and trainers would differ.
+                # Normalize v0.2's default [] to None, so that rules, islands and trainers agree.
                 absent = keys()[key].optional and checked == []
                 self.layer.put(key, None if absent else checked, self.at(here))
             except WrongValue as e:
@@ -136,7 +136,7 @@ class Reader:
             else:
                 self.problem(here, f"must be a table, written [[{key}]], got {describe(entry)}")
             if values is None:
-                # Something must stand in its place, or those after it would be called by its number.
+                # Keep a placeholder, so that later indexes stay correct.
                 values = dict.fromkeys(required(table), "")
                 inside = here[len(self.root) :]
                 self.layer.bad |= {dotted(inside[:-1]), *(dotted((*inside, name)) for name in values)}
@@ -165,7 +165,7 @@ class Reader:
             self.layer.bad.add(dotted(path[len(self.root) :]))
         return values if all(name in values for name in required(table)) else None
 
-    # ---- what TorchTitan 0.3 has no more, or elsewhere
+    # ---- settings removed or moved in TorchTitan 0.3
 
     def retired(self, key: str, here: KeyPath, value: Any) -> None:
         if any(type(v) is type(value) and v == value for v in HARMLESS.get(key, ())):
@@ -227,5 +227,5 @@ class Reader:
 
 
 def _has_old_keys(key: str) -> bool:
-    """Whether a table that the schema does not have holds keys of v0.2 that get an answer of their own."""
+    """Whether a table outside the schema contains retired or moved v0.2 keys."""
     return any(old.startswith(f"{key}.") for old in (*RETIRED, *MOVED))

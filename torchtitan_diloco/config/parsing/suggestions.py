@@ -27,7 +27,7 @@ def _best(scored: Iterable[tuple[float, str]], limit: int = 3) -> list[str]:
 
 
 def unknown_key(path: str) -> str:
-    """What to say about a dotted key that does not exist ("unknown key; did you mean ...")."""
+    """Return the error message for an unknown dotted key, with suggestions."""
     section, _, leaf = path.rpartition(".")
     scored = []
     for old, moved in (FAULT_TOLERANCE_MOVED | MOVED).items():
@@ -50,7 +50,7 @@ def unknown_key(path: str) -> str:
 
 
 def unknown_item_key(leaf: str, prefix: str, table: type) -> str:
-    """The same for a key inside an array of tables, for instance ``data.sources[0]``."""
+    """Return the error message for an unknown key inside an array of tables, for instance ``data.sources[0]``."""
     best = _best((_likeness(leaf, name), f"{prefix}.{name}".lstrip(".")) for name in kinds(table))
     if best:
         return f"unknown key; did you mean {' or '.join(best)}?"
@@ -58,7 +58,7 @@ def unknown_item_key(leaf: str, prefix: str, table: type) -> str:
 
 
 def unknown_section(path: str) -> tuple[str, str]:
-    """The same for a table, and the dotted name of the section that was probably meant ("" where none is near)."""
+    """Return the error message for an unknown table, and the closest section name or ""."""
     leaf = path.rpartition(".")[2]
     headers = {s: f"[{s}]" for s in sections()}
     headers |= {key: f"[[{key}]]" for key in keys() if is_array_of_tables(key)}

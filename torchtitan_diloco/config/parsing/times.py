@@ -1,4 +1,4 @@
-"""Points in time, as people and Slurm write them."""
+"""Parse Slurm durations and timestamps."""
 
 import re
 from datetime import datetime
@@ -12,7 +12,7 @@ _IN_SECONDS = {"days": 86400, "hours": 3600, "minutes": 60, "seconds": 1}
 
 
 def seconds(text: str) -> int | None:
-    """Of D-HH:MM:SS, D-HH:MM, D-HH, HH:MM:SS, MM:SS or MM (sbatch(1), --time); None for anything else."""
+    """Parse D-HH:MM:SS, D-HH:MM, D-HH, HH:MM:SS, MM:SS or MM (sbatch(1), --time); None for anything else."""
     for form in _FORMS:
         if found := form.fullmatch(text):
             return sum(int(number or 0) * _IN_SECONDS[unit] for unit, number in found.groupdict().items())
@@ -20,7 +20,7 @@ def seconds(text: str) -> int | None:
 
 
 def epoch_seconds(text: str) -> float | None:
-    """Of ``2026-03-01T18:00:00`` (this machine's time unless it names a zone), or of epoch seconds; None of anything else."""
+    """Parse ``2026-03-01T18:00:00`` (local time unless a zone is given) or epoch seconds; None if invalid."""
     text = text.strip()
     if text.isascii() and text.isdigit() and len(text) > 8:  # with eight it is a date: 20260301
         return float(text)

@@ -1,4 +1,4 @@
-"""On which line of a TOML text each key stands: what a TOML parser throws away and an error message needs."""
+"""Find the line numbers of TOML keys for error messages; the parser discards them."""
 
 import re
 from bisect import bisect_right

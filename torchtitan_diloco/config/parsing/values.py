@@ -106,7 +106,7 @@ def _one_of(choices: tuple[str, ...]) -> str:
 
 
 def _without_quotes(kind: Kind, value: Any) -> str:
-    """The remedy for ``steps = "64"``."""
+    """Suggest removing the quotes in ``steps = "64"``."""
     if not isinstance(value, str):
         return ""
     try:

@@ -19,7 +19,7 @@ class DataSource:
     """Text, JSONL or Parquet file, Hugging Face datasets folder or "bundled:kjv", prepared into `path` on first use; "" =
     `path` must exist."""
     present: str = ""
-    """Shards of it that this island may read, for instance "0-31,40"; "" = all. What no island may read is deferred."""
+    """Shards this island may read, for instance "0-31,40"; "" = all. Shards that no island may read are deferred."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -29,7 +29,7 @@ class DataConfig:
     seed: int = 0
     """Seed of the sample order, which is a pure function of (seed, source, epoch, position)."""
     shards: int = 64
-    """Into how many shards a source is cut for the whole run; islands share out shards, so at least as many as islands."""
+    """Number of shards per source, divided among the islands; at least the number of islands."""
     shared: bool = True
     """Whether all islands must hold the same corpora, which is checked when they join; false = each reads what it names.
 
@@ -41,7 +41,7 @@ class DataConfig:
 
 @dataclass(kw_only=True, slots=True)
 class IslandConfig:
-    """[island]: who this process group is"""
+    """[island]: identity and settings of this island"""
 
     id: int = 0
     """Stable number of the island, from 0."""
@@ -52,12 +52,12 @@ class IslandConfig:
     port: int = 0
     """Port for peers; 0 = a free one."""
     amend: bool = False
-    """With a hub, go on with a stopped run by this island's settings where they differ from the run's; else it is refused."""
+    """With a hub, resume a stopped run with this island's changed settings; otherwise a mismatch is rejected."""
     own_sync_every: int | None = None
-    """Inner steps of this island in the time of `semi_sync.sync_every` of the run's (its own H); absent = as many."""
+    """Inner steps this island takes per `semi_sync.sync_every` steps of the run (its own H); absent = the same."""
     stuck_after_s: float = 300.0
-    """Seconds without an inner step after which it writes down where it stands and ends, to be started again; later where
-    steps take long, never while it waits for others, saves or validates. 0 = never."""
+    """Seconds without an inner step before the island records where it is stuck and exits for a restart. Extended for slow
+    steps; suspended while waiting for peers, saving or validating. 0 = never."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -69,7 +69,7 @@ class IslandTable:
     name: str = ""
     """Name for display; "" = none."""
     site: str = ""
-    """Where it runs: the name of a site profile (`slurm submit --site`); "" = not said."""
+    """Site profile name (`slurm submit --site`); "" = unspecified."""
     nodes: int = 1
     """Machines; absent = `slurm.nodes`, or 1."""
     ranks: int | None = None
@@ -87,32 +87,31 @@ class LighthouseConfig:
     heartbeat_interval_s: float = 0.5
     """Time between two heartbeats of an island."""
     heartbeat_timeout_s: float = 5.0
-    """Silence after which the Lighthouse counts an island as gone."""
+    """Time without a heartbeat before the Lighthouse evicts an island."""
     join_timeout_s: float = 1.0
-    """How long a quorum waits for islands that beat but have not asked; with method "sync", `run` takes at least
+    """How long a quorum waits for live islands that have not requested it; with method "sync", `run` uses at least
     transport.exchange_timeout_s."""
     quorum_interval_s: float = 0.2
     """Time between two quorum requests of an island."""
     patience_s: float = 600.0
-    """How long an island waits for its peers or the hub, at founding and at join, before it gives up; and for how long it
-    trains on, over gloo, after the Lighthouse has gone silent, before it saves and ends resumable."""
+    """Timeout for reaching peers or the hub at bootstrap and join. With gloo, also how long an island keeps training without
+    the Lighthouse before it saves and exits resumable."""
 
 
 @dataclass(kw_only=True, slots=True)
 class TransportConfig:
-    """[transport]: how deltas travel"""
+    """[transport]: how deltas are exchanged"""
 
     kind: str = "gloo"
     """Registered transport."""
     exchange_timeout_s: float = 90.0
-    """Seconds without an arrival after which an exchange has failed; with method "sync" less than [comm]'s time-outs."""
+    """Seconds without incoming data before an exchange fails; with method "sync", less than the [comm] timeouts."""
     max_rate: float = 0.0
-    """Ceiling for what this island sends in bulk, in Mbit/s; 0 = none. 5 % below the link's rate, few packets are lost."""
+    """Rate limit for outgoing payloads in Mbit/s; 0 = none. A limit 5 % below the link rate keeps packet loss low."""
     streams: int | None = None
-    """Connections that each fragment's bulk is dealt to, between two islands (gloo) or to the hub; absent = 1 or 8."""
+    """Parallel connections per fragment payload; absent = 1 between islands (gloo), 8 to the hub."""
     urls: list[str] = field(default_factory=list)
-    """With "hub", its addresses, `http://HOST:PORT` each, of which the next is tried when one fails; `run` starts one and
-    fills this in."""
+    """Hub addresses (`http://HOST:PORT`) for kind "hub", in failover order; `run` starts a hub and fills this in."""
     ca_file: str = ""
     """PEM file of the authorities that an https hub's certificate is checked against; "" = the system's."""
     token_file: str = ""
@@ -127,42 +126,42 @@ class TransportConfig:
 
 @dataclass(kw_only=True, slots=True)
 class SyncerConfig:
-    """[syncer]: the hub that islands with `transport.kind = "hub"` dial; all times in seconds"""
+    """[syncer]: the hub that islands with `transport.kind = "hub"` connect to; all times in seconds"""
 
     bind: str = "127.0.0.1:29520"
     """HOST:PORT to listen on; port 0 takes a free one. Beyond loopback, `tokens` is needed."""
     cert: str = ""
-    """PEM file of its certificate, followed by those that lead to the authority; with it the hub speaks https."""
+    """PEM file with the hub's certificate chain; enables HTTPS."""
     key: str = ""
     """PEM file of the certificate's private key, without a passphrase; "" = it is in `cert`."""
     tokens: str = ""
-    """TOML file, readable by its owner only, of who may do what: `island-0 = "TOKEN"` and so on, `operator`, `reader`.
+    """TOML file of access tokens, readable by its owner only: `island-0 = "TOKEN"` and so on, `operator`, `reader`.
 
-    "" = whoever reaches the hub may do everything. The hub that `run` starts on loopback uses neither tokens nor cert.
+    "" = no authentication, so every client has full access. The hub that `run` starts on loopback uses neither tokens nor
+    cert.
     """
     dir: str = ""
     """Folder of its durable state; "" = `syncer` in the run's folder."""
     save_every: int = 1
-    """Committed versions from one save of anchor and momentum to the next, and at its end; after a crash islands bring the
-    rest."""
+    """Committed versions between saves of anchor and momentum. The hub also saves at exit; after a crash, islands supply the
+    newer state."""
     heartbeat_timeout_s: float = 5.0
-    """Silence after which an island is gone, and its slots go on without it."""
+    """Time without a heartbeat before an island is evicted and slots continue without it."""
     hang_timeout_s: float = 600.0
-    """Time without life in an island's training loop after which it counts as gone, however well it beats."""
+    """Time without training loop activity before an island is evicted, even if it sends heartbeats."""
     wait_s: float | None = None
-    """From the first island that is ready for a slot until the slot goes on without those that are not; absent = an hour, or
-    two windows of the slowest of these (H x its measured step time), whichever is longer. So long, or an hour, it also waits
-    for bulk of which nothing comes."""
+    """How long a slot waits for stragglers after the first island is ready; absent = an hour or two windows of the slowest
+    straggler (H x its measured step time), whichever is longer. Also the timeout for a stalled payload (absent = an hour)."""
     spools: list[str] = field(default_factory=list)
     """Folders, mirrored from and to the `transport.dir` of islands with `transport.kind = "spool"`."""
     spool_timeout_s: float = 86400.0
-    """Silence after which such an island is gone: how long its site may be out of reach of the mirror."""
+    """Time without contact before a spool island is evicted: the longest tolerated mirror outage."""
     workers: int = 0
-    """Processes that the hub starts beside itself, which the fragments are spread over by bytes; 0 = it does all itself."""
+    """Local worker processes, with fragments balanced across them by size; 0 = the hub does all the work."""
     worker_port: int = 0
-    """Port of the first of them; the others take the next ones. 0 = free ones, where no firewall is between."""
+    """First of the workers' consecutive ports; 0 = any free ports, if there is no firewall."""
     worker_urls: list[str] = field(default_factory=list)
-    """Instead of `workers`: addresses, as islands dial them, of those started elsewhere with `syncer FILE.toml --worker`."""
+    """Instead of `workers`: addresses at which islands reach workers started with `syncer FILE.toml --worker`."""
     worker_secret: str = ""
     """With `worker_urls`, file with the secret of the hub and these workers on one line, readable by its owner only."""
 
@@ -178,7 +177,7 @@ class OuterConfig:
     momentum: float = 0.9
     """Outer momentum."""
     nesterov: bool = True
-    """Nesterov's form of it."""
+    """Use Nesterov momentum."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """How the outer learning rate falls over the run, from `lr` at its first slot to min_lr_factor times `lr` at its last."""
     min_lr_factor: float = 0.1
@@ -187,7 +186,7 @@ class OuterConfig:
 
 @dataclass(kw_only=True, slots=True)
 class MergeConfig:
-    """[semi_sync.merge]: how deltas become one"""
+    """[semi_sync.merge]: how deltas are merged"""
 
     method: str = "mean"
     """Merge rule."""
@@ -197,7 +196,7 @@ class MergeConfig:
 
 @dataclass(kw_only=True, slots=True)
 class CodecConfig:
-    """[semi_sync.codec]: how a delta becomes bytes"""
+    """[semi_sync.codec]: how deltas are encoded"""
 
     wire: str = "fp32"
     """Registered codec: "fp32", "bf16", "int8", "int4", "fp4_e3m0" or "topk"."""
@@ -227,16 +226,16 @@ class SemiSyncConfig:
     module_fqns_per_fragment: list[list[str]] | None = None
     """Explicit fragments: a list of module names for each (TorchTitan's `module_fqns_per_model_fragment`)."""
     overlap: int = 0
-    """Inner steps from sending a fragment to applying its result, while training goes on (tau)."""
+    """Inner steps from sending a fragment to applying its result, while training continues (tau)."""
     mix_alpha: float = 0.0
     """Share of the local parameters that stays when a result is applied; 0 = the new anchor replaces them."""
     max_failed_slots: int = 32
-    """Slots in a row that may fail, with steps to merge, before the island ends with the reason; 0 = any number."""
+    """Consecutive failed slots, with steps to merge, before the island exits with an error; 0 = no limit."""
     num_islands: int = 1
-    """How many islands found the run; with more than four, each merges a slice of every fragment for all."""
+    """Number of islands that bootstrap the run; with more than four, each merges a slice of every fragment for all."""
     found: Literal["wait_all", "majority", "any"] = "wait_all"
-    """Who founds the run where `num_islands` are not there within lighthouse.patience_s: nobody (islands then end, and can be
-    resumed), more than half of them, or whoever is there."""
+    """Bootstrap policy if fewer than `num_islands` arrive within lighthouse.patience_s: exit resumable, start with a
+    majority, or start with any number."""
     outer: OuterConfig = field(default_factory=OuterConfig)
     """Outer optimizer."""
     merge: MergeConfig = field(default_factory=MergeConfig)
@@ -258,28 +257,28 @@ class WalltimeConfig:
     minutes: float | None = None
     """Minutes from its start to its end."""
     margin_s: float | None = None
-    """So long before the end the island saves and leaves; absent = twice what saving has taken (the last save may still be
-    under way), an inner step, and `slack_s`."""
+    """Seconds before the job ends at which the island saves and exits; absent = twice the measured save time (a save may be
+    in progress), plus an inner step and `slack_s`."""
     slack_s: float = 60.0
-    """Seconds to spare beside what was measured."""
+    """Seconds added to the measured margin."""
 
 
 @dataclass(kw_only=True, slots=True)
 class SlurmConfig:
-    """[slurm]: jobs of `slurm submit`, where they are not as the site's profile says"""
+    """[slurm]: overrides of the site profile for `slurm submit`"""
 
     account: str = ""
-    """Project that pays; "" = the user's default."""
+    """Account to charge; "" = the user's default."""
     partition: str = ""
-    """"" = the site's."""
+    """Partition; "" = the site's default."""
     qos: str = ""
     """Quality of service; "" = the site's."""
     time: str = ""
     """Walltime of each job, D-HH:MM:SS or HH:MM:SS; "" = the longest that the site gives."""
     nodes: int | None = None
-    """Machines of an island whose [[islands]] table does not say it; absent = 1."""
+    """Machines of an island whose [[islands]] table does not set it; absent = 1."""
     ranks: int | None = None
-    """Processes per machine of an island whose [[islands]] table does not say it; absent = one for each GPU."""
+    """Processes per machine of an island whose [[islands]] table does not set it; absent = one for each GPU."""
     directives: list[str] = field(default_factory=list)
     """More options of sbatch, which win over all others (on the command line `--slurm.directives=--name=value`, once for
     each)."""
@@ -290,6 +289,6 @@ class SlurmConfig:
     python: str = ""
     """Interpreter on compute nodes; "" = the one of the image, or without an image the one that submits."""
     tries: int = 3
-    """Jobs in a row that may end without a new checkpoint; then those that still wait are cancelled."""
+    """Consecutive jobs that may end without a new checkpoint before the pending jobs are cancelled."""
     requeue: bool = False
     """Instead of a chain of jobs, one that requeues itself, where the site lets it."""

@@ -1,4 +1,4 @@
-"""What the schema says, as data: every dotted key with its kind and default, and every section."""
+"""Schema introspection: every dotted key with its kind and default, and every section."""
 
 import types
 import typing
@@ -12,7 +12,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """What a key may hold. ``optional`` = may be absent (None); TOML itself has no null."""
+    """The type of a key. ``optional`` = may be absent (None); TOML itself has no null."""
 
     base: Literal["bool", "int", "float", "str", "choice", "list", "table"]
     optional: bool = False
@@ -47,7 +47,7 @@ def kind_of(annotation: Any) -> Kind:
 
 @cache
 def kinds(table: type) -> dict[str, Kind]:
-    """Key -> kind of one table's dataclass, in order; without what holds settings of any key (`IslandTable`)."""
+    """Map a table's keys to their kinds, in order, excluding free-form settings (`IslandTable`)."""
     hints = get_type_hints(table)
     return {f.name: kind_of(hints[f.name]) for f in fields(table) if not f.metadata.get("free")}
 

@@ -61,13 +61,13 @@ HARMLESS: dict[str, tuple[Any, ...]] = {
     "experimental.custom_import": ("",),
     "experimental.custom_args_module": ("",),
 }
-"""Retired keys with values that say what happens anyway, as v0.2.2's own examples do: accepted with a note."""
+"""Retired keys with values that match current behaviour, as in v0.2.2's examples: accepted with a note."""
 
 OLD_VALUES: dict[str, tuple[str, ...]] = {
     "quantize.linear.float8.recipe_name": ("tensorwise",),
     "quantize.grouped_mm.mx.recipe_name": ("mxfp8",),
 }
-"""Key of today -> values that only v0.2 has, which are no mistake in a table that nothing switches on."""
+"""Key -> v0.2-only values, accepted if their table is unused."""
 
 RENAMED_MODULES = {"output": "lm_head"}
 """v0.2's name of a module -> TorchTitan 0.3's."""
@@ -88,8 +88,7 @@ SAME_AS: dict[str, str] = {
 
 @dataclass(frozen=True, slots=True)
 class Moved:
-    """A key that lives on under another name; ``divisor`` turns its unit into ours. base: "" where the new key's own
-    type is check enough."""
+    """A renamed key. ``divisor`` converts its unit; ``base`` is "" if the new key's type check suffices."""
 
     new: str
     base: Literal["bool", "int", "str", ""]
@@ -121,7 +120,10 @@ FAULT_TOLERANCE_MOVED: dict[str, Moved] = {
 """[fault_tolerance] -> ours, where `enable = true`."""
 
 FAULT_TOLERANCE_RETIRED: dict[str, tuple[Any, str]] = {
-    "fault_tolerance.min_replica_size": (1, "an exchange takes whoever is there; set it to 1 or remove it"),
+    "fault_tolerance.min_replica_size": (
+        1,
+        "an exchange uses all available islands; set it to 1 or remove it",
+    ),
     "fault_tolerance.should_quantize": (
         False,
         'set it to false or remove it, and write semi_sync.codec.wire = "int8" instead',
@@ -131,7 +133,7 @@ FAULT_TOLERANCE_RETIRED: dict[str, tuple[Any, str]] = {
         "set it to 0.0 or remove it, and write semi_sync.mix_alpha instead",
     ),
 }
-"""The rest of it -> the value that says what happens anyway, and the remedy for any other."""
+"""Other [fault_tolerance] keys -> the accepted value, and the remedy for any other."""
 
 ALIASES: dict[str, str] = {
     "diloco": "[semi_sync]",

@@ -1,4 +1,4 @@
-"""TorchTitan v0.2.2's TOML sections for watching a run: metrics, profiling, validation, debug (see ``dialect.py``)."""
+"""TorchTitan v0.2.2's TOML sections for watching a run: metrics, profiling, validation, debug (see ``titan.py``)."""
 
 from dataclasses import dataclass, field
 
@@ -16,9 +16,9 @@ class MetricsConfig:
     disable_color_printing: bool = False
     """No colours in the log."""
     save_tb_folder: str = "tb"
-    """Their folder below the island's."""
+    """TensorBoard folder, relative to the island's folder."""
     save_for_all_ranks: bool = False
-    """Every rank writes them."""
+    """Write metrics on every rank."""
     enable_wandb: bool = False
     """Log to Weights & Biases."""
 
@@ -62,7 +62,7 @@ class ValidationConfig:
     dataset: str = "c4_validation"
     """Data set."""
     dataset_path: str | None = None
-    """Where it lies on disk."""
+    """Local path of the data set."""
     freq: int = 10
     """Inner steps between two validations."""
     steps: int = -1
@@ -80,7 +80,7 @@ class DebugConfig:
     deterministic: bool = False
     """Deterministic kernels only."""
     deterministic_warn_only: bool = False
-    """Warn where there is none instead of failing."""
+    """Warn instead of failing if an operation has no deterministic kernel."""
     moe_force_load_balance: bool = False
     """Spread tokens over experts evenly."""
     detect_anomaly: bool = False

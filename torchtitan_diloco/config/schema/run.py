@@ -75,7 +75,7 @@ __all__ = [
 
 @dataclass(kw_only=True, slots=True)
 class RunConfig:
-    """Everything a run is told. TorchTitan's sections first, then ours."""
+    """The configuration of a run. TorchTitan's sections first, then ours."""
 
     job: JobConfig = field(default_factory=JobConfig)
     model: ModelConfig = field(default_factory=ModelConfig)

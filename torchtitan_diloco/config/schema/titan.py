@@ -32,7 +32,7 @@ class ModelConfig:
     """[model]"""
 
     name: str = "llama3"
-    """TorchTitan model, a module of `torchtitan.models`. A run must say this, the flavor or `job.base`."""
+    """TorchTitan model, a module of `torchtitan.models`. A run must set this, the flavor or `job.base`."""
     flavor: str = "debugmodel"
     """Flavor in that model's registry. v0.2's suffixes `_flex_attn`, `_flex`, `_varlen_attn`, `_varlen` still work."""
     hf_assets_path: str = "bundled:bpe2048"
@@ -77,7 +77,7 @@ class TrainingConfig:
     dataset: str = "c4_test"
     """Data set of TorchTitan's own loader; used when no [[data.sources]] is given."""
     dataset_path: str | None = None
-    """Where that data set lies on disk."""
+    """Local path of the data set."""
     local_batch_size: int = 8
     """Sequences per data-parallel rank and micro-step."""
     global_batch_size: int = -1
@@ -91,7 +91,7 @@ class TrainingConfig:
     enable_cpu_offload: bool = False
     """Keep FSDP's parameters, gradients and optimizer state in host memory."""
     disable_cuda_graphs: bool = True
-    """TorchTitan 0.3.0 captures the step as a CUDA graph unless told not to; v0.2.2 did not, and pipelines cannot."""
+    """TorchTitan 0.3.0 captures the step as a CUDA graph by default; v0.2.2 did not, and pipelines cannot."""
     dtype: Literal["bfloat16", "float32"] = "float32"
     """dtype of parameters and optimizer state."""
     mixed_precision_param: Literal["bfloat16", "float32"] = "bfloat16"
@@ -179,7 +179,7 @@ class ParallelismConfig:
     context_parallel_degree: int = 1
     """Context-parallel ranks."""
     context_parallel_load_balancer: Literal["headtail", "ptrr", "none"] = "headtail"
-    """How the sequence is cut; "none" is what v0.2.2 wrote as None, which TOML cannot say."""
+    """How the sequence is cut; "none" is what v0.2.2 wrote as None, which TOML cannot express."""
     context_parallel_ptrr_mask_key: str | None = None
     """Which of several attention masks "ptrr" balances by; new in 0.3.0."""
     expert_parallel_degree: int = 1
@@ -201,20 +201,20 @@ class CheckpointConfig:
     interval: int = 500
     """Inner steps between two checkpoints."""
     load: Literal["auto", "required", "optional"] = "auto"
-    """A start goes on from the newest complete checkpoint of the island. Without one it begins anew with "optional", and with
-    "auto" if the island has never saved any."""
+    """An island resumes from its newest complete checkpoint. Without one, it starts from scratch with "optional", and with
+    "auto" if it has never saved."""
     allow_missing: list[str] = field(default_factory=list)
-    """States that a checkpoint may lack, and that then begin anew: "dataloader", "optimizer", "lr_scheduler", "outer"."""
+    """States that a checkpoint may lack, and that are then reinitialized: "dataloader", "optimizer", "lr_scheduler", "outer"."""
     slow_save_s: float = 300.0
     """Seconds after which a save that is not on the disk is reported, with the ranks that still write."""
     initial_load_path: str | None = None
     """Checkpoint to begin from when the island has none of its own."""
     initial_load_model_only: bool = True
-    """Take only the model from it."""
+    """Load only the model from the initial checkpoint."""
     initial_load_in_hf: bool = False
-    """It is in Hugging Face safetensors."""
+    """The initial checkpoint is in Hugging Face safetensors."""
     initial_load_in_hf_quantized: bool = False
-    """It is quantized as well."""
+    """The initial Hugging Face checkpoint is quantized."""
     last_save_model_only: bool = False
     """Save only the model at the last step. v0.2.2's default is true, from which a run cannot be continued."""
     last_save_in_hf: bool = False
@@ -226,8 +226,8 @@ class CheckpointConfig:
     keep_latest_k: int = 10
     """Complete checkpoints kept; 0 = all; 1 is refused because the newest may be incomplete."""
     load_step: int = -1
-    """Step to go back to, once: later starts with the same value go on from the newest. -1 = the newest. All islands need it:
-    the furthest one's state counts, and a hub's (move that away first, see its `dir`)."""
+    """Step to rewind to, once: restarts with the same value resume from the newest checkpoint. -1 = the newest. Set it on all
+    islands, because the most advanced state wins, and first move a hub's state (`syncer.dir`) away."""
     exclude_from_loading: list[str] = field(default_factory=list)
     """States not loaded, for instance "optimizer"; once, as with load_step."""
     enable_first_step_checkpoint: bool = False
@@ -283,7 +283,7 @@ class CommConfig:
     trace_buf_size: int = 20000
     """Entries of NCCL's flight recorder; 0 = off."""
     save_traces_folder: str = "comm_traces"
-    """Its folder."""
+    """Folder of the flight recorder's traces."""
     save_traces_file_prefix: str = "rank_"
     """Prefix of its files."""
     mode: Literal["default", "fake_backend", "local_tensor", "torchcomms"] = "default"

@@ -7,7 +7,7 @@ DATASETS = ("c4", "c4_test", "c4_validation")
 """Data sets of TorchTitan's own loader."""
 
 TEST_SET = "tests/assets/c4_test"
-"""Where that loader looks for the second, from the folder that it is started in; the others it downloads."""
+"""Path of "c4_test", relative to the working directory; the other data sets are downloaded."""
 
 PIPELINE_SCHEDULES = (
     "1F1B",
@@ -20,11 +20,11 @@ PIPELINE_SCHEDULES = (
     "ZBVZeroBubble",
     "DualPipeV",
 )
-"""Of torch.distributed.pipelining, which takes them in capitals or not."""
+"""Schedule names of torch.distributed.pipelining (case-insensitive)."""
 
 
 def is_dataset(name: str) -> bool:
-    """Whether TorchTitan's loader has it; it asks in small letters."""
+    """Whether TorchTitan's loader has this data set (case-insensitive)."""
     return name.lower() in DATASETS
 
 

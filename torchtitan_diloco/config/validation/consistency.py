@@ -9,7 +9,7 @@ from torchtitan_diloco.config.tokenizer import tokenizer_digest
 
 _PARAMETERS = "islands exchange the parameters of one model"
 _OF_THE_RUN = "it is the run's, not an island's"
-_OF_THE_TABLE = "the [[islands]] table itself says it"
+_OF_THE_TABLE = "the [[islands]] table itself sets it"
 _ONE_LIGHTHOUSE = "the islands of a run share one Lighthouse"
 
 AGREED: dict[str, str] = {
@@ -24,7 +24,7 @@ AGREED: dict[str, str] = {
     "data.shards": "islands share out the shards of the run",
     "debug.seed": "islands begin with the same weights",
     "transport.kind": 'islands talk to one another through it ("hub" and "spool" meet at one hub)',
-    "transport.streams": "both ends of a link deal out the bulk alike",
+    "transport.streams": "both ends of a link must split payloads identically",
     "semi_sync": "islands must agree on what is sent when and on how it is merged",
 }
 """Key or section -> why islands must agree on it; compared when an island joins."""
@@ -54,7 +54,7 @@ _NOT_BY_ISLAND: dict[str, str] = {
     "lighthouse.join_timeout_s": _ONE_LIGHTHOUSE,
     "island.id": _OF_THE_TABLE,
     "island.name": _OF_THE_TABLE,
-    "island.own_sync_every": "the [[islands]] table says it as semi_sync.sync_every",
+    "island.own_sync_every": "the [[islands]] table sets it as semi_sync.sync_every",
     "islands": _OF_THE_RUN,
     "slurm.nodes": _OF_THE_TABLE,
     "slurm.ranks": _OF_THE_TABLE,
@@ -71,7 +71,7 @@ def must_agree(key: str) -> bool:
 
 
 def must_agree_in_lockstep(key: str) -> bool:
-    """The same for a run with ``semi_sync.method = "sync"``, where more must be equal."""
+    """Whether this key must match across islands with ``semi_sync.method = "sync"``."""
     return must_agree(key) or _reason(LOCKSTEP, key) is not None
 
 
@@ -100,7 +100,7 @@ def agreement(config: RunConfig) -> dict[str, Any]:
 
 
 def lockstep_agreement(config: RunConfig) -> dict[str, Any]:
-    """What islands that average their gradients must agree on beside that: flat key -> JSON value."""
+    """Return the additional settings that must match with method "sync": flat key -> JSON value."""
     return {
         key: get(config, key) for key in sorted(keys()) if must_agree_in_lockstep(key) and not must_agree(key)
     }

@@ -1,4 +1,4 @@
-"""What is wrong with a configuration: collected while loading, reported all at once."""
+"""Collect configuration errors and report them together."""
 
 import re
 import unicodedata
@@ -13,7 +13,7 @@ DEFAULT = "default"
 
 
 def without_secrets(text: str) -> str:
-    """The text with "..." for user and password of each address in it: what is wrong with one ends up in logs."""
+    """Redact the user and password of each URL, because error messages are logged."""
     return _SECRETS.sub(lambda match: f"{match[1] or ''}...@", text)
 
 
@@ -58,7 +58,7 @@ class Problems:
         self.found.append((where == COMMAND_LINE, order, text))
 
     def add_syntax_error(self, text: str, error: Exception) -> None:
-        """What a parser of TOML says about a text, at its line."""
+        """Record a TOML syntax error with its line number."""
         at = re.search(r" \(at (?:line (\d+), column (\d+)|end of document)\)$", str(error))
         line = int(at[1]) if at and at[1] else text.count("\n") + 1 if at else None
         column = f" (column {at[2]})" if at and at[2] else ""

@@ -1,4 +1,4 @@
-"""Paths of a configuration that are not there: worth a warning when a file is judged, an error when a run starts."""
+"""Find missing paths: a warning during validation, an error at startup."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +10,7 @@ from torchtitan_diloco.errors import UserError
 
 
 def absent_paths(config: RunConfig) -> Iterator[str]:
-    """One sentence for each path that a start would not find here; remote addresses are not looked at."""
+    """Yield a message for each missing local path; URLs are not checked."""
     yield from unexpanded(config, island_paths(config))
     try:
         if not isinstance(config.model.hf_assets_path, Unexpanded):

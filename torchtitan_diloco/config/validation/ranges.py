@@ -26,7 +26,7 @@ class Range:
     holds: Callable[[Any], bool]
     wording: str
     near: tuple[str, ...] = ()
-    """Values of which one may have been meant."""
+    """Candidates for "did you mean" suggestions."""
 
 
 def _least(bound: float, *also: int) -> Range:
@@ -35,7 +35,7 @@ def _least(bound: float, *also: int) -> Range:
 
 
 def _name(setting: str) -> Range:
-    """One of the names that stand for something; empty ones never do."""
+    """Accept the registered names for ``setting``."""
     shipped = registry.SHIPPED[setting]
     words = [json.dumps(name) for name in shipped]
     if setting in registry.EXTENSIBLE:
@@ -47,7 +47,7 @@ def _name(setting: str) -> Range:
 
 
 def shards(ranges: str) -> list[int]:
-    """What ``data.sources.present`` names; nothing where it is empty or not to be read."""
+    """Parse ``data.sources.present``; return [] if it is empty or invalid."""
     try:
         return expand(ranges)
     except ValueError:
@@ -56,7 +56,7 @@ def shards(ranges: str) -> list[int]:
 
 POSITIVE = Range(lambda v: v > 0, "greater than 0")
 LONGEST_S = 2_000_000
-"""About three weeks. Beyond that, what counts milliseconds in 32 bits overflows, in gloo and in the Lighthouse."""
+"""About three weeks. Longer times overflow 32-bit millisecond counters in gloo and the Lighthouse."""
 SECONDS = Range(lambda v: 0 < v <= LONGEST_S, f"greater than 0 and at most {LONGEST_S}")
 WHOLE_SECONDS = Range(lambda v: 1 <= v <= LONGEST_S, f"from 1 to {LONGEST_S}")
 AT_LEAST_0, AT_LEAST_1 = _least(0), _least(1)
@@ -82,12 +82,12 @@ def _is_address(text: str) -> bool:
     try:
         parts = urlsplit(text)
         return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
-    except ValueError:  # a port that is none
+    except ValueError:  # invalid port
         return False
 
 
 def _names_a_user(address: str) -> bool:
-    """A password in an address would be in every log."""
+    """Whether the address has credentials, which would leak into logs."""
     return "@" in urlsplit(address).netloc
 
 
@@ -255,7 +255,7 @@ TABLE_RANGES: dict[type, dict[str, Range]] = {
     },
     IslandTable: {"id": AT_LEAST_0, "nodes": AT_LEAST_1, "ranks": AT_LEAST_1},
 }
-"""The same for the keys of the entries of arrays of tables."""
+"""Ranges for the keys of the entries of arrays of tables."""
 
 
 def broken_ranges(config: RunConfig) -> Iterator[tuple[str, str]]:
@@ -276,7 +276,7 @@ def broken_ranges(config: RunConfig) -> Iterator[tuple[str, str]]:
 
 
 def broken_range(value: Any, allowed: Range) -> Iterator[str]:
-    """What is wrong with one value, if anything."""
+    """Yield an error message if the value is out of range."""
     if value is not None and not allowed.holds(value):
         meant = nearest_choice(value, allowed.near) if allowed.near else None
         hint = f"; did you mean {json.dumps(meant)}?" if meant else ""

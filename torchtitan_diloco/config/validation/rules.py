@@ -17,7 +17,7 @@ from torchtitan_diloco.outer.registry import WIRE_SETTINGS
 __all__ = ["RANGES", "RULES", "TABLE_RANGES", "WORLD", "broken_range", "broken_ranges", "broken_relations"]
 
 MESSAGE_MBIT = 8 * 1.048576
-"""A message of ``exchange.bulk``."""
+"""Size of one message of ``exchange.gloo.data_plane``."""
 
 WORLD = "islands.ranks"
 """Stands for the number of processes of the island, in the keys of a rule; None where it is not known."""
@@ -28,11 +28,11 @@ class Rule:
     """A relation between the values of some keys."""
 
     keys: tuple[str, ...]
-    """The key to blame first."""
+    """The keys involved; errors are reported on the first."""
     holds: Callable[..., bool]
-    """Given the values of the keys, in order."""
+    """Predicate over the keys' values, in order."""
     broken: str
-    """What follows "<first key>: " where it does not hold; {0}, {1}, ... are the values."""
+    """Error message that follows "<first key>: "; {0}, {1}, ... are the values."""
 
 
 def _rule(keys: str, holds: Callable[..., bool], broken: str) -> Rule:
@@ -71,7 +71,7 @@ def _experts_fit(expert: int, *degrees: int) -> bool:
 
 
 def _codec_takes(setting: str) -> Callable[..., bool]:
-    """What a third party's codec takes is for that to say; with sync another rule refuses it."""
+    """Check that the codec accepts ``setting``. Third-party codecs check their own; another rule covers "sync"."""
     return lambda value, wire, method: (
         value is None or method_traits(method).per_step or setting in WIRE_SETTINGS.get(wire, (setting,))
     )
@@ -99,14 +99,14 @@ _MEANINGLESS_IN_LOCKSTEP: dict[str, Any] = {
     "transport.streams": None,
     "debug.dump_sends": False,
 }
-"""Key -> the one value that says what ``semi_sync.method = "sync"`` does anyway."""
+"""Key -> the only value allowed with ``semi_sync.method = "sync"``."""
 
 
 def _lockstep_rule(key: str, anyway: Any) -> Rule:
     return _rule(
         f"{key} semi_sync.method",
         lambda value, method: not method_traits(method).per_step or value == anyway,
-        '({0}) cannot be had with semi_sync.method = "sync", which averages gradients in every step; remove it',
+        '({0}) is not supported with semi_sync.method = "sync", which averages gradients in every step; remove it',
     )
 
 
@@ -142,13 +142,13 @@ RULES: tuple[Rule, ...] = (
     _rule(
         "semi_sync.fragments semi_sync.module_fqns_per_fragment",
         lambda fragments, lists: not lists or fragments in (1, len(lists)),
-        "({0}) does not go with semi_sync.module_fqns_per_fragment, whose lists are the fragments; keep one of them",
+        "({0}) is incompatible with semi_sync.module_fqns_per_fragment, whose lists are the fragments; keep one of them",
     ),
     *(
         _rule(
             f"semi_sync.codec.{setting} semi_sync.codec.wire semi_sync.method",
             _codec_takes(setting),
-            '({0}) is no setting of the codec "{1}"; remove it or choose another semi_sync.codec.wire',
+            '({0}) is not a setting of the codec "{1}"; remove it or choose another semi_sync.codec.wire',
         )
         for setting in ("block", "density")
     ),
@@ -185,7 +185,7 @@ RULES: tuple[Rule, ...] = (
     _rule(
         "walltime.end walltime.minutes",
         lambda end, minutes: not end or minutes is None,
-        '("{0}") and walltime.minutes ({1}) both say when the job ends; keep one of them',
+        '("{0}") and walltime.minutes ({1}) both set the job's end time; keep one of them',
     ),
     _rule(
         "data.shards semi_sync.num_islands data.sources",
@@ -197,7 +197,7 @@ RULES: tuple[Rule, ...] = (
             f"{section}.dataset {used} job.base",
             # A base may have a loader of its own, which is asked for with no name.
             lambda name, used, base, needed=needed: used != needed or is_dataset(name) or (base and not name),
-            '("{0}") is no data set of TorchTitan 0.3, which has ' + f"{', '.join(DATASETS)}; {remedy}",
+            '("{0}") is not a data set of TorchTitan 0.3, which has ' + f"{', '.join(DATASETS)}; {remedy}",
         )
         for section, used, needed, remedy in (
             ("training", "data.sources", [], "prepare your own as [[data.sources]]"),
@@ -269,7 +269,7 @@ RULES: tuple[Rule, ...] = (
         lambda emulate, used, *compiled: (
             not emulate or "quantize.linear.float8" not in used or not _compiled(*compiled)
         ),
-        'does not go with compile.enable and "model" in compile.components',
+        'is incompatible with compile.enable and "model" in compile.components',
     ),
     _rule(
         "training.dataloader.persistent_workers training.dataloader.num_workers",
@@ -315,7 +315,7 @@ RULES: tuple[Rule, ...] = (
     ),
     *(
         _rule(
-            # Other methods wait for islands in no collective of the model, see docs/architecture.md, Time-outs.
+            # Other methods never wait for islands inside a model collective.
             f"transport.exchange_timeout_s {inside} semi_sync.method",
             lambda exchange, collective, method: not method_traits(method).per_step or exchange < collective,
             f'({{0:g}} s) must be less than {inside} ({{1}} s) with semi_sync.method = "sync": ranks that wait for one '
@@ -331,12 +331,12 @@ RULES: tuple[Rule, ...] = (
     _rule(
         "syncer.spools syncer.workers syncer.worker_urls",
         lambda spools, count, urls: not spools or not (count or urls),
-        "cannot be had with workers, which islands have to dial; remove syncer.workers and syncer.worker_urls, or the spools",
+        "is not supported with workers, which need connections; remove syncer.workers and syncer.worker_urls, or the spools",
     ),
     _rule(
         "syncer.worker_secret syncer.worker_urls",
         lambda secret, urls: bool(secret) or not urls,
-        "must name a file where there are syncer.worker_urls, or strangers could use those; make one with "
+        "must name a file where there are syncer.worker_urls, to authenticate requests; make one with "
         "`openssl rand -hex 32` and copy it to each",
     ),
     _rule(
@@ -347,7 +347,7 @@ RULES: tuple[Rule, ...] = (
     _rule(
         "syncer.heartbeat_timeout_s lighthouse.heartbeat_interval_s transport.kind",
         lambda silence, beat, kind: not transport_traits(kind).uses_hub or beat < silence,
-        "({0} s) must be more than lighthouse.heartbeat_interval_s ({1} s), at which islands give a sign of life",
+        "({0} s) must be more than lighthouse.heartbeat_interval_s ({1} s), the interval between island heartbeats",
     ),
     _rule(
         "lighthouse.heartbeat_interval_s lighthouse.heartbeat_timeout_s",
@@ -359,8 +359,8 @@ RULES: tuple[Rule, ...] = (
         lambda silence, exchange, kind, method: (
             not transport_traits(kind).peer_to_peer or method_traits(method).standalone or silence < exchange
         ),
-        "({0:g} s) must be less than transport.exchange_timeout_s ({1:g} s): exchanges would fail, again and again, "
-        "before the island that they fail for is gone; lower it or raise the other",
+        "({0:g} s) must be less than transport.exchange_timeout_s ({1:g} s): exchanges would fail repeatedly "
+        "before the unresponsive island is evicted; lower it or raise the other",
     ),
 )
 

@@ -12,7 +12,7 @@ Broken = tuple[tuple[str, ...], str]
 
 
 def broken_tables(config: RunConfig) -> Iterator[Broken]:
-    """Each rule about an entry that does not hold."""
+    """Yield each rule violation in an array entry."""
     yield from _present_beyond_the_shards(config)
     yield from _twice("data.sources", "path", [source.path for source in config.data.sources], _place)
     yield from _twice("islands", "name", [table.name for table in config.islands])
@@ -31,7 +31,7 @@ def _present_beyond_the_shards(config: RunConfig) -> Iterator[Broken]:
 
 
 def _place(path: str) -> str:
-    """The same for all ways to write a path, through links too; of a Megatron corpus either file stands for both."""
+    """Canonicalize a path: resolve links, and map a Megatron .idx file to its .bin."""
     try:
         place = os.path.realpath(path) if path else ""
     except (OSError, ValueError):
@@ -42,7 +42,7 @@ def _place(path: str) -> str:
 def _twice(
     table: str, key: str, values: list[str], meaning: Callable[[str], str] = lambda value: value
 ) -> Iterator[Broken]:
-    """meaning: equal for values that say the same thing."""
+    """Report duplicate values, compared after normalization by ``meaning``."""
     first: dict[str, int] = {}
     for i, value in enumerate(values):
         if value and (before := first.get(meaning(value))) is not None:

@@ -39,7 +39,7 @@ _USELESS: tuple[tuple[str, tuple[str, ...], Callable[..., bool], str], ...] = (
         "semi_sync.fragment_by",
         ("semi_sync.module_fqns_per_fragment",),
         lambda by, lists: bool(lists),
-        "{0}: has no effect with semi_sync.module_fqns_per_fragment, which says what the fragments are",
+        "{0}: has no effect with semi_sync.module_fqns_per_fragment, which defines the fragments",
     ),
 )
 """(key, others, when it has no effect, the note)."""
@@ -52,7 +52,7 @@ _OF_ITS_LOADER = (
 
 
 def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
-    """One sentence each; ``origins`` as in `Resolved`."""
+    """Return the notes for a configuration; ``origins`` as in `Resolved`."""
     c = config
     found = []
     if c.activation_checkpoint.mode == "selective":
@@ -138,8 +138,8 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
         )
     if c.semi_sync.found == "any" and c.semi_sync.num_islands > 1:
         found.append(
-            'semi_sync.found = "any": an island that meets nobody within lighthouse.patience_s founds the run alone; when '
-            "islands meet that have done so apart, the history with more committed tokens goes on and the other is put aside"
+            'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone; when '
+            "such islands connect later, the history with more committed tokens is kept and the other is put aside"
         )
     if not c.checkpoint.enable:
         found.append("checkpoint.enable = false: a stopped run cannot be continued")

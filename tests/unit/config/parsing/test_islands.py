@@ -125,9 +125,7 @@ def test_an_island_of_the_run_is_what_the_command_line_picks(tmp_path: Path) -> 
 
 
 def test_a_trainer_must_say_which_island_it_is(tmp_path: Path) -> None:
-    with pytest.raises(
-        UserError, match=r"island\.id: .* say which one this is: --island\.id N \(there are 0, 1\)"
-    ):
+    with pytest.raises(UserError, match=r"island\.id: .* select one: --island\.id N \(there are 0, 1\)"):
         load(tmp_path, TWO).one_island()
     assert load(tmp_path, TWO, "--island.id", "1").one_island().config.island.id == 1
     assert load(tmp_path, "").one_island().config.island.id == 0
@@ -183,7 +181,7 @@ WRONG = {
     ),
     "an id in the file": (
         "[island]\nid = 0\n[[islands]]\nid = 0",
-        "FILE:2: island.id: with [[islands]] the command line says which island this is",
+        "FILE:2: island.id: with [[islands]] the command line selects the island",
     ),
     "a table for the array": (
         "[islands]\nid = 0",
@@ -206,7 +204,7 @@ WRONG = {
     ),
     "its steps under another name": (
         "[[islands]]\nid = 0\nisland.own_sync_every = 5",
-        "FILE:3: islands[0].island.own_sync_every: cannot differ between islands: the [[islands]] table says it as "
+        "FILE:3: islands[0].island.own_sync_every: cannot differ between islands: the [[islands]] table sets it as "
         "semi_sync.sync_every",
     ),
     "another method": (

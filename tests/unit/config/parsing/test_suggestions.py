@@ -68,8 +68,8 @@ def test_validate_refuses_all_of_them_at_once_without_torch(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("text", "blamed", "says"),
     [
-        ('wire = "int8"\ndensity = 0.1', "density", '(0.1) is no setting of the codec "int8"; remove it'),
-        ('wire = "topk"\nblock = 64', "block", '(64) is no setting of the codec "topk"; remove it'),
+        ('wire = "int8"\ndensity = 0.1', "density", '(0.1) is not a setting of the codec "int8"; remove it'),
+        ('wire = "topk"\nblock = 64', "block", '(64) is not a setting of the codec "topk"; remove it'),
     ],
 )
 def test_a_setting_that_the_codec_does_not_have_is_refused(
@@ -93,7 +93,7 @@ def test_a_number_of_fragments_beside_lists_that_say_another_is_refused(tmp_path
     text = '[semi_sync]\nfragments = 4\nmodule_fqns_per_fragment = [["a"], ["b"]]\n'
     (found,) = problems(tmp_path, text)
     assert found.startswith(
-        "FILE:2: semi_sync.fragments: (4) does not go with semi_sync.module_fqns_per_fragment"
+        "FILE:2: semi_sync.fragments: (4) is incompatible with semi_sync.module_fqns_per_fragment"
     )
     assert load_config(tmp_path / "run.toml", ["--semi_sync.fragments", "2"])
 

@@ -21,7 +21,7 @@ NO_EFFECT = {
     ),
     "two ways to cut": (
         '[semi_sync]\nfragment_by = "layer"\nmodule_fqns_per_fragment = [["layers.0"], ["layers.1"]]',
-        "semi_sync.fragment_by: has no effect with semi_sync.module_fqns_per_fragment, which says what the fragments are",
+        "semi_sync.fragment_by: has no effect with semi_sync.module_fqns_per_fragment, which defines the fragments",
     ),
 }
 
