@@ -245,8 +245,8 @@ def _retired() -> str:
 
     return (
         "## Keys that TorchTitan 0.3 cannot honour\n\nAn error with the remedy, unless the value matches current "
-        "behaviour or nothing uses it: a `[quantize]` table whose name is not in `model.converters`, the overlap of a pipeline "
-        "that is not there.\n\n" + _table("Key", "Accepted", "Otherwise", rows=rows())
+        "behaviour or nothing uses it: a `[quantize]` table whose name is not in `model.converters`, the overlap of a "
+        "pipeline that is not there.\n\n" + _table("Key", "Accepted", "Otherwise", rows=rows())
     )
 
 

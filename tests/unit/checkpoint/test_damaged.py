@@ -1,4 +1,4 @@
-"""FR-04: the newest checkpoint that is complete counts; whatever else lies there is named, left alone and never loaded."""
+"""The newest intact checkpoint is loaded; damaged ones are reported and left in place."""
 
 import shutil
 from collections.abc import Callable
@@ -79,7 +79,7 @@ def test_the_newest_complete_one_is_taken_and_the_bad_one_named_and_kept(
     assert sorted(path.name for path in (saved / "step-12").iterdir()) == left
 
 
-def test_nobody_begins_anew_in_silence(saved: Path) -> None:
+def test_training_never_silently_starts_from_scratch(saved: Path) -> None:
     for step in (4, 8, 12):
         truncate(saved / f"step-{step}" / "__0_0.distcp")
     with pytest.raises(
@@ -89,7 +89,7 @@ def test_nobody_begins_anew_in_silence(saved: Path) -> None:
     assert "step-8 (" in str(caught.value) and "step-4 (" in str(caught.value)
 
 
-def test_an_island_that_was_killed_in_its_first_save_begins_anew_and_says_so(
+def test_an_island_that_was_killed_in_its_first_save_starts_from_scratch_and_reports_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / f"{UNFINISHED}step-4").mkdir()
@@ -99,7 +99,7 @@ def test_an_island_that_was_killed_in_its_first_save_begins_anew_and_says_so(
         chosen(tmp_path, required=True)
 
 
-def test_a_kill_between_the_seal_and_the_name_loses_nothing(saved: Path) -> None:
+def test_a_kill_between_commit_and_rename_loses_nothing(saved: Path) -> None:
     (saved / "step-12").rename(saved / f"{UNFINISHED}step-12")
     (saved / "step-8").rename(saved / "deleted-step-8")
     choice = chosen(saved)
@@ -107,7 +107,7 @@ def test_a_kill_between_the_seal_and_the_name_loses_nothing(saved: Path) -> None
     assert sorted(path.name for path in saved.iterdir()) == ["step-12", "step-4"]
 
 
-def test_the_trainer_goes_on_from_there(island: Path, tmp_path: Path) -> None:
+def test_the_trainer_resumes_from_there(island: Path, tmp_path: Path) -> None:
     folder = Path(shutil.copytree(island, tmp_path / "island"))
     truncate(folder / "checkpoint" / "step-12" / "__0_0.distcp")
     train(folder, 12)
@@ -117,7 +117,7 @@ def test_the_trainer_goes_on_from_there(island: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("file", ["anchor.0.safetensors", "outer.json"])
-def test_an_outer_part_by_itself_says_what_is_damaged(tmp_path: Path, file: str) -> None:
+def test_an_outer_part_by_itself_reports_what_is_damaged(tmp_path: Path, file: str) -> None:
     write_outer(tmp_path, {"outer": {}}, {"anchor.0": torch.ones(64)})
     truncate(tmp_path / file)
     with pytest.raises(
@@ -126,7 +126,7 @@ def test_an_outer_part_by_itself_says_what_is_damaged(tmp_path: Path, file: str)
         read_outer(tmp_path)
 
 
-def test_an_island_whose_checkpoints_are_gone_does_not_begin_anew_by_itself(
+def test_an_island_whose_checkpoints_are_gone_does_not_start_from_scratch_by_itself(
     island: Path, tmp_path: Path
 ) -> None:
     """A purge of the scratch file system, or one that is not mounted, would cost weeks."""

@@ -1,4 +1,4 @@
-"""FR-26 alone, with the real trainer: a NaN in the weights ends up in no checkpoint, and the island gets over it."""
+"""With the real trainer, NaN weights never reach a checkpoint, and a single island recovers."""
 
 import math
 from pathlib import Path

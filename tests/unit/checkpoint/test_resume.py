@@ -1,4 +1,4 @@
-"""An island that was stopped goes on as if it had not been: outer loop, data, curves; and what it was asked to load, once."""
+"""Resuming restores the outer loop, data position and metrics; load options apply once."""
 
 import shutil
 from pathlib import Path
@@ -34,7 +34,7 @@ def stopped(straight: tuple[Path, dict[str, Any]], tmp_path: Path) -> Path:
     return folder
 
 
-def test_the_outer_loop_goes_on_in_the_middle_of_its_window(
+def test_the_outer_loop_resumes_in_the_middle_of_its_window(
     straight: tuple[Path, dict[str, Any]], stopped: Path
 ) -> None:
     assert SAVED_AT % EVERY
@@ -62,7 +62,7 @@ def test_one_value_for_every_step_in_tensorboard_after_going_on_from_an_older_on
 
 
 @pytest.mark.parametrize("to", [8, 4])
-def test_an_island_that_went_back_to_another_s_state_goes_on_from_there_and_not_from_a_later_step_of_its_own(
+def test_an_island_that_went_back_to_another_s_state_resumes_from_there_and_not_from_a_later_step_of_its_own(
     to: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It had saved steps 4 and 8 before it took, at step 9, the state of one that was at step ``to``."""
@@ -102,7 +102,7 @@ def test_an_island_that_jumps_over_a_step_at_which_it_would_have_saved_saves_whe
     assert [event["step"] for event in events(tmp_path, "checkpoint")] == [4, 14, 15, 16, 17]
 
 
-def test_after_a_kill_the_data_goes_on_where_the_weights_are(
+def test_after_a_kill_the_data_resumes_where_the_weights_are(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read: list[int] = []
@@ -208,7 +208,7 @@ def test_what_is_not_to_be_loaded_is_left_out_once(tmp_path: Path) -> None:
     assert loaded == [{"lr_scheduler"}, everything, {"lr_scheduler"}, everything]
 
 
-def test_a_checkpoint_of_another_model_is_told_from_a_damaged_one(stopped: Path) -> None:
+def test_a_checkpoint_of_another_model_is_distinguished_from_a_damaged_one(stopped: Path) -> None:
     with pytest.raises(UserError, match=r"step-6 does not fit this model, optimizer and data \(rank 0: "):
         train(stopped, STEPS, layers=2)
     assert events(stopped, "error") == []

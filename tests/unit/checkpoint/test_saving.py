@@ -1,4 +1,4 @@
-"""What a save leaves behind, whatever befalls it: durable before it is told, shared where nothing changed, and bounded."""
+"""Saves are durable before they are reported, share unchanged files and bound their disk use."""
 
 import os
 import re
@@ -72,7 +72,7 @@ def test_a_full_disk_costs_the_checkpoints_it_refuses_and_nothing_else(
         ]
 
 
-def test_so_does_a_read_only_one_which_is_told_each_time(
+def test_so_does_a_read_only_one_which_is_reported_each_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with small_disk(tmp_path / "checkpoint", 16 << 20) as folder:
@@ -112,7 +112,7 @@ def stop() -> None:
     [(20, {}, [4, 8, 16, 20]), (12, {}, [4, 8, 12]), (20, {10: stop}, [4, 8, 10])],
     ids=["the next one", "the last one", "that of a stop"],
 )
-def test_a_disk_that_has_no_room_for_one_more_gives_up_its_oldest(
+def test_a_disk_that_has_no_space_for_one_more_gives_up_its_oldest(
     steps: int, do: dict[int, Any], saved: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with small_disk(tmp_path / "checkpoint", 16 << 20) as folder:
@@ -122,12 +122,10 @@ def test_a_disk_that_has_no_room_for_one_more_gives_up_its_oldest(
         assert [one.seal.step for one in checkpoints(folder) if one.seal] == saved[:-2:-1]
         refused, given_up = (event["message"] for event in events(tmp_path, "error"))
         assert "the disk is full" in refused
-        assert (
-            "is deleted to free space for the next one, and 1 kept from now on; free some space" in given_up
-        )
+        assert "is deleted to fit the next one, and 1 kept from now on; free some space" in given_up
 
 
-def test_a_stop_that_saves_nothing_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stop_that_saves_nothing_reports_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with small_disk(tmp_path / "checkpoint", 16 << 20) as folder:
         at_steps(monkeypatch, {5: lambda: fill(folder / "ballast"), 6: stop})
         train(tmp_path, 8)
@@ -154,7 +152,7 @@ def test_a_full_run_folder_costs_no_checkpoint_elsewhere(
         )
 
 
-def test_room_is_looked_for_at_the_start(tmp_path: Path) -> None:
+def test_disk_space_is_checked_at_startup(tmp_path: Path) -> None:
     assert space_shortage(tmp_path, 10**9, keep=3, free=4 * 10**9) == ""
     assert space_shortage(tmp_path, 10**9, keep=3, free=4 * 10**9 - 1) == (
         "checkpoint.folder: 4 checkpoints of about 1 GB (checkpoint.keep_latest_k = 3, and one that is written) take 4 GB, "
@@ -171,7 +169,7 @@ def test_room_is_looked_for_at_the_start(tmp_path: Path) -> None:
 # ---- in the background -----------------------------------------------------------------------------------------------
 
 
-def test_an_async_save_is_durable_when_it_is_told_and_a_slow_one_is_reported_with_its_rank(
+def test_an_async_save_is_durable_when_it_is_reported_and_a_slow_one_is_reported_with_its_rank(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     reported, seen = threading.Event(), []
@@ -276,7 +274,7 @@ def test_pruning_goes_by_what_is_complete_and_names_what_was_not(
     assert [one.path.name for one in checkpoints(tmp_path)] == ["step-15", "step-20"]
 
 
-def test_pruning_keeps_the_last_from_which_one_can_go_on(tmp_path: Path) -> None:
+def test_pruning_keeps_the_last_from_which_one_can_resume(tmp_path: Path) -> None:
     deleted: list[str] = []
     save = saver(tmp_path, 2, deleted)
     save(10)

@@ -1,4 +1,4 @@
-"""What a save in the background writes is the state as it was, however training goes on."""
+"""An asynchronous save writes a snapshot that later training does not change."""
 
 import torch
 from torch.distributed.device_mesh import init_device_mesh

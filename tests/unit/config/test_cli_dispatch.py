@@ -1,4 +1,4 @@
-"""The command line: what runs, what is printed, and how it ends."""
+"""Command dispatch, output and exit codes."""
 
 import sys
 import types
@@ -139,6 +139,6 @@ def test_validate_refuses_a_spool_without_its_folder(
     assert cli.dispatch(["validate", str(file), "--transport.dir", "/spool"]) == 0
 
 
-def test_validate_without_a_file_says_how_to_use_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_validate_without_a_file_prints_usage(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.dispatch(["validate", "--training.steps", "3"]) == 2
     assert "usage: torchtitan-diloco validate FILE..." in capsys.readouterr().err

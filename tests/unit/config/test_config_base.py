@@ -27,7 +27,7 @@ REPLACED = {"dataloader", "checkpoint", "metrics", "dump_folder"}
 """What a run of ours has of its own: loader, checkpointer, metrics, and the island's folder."""
 
 
-def test_the_table_is_what_the_installed_torchtitan_says() -> None:
+def test_the_table_matches_the_installed_torchtitan() -> None:
     """If this fails: python -m torchtitan_diloco.titan.generate_catalog"""
     assert json.loads(catalog.TABLE.read_text()) == json.loads(json.dumps(make_table()))
 
@@ -100,7 +100,7 @@ def test_every_text_model_has_bases() -> None:
         assert described(base_config("llama3.llama3_8b")) != described(base_config("llama3.llama3_8b_mxfp8"))
 
 
-def test_the_file_and_the_command_line_win_over_the_base_and_origins_say_so(tmp_path: Path) -> None:
+def test_the_file_and_the_command_line_win_over_the_base_and_origins_show_it(tmp_path: Path) -> None:
     resolved = loaded(
         tmp_path, "llama3.llama3_8b", "[training]\nsteps = 7\n", "--training.local_batch_size", "3"
     )
@@ -134,7 +134,7 @@ def test_an_unknown_base_lists_what_exists(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("assets")
-def test_another_flavor_takes_the_rest_of_the_base_and_says_so(tmp_path: Path) -> None:
+def test_another_flavor_takes_the_rest_of_the_base_and_reports_it(tmp_path: Path) -> None:
     resolved = loaded(tmp_path, "llama3.llama3_8b", '[model]\nflavor = "1B"\n')
     assert [n for n in resolved.notes if "is of another model (see model.flavor)" in n]
     c = trainer_config(Trainer.Config, resolved.config)

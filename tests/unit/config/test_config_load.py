@@ -1,4 +1,4 @@
-"""What a valid configuration loads to and where its values come from."""
+"""Loaded values and their origins."""
 
 import dataclasses
 from pathlib import Path
@@ -257,7 +257,7 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
         ),
     ],
 )
-def test_notes_say_what_one_might_not_expect(tmp_path: Path, text: str, expected: str) -> None:
+def test_notes_report_what_one_might_not_expect(tmp_path: Path, text: str, expected: str) -> None:
     assert [n for n in load(tmp_path, text).notes if expected in n]
 
 

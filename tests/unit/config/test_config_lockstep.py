@@ -1,4 +1,4 @@
-"""What the configuration says of ``semi_sync.method = "sync"``: settings without a meaning, islands that are not alike."""
+"""Validation of ``semi_sync.method = "sync"``: unsupported settings and mismatched islands."""
 
 from pathlib import Path
 
@@ -36,14 +36,14 @@ def test_a_setting_without_a_meaning_is_refused_by_name(key: str) -> None:
     )
 
 
-def test_the_refusal_says_where_the_setting_is_written(tmp_path: Path) -> None:
+def test_the_error_reports_where_the_setting_is_written(tmp_path: Path) -> None:
     assert problems(tmp_path, '[semi_sync]\nmethod = "sync"\noverlap = 2\n') == [
         'FILE:3: semi_sync.overlap: (2) is not supported with semi_sync.method = "sync", which averages gradients in every '
         "step; remove it"
     ]
 
 
-def test_a_silence_that_outlasts_an_exchange_is_refused_and_the_time_outs_are_told(
+def test_a_silence_that_outlasts_an_exchange_is_refused_and_the_time_outs_are_reported(
     tmp_path: Path,
 ) -> None:
     (found,) = problems(tmp_path, "[lighthouse]\nheartbeat_timeout_s = 90\n[semi_sync]\nnum_islands = 2\n")
@@ -82,7 +82,7 @@ def test_a_time_out_of_the_exchange_that_is_not_below_those_inside_the_island_is
     assert load_config(file, ["--semi_sync.method", "diloco", "--transport.exchange_timeout_s", "1800"])
 
 
-def test_the_quickstart_trains_with_it_and_says_what_is_not_used() -> None:
+def test_the_quickstart_trains_with_it_and_reports_what_is_not_used() -> None:
     resolved = load_config(QUICKSTART, ["--semi_sync.method", "sync", "--semi_sync.num_islands", "2"])
     assert any("[semi_sync.outer] is not used" in note for note in resolved.notes)
 
@@ -132,7 +132,7 @@ def test_run_refuses_islands_of_different_size() -> None:
         run.main(argv)
 
 
-def test_what_has_no_effect_with_sync_is_said(tmp_path: Path) -> None:
+def test_what_has_no_effect_with_sync_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "run.toml"
     file.write_text(
         '[semi_sync]\nmethod = "sync"\nnum_islands = 2\n[semi_sync.merge]\nweight = "steps"\n'

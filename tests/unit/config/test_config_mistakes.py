@@ -394,7 +394,9 @@ COMMAND_LINE = {
 
 
 @pytest.mark.parametrize(("argv", "expected"), COMMAND_LINE.values(), ids=COMMAND_LINE.keys())
-def test_mistakes_on_the_command_line_say_so(tmp_path: Path, argv: list[str], expected: str) -> None:
+def test_mistakes_on_the_command_line_name_their_origin(
+    tmp_path: Path, argv: list[str], expected: str
+) -> None:
     found = problems(tmp_path, "[[data.sources]]\npath = 'z'\n", *argv)
     assert len(found) == 1
     assert found[0].startswith(f"command line: {expected}")

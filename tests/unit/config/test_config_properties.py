@@ -1,4 +1,4 @@
-"""For any input: written and loaded is the same, and what is not loaded is refused."""
+"""Property tests: configurations round-trip, and invalid input is rejected."""
 
 from pathlib import Path
 from typing import Any

@@ -1,4 +1,4 @@
-"""The reference page is what the schema says."""
+"""The reference page matches the schema."""
 
 from pathlib import Path
 

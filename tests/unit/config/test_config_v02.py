@@ -71,7 +71,7 @@ def test_there_are_files_of_every_kind() -> None:
 
 
 @pytest.mark.parametrize("file", FILES, ids=IDS)
-def test_a_configuration_of_v02_loads_or_is_refused_as_it_says(file: Path) -> None:
+def test_a_configuration_of_v02_loads_or_is_refused_as_annotated(file: Path) -> None:
     resolved, problems = attempt(file)
     if resolved is None:
         found = [re.sub(rf"^{re.escape(str(file))}(?::(\d+))?: (.*?): ", r"\2 at \1: ", p) for p in problems]

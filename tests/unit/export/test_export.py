@@ -1,4 +1,4 @@
-"""What `export` writes is what all islands held, bit by bit, for TorchTitan's own trainer and by Hugging Face's names."""
+"""`export` writes the exact global parameters in TorchTitan and Hugging Face formats."""
 
 import errno
 import json
@@ -314,7 +314,7 @@ def damage(run: Path) -> None:
         ),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_said_in_a_sentence_and_nothing_is_left(
+def test_what_is_wrong_is_reported_in_a_sentence_and_nothing_is_left(
     options: list[str], change: Any, says: str, small: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:  # fmt: skip
     run = Run(tmp_path / "run", {}, "llama3")

@@ -1,4 +1,4 @@
-"""What faults have cost, from traces whose right figures are worked out by hand."""
+"""Goodput matches hand-computed values."""
 
 from typing import Any
 
@@ -138,7 +138,7 @@ def test_an_island_that_has_not_come_back_is_missed_to_the_end() -> None:
     assert found.downtime_s == {"kill": 5.0}
 
 
-def test_the_pause_of_an_unharmed_island_is_told_and_a_harmed_ones_is_not() -> None:
+def test_the_pause_of_an_unharmed_island_is_reported_and_a_harmed_ones_is_not() -> None:
     events = {
         0: trace([*seconds(101, 104), 107.5, *seconds(108, 110)]),
         1: trace([*seconds(101, 103), *seconds(109, 110)]),

@@ -1,4 +1,4 @@
-"""FR-66: what an island is doing can be seen without a debugger."""
+"""Thread stacks can be dumped without a debugger."""
 
 import os
 import threading
@@ -42,7 +42,7 @@ def test_touching_dump_writes_the_stacks_of_all_threads_of_each_rank(tmp_path: P
         said = (tmp_path / "logs" / f"stacks-rank-{number}.txt").read_text()
         waiting, training = said.partition("thread bulk:")[2], said.partition("thread MainThread:")[2]
         assert "waits_for_a_peer" in waiting.partition("thread ")[0]
-        assert "test_fr_66_touching_dump" in training.partition("thread ")[0]
+        assert "test_touching_dump" in training.partition("thread ")[0]
         assert f"process {os.getpid()}" in said
     touch(tmp_path, 900)  # by another machine, whose clock is behind
     assert ranks[0].look()

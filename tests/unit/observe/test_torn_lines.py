@@ -1,4 +1,4 @@
-"""A line that a full disk or a kill has cut off costs no other: whoever appends to the file next ends it first."""
+"""A truncated line does not corrupt the next one: the next writer terminates it first."""
 
 import errno
 import json

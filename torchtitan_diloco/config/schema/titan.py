@@ -204,7 +204,7 @@ class CheckpointConfig:
     """An island resumes from its newest complete checkpoint. Without one, it starts from scratch with "optional", and with
     "auto" if it has never saved."""
     allow_missing: list[str] = field(default_factory=list)
-    """States that a checkpoint may lack, and that are then reinitialized: "dataloader", "optimizer", "lr_scheduler", "outer"."""
+    """States that a checkpoint may lack, which are reinitialized: "dataloader", "optimizer", "lr_scheduler", "outer"."""
     slow_save_s: float = 300.0
     """Seconds after which a save that is not on the disk is reported, with the ranks that still write."""
     initial_load_path: str | None = None

@@ -185,7 +185,7 @@ RULES: tuple[Rule, ...] = (
     _rule(
         "walltime.end walltime.minutes",
         lambda end, minutes: not end or minutes is None,
-        '("{0}") and walltime.minutes ({1}) both set the job's end time; keep one of them',
+        '("{0}") and walltime.minutes ({1}) both set the end of the job; keep one of them',
     ),
     _rule(
         "data.shards semi_sync.num_islands data.sources",

@@ -1,4 +1,4 @@
-"""[[islands]] tables: each island has settings of its own, what must agree cannot differ, and everything says where from."""
+"""[[islands]] tables: per-island settings, shared settings and value origins."""
 
 from pathlib import Path
 from typing import Any
@@ -96,7 +96,7 @@ def test_the_command_line_picks_an_island_and_its_settings_win_over_the_file(tmp
     )
 
 
-def test_the_command_line_wins_over_the_island_and_says_so(tmp_path: Path) -> None:
+def test_the_command_line_wins_over_the_island_and_reports_it(tmp_path: Path) -> None:
     argv = ["--training.local_batch_size", "16"]
     resolved = load(tmp_path, TWO, "--island.id", "0", *argv)
     assert resolved.config.training.local_batch_size == 16
@@ -124,7 +124,7 @@ def test_an_island_of_the_run_is_what_the_command_line_picks(tmp_path: Path) -> 
         assert for_island(run, number) == load(tmp_path, TWO, "--island.id", str(number)).config
 
 
-def test_a_trainer_must_say_which_island_it_is(tmp_path: Path) -> None:
+def test_a_trainer_must_specify_which_island_it_is(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"island\.id: .* select one: --island\.id N \(there are 0, 1\)"):
         load(tmp_path, TWO).one_island()
     assert load(tmp_path, TWO, "--island.id", "1").one_island().config.island.id == 1

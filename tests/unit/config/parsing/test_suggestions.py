@@ -1,4 +1,4 @@
-"""Names that settings choose from: the same as in the registries, told without them, and open to third parties."""
+"""Valid names match the registries, are known without importing them, and include third-party names."""
 
 import subprocess
 import sys
@@ -89,7 +89,7 @@ def test_a_module_in_two_fragments_is_refused(tmp_path: Path) -> None:
     )
 
 
-def test_a_number_of_fragments_beside_lists_that_say_another_is_refused(tmp_path: Path) -> None:
+def test_a_number_of_fragments_beside_lists_that_imply_another_is_refused(tmp_path: Path) -> None:
     text = '[semi_sync]\nfragments = 4\nmodule_fqns_per_fragment = [["a"], ["b"]]\n'
     (found,) = problems(tmp_path, text)
     assert found.startswith(

@@ -1,4 +1,4 @@
-"""Settings without an effect are remarked upon; the others are not."""
+"""Only settings without an effect produce warnings."""
 
 from pathlib import Path
 
@@ -48,7 +48,7 @@ def test_the_same_settings_with_an_effect_are_not(tmp_path: Path) -> None:
 
 
 def test_parameters_in_bfloat16_are_remarked_upon(tmp_path: Path) -> None:
-    """FR-31: small inner steps round away before any exchange sees them."""
+    """Small inner steps round away before any exchange sees them."""
     file = tmp_path / "run.toml"
     file.write_text('[training]\ndtype = "bfloat16"')
     assert any(

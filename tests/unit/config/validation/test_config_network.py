@@ -7,7 +7,7 @@ import pytest
 from tests.helpers.mistakes import problems
 
 MISTAKES = {
-    "NCCL's lists of interfaces (FR-11)": (
+    "NCCL's lists of interfaces": (
         '[island]\nadvertise = "^lo,docker0"',
         "FILE:2: island.advertise: must be one interface or one address",
     ),

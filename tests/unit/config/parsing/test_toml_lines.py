@@ -1,4 +1,4 @@
-"""Keys are found on the line where they stand."""
+"""TOML keys map to the correct line numbers."""
 
 from typing import Any
 

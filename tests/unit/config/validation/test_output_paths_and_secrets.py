@@ -1,4 +1,4 @@
-"""Where things are written, and to whom they are told: no two islands to one path, no password into a message."""
+"""Islands never share an output path, and messages never contain passwords."""
 
 from pathlib import Path
 
@@ -79,7 +79,7 @@ def test_a_password_in_an_address_is_refused_without_saying_it(tmp_path: Path, t
         )
 
 
-def test_a_password_on_the_command_line_is_not_said_either(tmp_path: Path) -> None:
+def test_a_password_on_the_command_line_is_not_printed_either(tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
         load_config(write(tmp_path, ""), ["--transport.urls", "https://me:hunter2@hub.example.org"])
     assert str(caught.value).startswith("command line: transport.urls: must be addresses such as")
