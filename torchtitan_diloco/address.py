@@ -1,4 +1,4 @@
-"""The address that an island tells its peers to dial: never a guess from the host's name, never one they cannot reach."""
+"""Choose an address that peers can reach, without guessing from the host name."""
 
 import ipaddress
 import logging
@@ -15,10 +15,11 @@ logger = logging.getLogger(__name__)
 
 
 def advertised(setting: str, lighthouse: str) -> str:
-    """What ``island.advertise`` means on this machine: an address as it is, the address of an interface, or, where it is
-    empty, the one from which the Lighthouse is reached.
+    """Resolve ``island.advertise`` to an address.
 
-    Raises UserError where the setting is none of these, or a loopback address though the Lighthouse is on another machine.
+    The setting is an address, an interface name, or empty for the local address that routes to the Lighthouse.
+
+    Raises UserError if it is none of these, or is a loopback address while the Lighthouse is remote.
     """
     if not setting:
         return route_to(lighthouse)
@@ -34,7 +35,7 @@ def advertised(setting: str, lighthouse: str) -> str:
         known = ", ".join(sorted(interfaces))
         raise UserError(
             f"island.advertise = {setting}: neither an interface of this machine ({known}) nor a name that resolves here "
-            f"({error}); give an address that peers can dial"
+            f"({error}); give an address that peers can connect to"
         ) from error
     if all(_is_loopback(address) for address in addresses):
         _require_one_host(f"island.advertise = {setting}", lighthouse)
@@ -42,12 +43,12 @@ def advertised(setting: str, lighthouse: str) -> str:
 
 
 def _address_of(name: str, found: Iterable[Any]) -> str:
-    """IPv4 before IPv6, and no link-local address, which means nothing on another machine."""
+    """Return an interface's address, preferring IPv4 and excluding link-local addresses."""
     for family in (socket.AF_INET, socket.AF_INET6):
         for entry in found:
             if entry.family == family and not ipaddress.ip_address(entry.address.split("%")[0]).is_link_local:
                 return str(entry.address)
-    raise UserError(f"island.advertise = {name}: this interface has no address that peers could dial")
+    raise UserError(f"island.advertise = {name}: this interface has no address that peers can connect to")
 
 
 def _require_one_host(setting: str, lighthouse: str) -> None:
@@ -58,7 +59,7 @@ def _require_one_host(setting: str, lighthouse: str) -> None:
         local = False
     if not local:
         raise UserError(
-            f"{setting}: peers on other machines would dial themselves, and the Lighthouse ({lighthouse}) is on another one; "
+            f"{setting}: peers on other machines would connect to themselves, and the Lighthouse ({lighthouse}) is remote; "
             "give the address or the interface by which they reach this machine"
         )
 
@@ -81,9 +82,9 @@ def route_to(address: str) -> str:
 
 
 def interface_towards(host: str) -> str:
-    """The interface that holds the local address from which ``host`` is reached; "" where there is none."""
+    """Return the name of the interface that routes to ``host``, or "" if there is none."""
     try:
-        local = _local_towards(host, 9)  # a port is asked for, and none is used
+        local = _local_towards(host, 9)  # any port works: no packet is sent
     except OSError:
         return ""
     held = ((name, entry.address) for name, found in psutil.net_if_addrs().items() for entry in found)
@@ -91,7 +92,7 @@ def interface_towards(host: str) -> str:
 
 
 def _local_towards(host: str, port: int) -> str:
-    """Raises OSError."""
+    """Return the local address that routes to the host. Raises OSError."""
     family, kind, proto, _, where = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind, proto) as probe:
         probe.connect(where)

@@ -30,7 +30,7 @@ class FlaggedConfig(DiLoCoTrainer.Config):
         if isinstance(self.dataloader, CorpusDataLoader.Config):
             self.dataloader.island_id = self.island.id
             self.dataloader.num_islands = self.semi_sync.num_islands
-        # Upstream is not followed by the type checker, which then takes its fields for new ones.
+        # The type checker does not follow TorchTitan imports and would treat inherited fields as new.
         folder = Path(getattr(self, "dump_folder"))  # noqa: B009
         if re.fullmatch(r"island-\d+", folder.name):
             setattr(self, "dump_folder", str(folder.parent / f"island-{self.island.id}"))  # noqa: B010
@@ -38,7 +38,7 @@ class FlaggedConfig(DiLoCoTrainer.Config):
 
 
 def _setting(config: Any, key: str, otherwise: Any) -> Any:
-    """What ``config`` says under the dotted ``key`` of the TOML; ``otherwise`` where no flag can have changed it."""
+    """Return the value of the dotted TOML ``key`` in ``config``, or ``otherwise`` if no flag can change it."""
     value = config
     for word in key.replace("data.", "dataloader.").split("."):
         if not hasattr(value, word):

@@ -1,4 +1,4 @@
-"""From a checked TOML to the trainer's configuration."""
+"""Build the trainer's configuration from a validated TOML."""
 
 from dataclasses import fields
 from typing import Any
@@ -9,10 +9,10 @@ from torchtitan_diloco.titan import cpu
 
 
 def trainer_config(resolved: Resolved) -> Any:
-    """The ``DiLoCoTrainer.Config`` of this island. Imports TorchTitan (seconds).
+    """Return the island's ``DiLoCoTrainer.Config``. Imports TorchTitan, which takes seconds.
 
-    Raises UserError for what only a start can tell: missing data or tokenizer, an unknown model, a setting that this
-    device cannot honour.
+    Raises UserError for problems only detectable at startup: missing data or tokenizer, an unknown model, or a setting that
+    the device does not support.
     """
     require_allocated_gpus()
     cpu.install()

@@ -1,4 +1,4 @@
-"""Files that are there whole or not at all, whatever happens to the process or the machine."""
+"""Atomic and durable file writes that survive process and machine crashes."""
 
 import logging
 import os
@@ -12,7 +12,7 @@ logger = logging.getLogger(__name__)
 
 
 def sync(path: Path) -> None:
-    """What was written to a file, or the names in a folder, is on the disk when this returns. Raises OSError."""
+    """Flush a file's contents or a folder's entries to disk. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -21,20 +21,20 @@ def sync(path: Path) -> None:
 
 
 class Lines:
-    """A file of lines, open to append to it, in any thread. Nobody reads half a line, unless a kill hits its very write.
+    """Thread-safe, append-only file of lines. Only a kill during a write can leave a partial line.
 
-    What a full disk refuses is kept, and written before the next line: it costs neither the line nor the process.
+    If the disk is full, lines are buffered and written before the next line.
     """
 
     def __init__(self, path: Path) -> None:
-        """A last line that was cut off is ended first, or the next one would be lost with it. Raises OSError."""
+        """Open the file and terminate a truncated last line, which would corrupt the next one. Raises OSError."""
         self._path, self._lock, self._refused = path, Lock(), False
         self._kept = b"\n" if is_torn(path) else b""
-        self._file: FileIO | None = open(path, "ab", buffering=0)  # noqa: SIM115 - open as long as this is
+        self._file: FileIO | None = open(path, "ab", buffering=0)  # noqa: SIM115 - closed by close()
         self.write("")
 
     def write(self, text: str) -> None:
-        """text: whole lines."""
+        """Append ``text``, which must consist of complete lines."""
         with self._lock:
             self._kept += text.encode()
             try:
@@ -44,12 +44,12 @@ class Lines:
             except OSError as error:
                 if not self._refused:
                     logger.warning(
-                        "%s cannot be written (%s); its lines wait in memory", self._path, error.strerror
+                        "%s cannot be written (%s); buffering its lines in memory", self._path, error.strerror
                     )
                 self._refused = True
 
     def close(self) -> None:
-        """Idempotent."""
+        """Close the file. Idempotent."""
         self.write("")
         with self._lock:
             if self._file is not None:
@@ -77,10 +77,11 @@ def is_torn(path: Path) -> bool:
 
 
 def write_whole(path: Path, pieces: Iterable[bytes | memoryview]) -> None:
-    """Replace a file, and have it on the disk. Raises OSError; the old one stays then, unless only the new one's name could
-    not be flushed.
+    """Replace a file atomically and flush it to disk.
+
+    Raises OSError. The old file is then intact, unless only the flush of the folder failed.
     """
-    # Several may write it at once: threads, or processes of two machines that have the same pid.
+    # Use a random name: concurrent writers may be threads, or have the same pid on different machines.
     unfinished = path.with_name(f".{path.name}.{token_hex(8)}")
     try:
         with open(unfinished, "wb") as file:

@@ -1,4 +1,4 @@
-"""The two ways a command ends that are not success and not a defect, and what lies behind an error."""
+"""Exceptions for user errors and resumable stops, and helpers that inspect an error's causes."""
 
 import errno
 import re
@@ -6,8 +6,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 FAILED_WRITE = re.compile(r"PytorchStreamWriter failed writing|file write failed|unexpected pos \d+ vs \d+")
-"""How torch's writer of zip files says that a write failed, without the reason (2.14.1). The last is said when it is closed
-after a refused write, whose own error is lost where ranks tell each other."""
+"""Messages of torch 2.14.1's zip writer for a failed write, which omit the cause.
+
+The last one is raised on close after a failed write, whose original error is lost when ranks exchange exceptions.
+"""
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 FULL = (*NO_ROOM, errno.EFBIG)
 
@@ -19,11 +21,11 @@ class UserError(Exception):
 
 
 class Unanswered(UserError):
-    """What the run needs does not answer: its address is wrong, or the next start of the island will find it there."""
+    """A required service does not respond: its address is wrong, or it is temporarily down."""
 
 
 class Absent(UserError):
-    """A file or folder is not there: its path is wrong, or its file system is not mounted, and another start may find it."""
+    """A file or folder is missing: its path is wrong, or its file system is temporarily unmounted."""
 
 
 class Resumable(Exception):
@@ -31,7 +33,7 @@ class Resumable(Exception):
 
 
 def unwritable(path: Path, error: OSError, setting: str = "job.dump_folder") -> UserError:
-    """The one sentence for a folder of a run, an island or a hub that cannot be written."""
+    """Build the error for an unwritable run, island or hub folder."""
     if error.errno in FULL:
         why, remedy = "the disk is full", f"free some space or set {setting} to a writable folder"
     else:
@@ -43,7 +45,7 @@ def unwritable(path: Path, error: OSError, setting: str = "job.dump_folder") -> 
 
 
 def refused_by_disk(error: BaseException) -> OSError | None:
-    """The refusal of a file system that lies behind an error, if one does."""
+    """Return the file system error among the causes of an error, if any."""
     for cause in causes(error):
         if isinstance(cause, OSError) and not isinstance(cause, ConnectionError | TimeoutError):
             return cause
@@ -53,12 +55,12 @@ def refused_by_disk(error: BaseException) -> OSError | None:
 
 
 def may_pass(error: BaseException) -> bool:
-    """Whether a file, a file system or a network lies behind it, which another start may find in order."""
+    """Return whether the error comes from a file system or network, so that a restart may succeed."""
     return any(isinstance(cause, Absent | OSError) for cause in causes(error))
 
 
 def causes(error: BaseException) -> Iterator[BaseException]:
-    """The error, what it came from, and what happened on the ranks where it stands for several (``CheckpointException``)."""
+    """Iterate over the error, its causes and the per-rank errors of a ``CheckpointException``."""
     seen: set[int] = set()
     ahead: list[BaseException] = [error]
     while ahead:

@@ -1,4 +1,4 @@
-"""Sockets that listen, with errors that name the setting to change."""
+"""Listening sockets, with errors that name the setting to change."""
 
 import ipaddress
 import socket
@@ -7,9 +7,9 @@ from torchtitan_diloco.errors import UserError
 
 
 def bind(host: str, port: int, setting: str = "") -> socket.socket:
-    """A listening TCP socket; port 0: a free one.
+    """Return a listening TCP socket. Port 0 selects a free port.
 
-    Raises UserError naming the setting (an island's, unless another is given) when address or port cannot be had.
+    Raises UserError naming the setting (by default the island's) if the address or port is unavailable.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_STREAM)
@@ -31,7 +31,7 @@ def url_of(host: str, port: int, scheme: str = "http") -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this very machine is reached by it."""
+    """Return whether the host is a loopback address."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:

@@ -1,7 +1,7 @@
-"""How processes begin and end: quick imports; none that outlives the one that started it.
+"""Process helpers: fast imports, and termination of children when their parent exits.
 
-The latter by the kernel's parent-death signal and adoption of orphans, on Linux only; elsewhere these calls do nothing and
-the callers' own clean-up is all there is.
+The parent-death signal and orphan adoption exist only on Linux. Elsewhere these calls do nothing, and callers rely on their
+own cleanup.
 """
 
 import ctypes
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 LAUNCHER_PID = "TORCHTITAN_DILOCO_LAUNCHER_PID"
-"""Environment variable: the process that must be among the ancestors of everything it started."""
+"""Environment variable with the launcher's pid, which must be an ancestor of every process it started."""
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -24,9 +24,9 @@ _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
 @contextmanager
 def quick_imports() -> Iterator[None]:
-    """Around the import of torch, which makes some hundred thousand objects that all stay to the end.
+    """Keep the garbage collector away from the long-lived objects that importing torch creates.
 
-    Python would look for garbage among them again and again, now and when the process ends: a third of the time of both.
+    Scanning them repeatedly takes a third of both the import time and the exit time.
     """
     gc.disable()
     try:
@@ -57,9 +57,9 @@ def die_with_parent(signal: int = signals.SIGKILL, parent: int | None = None) ->
 
 
 def adopt_orphans() -> None:
-    """Become the parent of descendants whose own parent dies, so that they stay within reach of a final sweep.
+    """Adopt orphaned descendants so that the final cleanup can find them.
 
-    Raises OSError where the kernel refuses. Source: prctl(2), PR_SET_CHILD_SUBREAPER.
+    Raises OSError if the call fails. See prctl(2), PR_SET_CHILD_SUBREAPER.
     """
     if _libc is not None:
         _prctl(_PR_SET_CHILD_SUBREAPER, 1)
@@ -77,7 +77,7 @@ def _descends_from(ancestor: int) -> bool:
     while pid > 1 and pid != ancestor:
         try:
             with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as stat:
-                # The command name, in brackets, may hold blanks and brackets; the parent's pid is second after it.
+                # The command name may contain spaces and parentheses. The parent's pid is the second field after it.
                 pid = int(stat.read().rpartition(")")[2].split()[1])
         except FileNotFoundError:
             return False

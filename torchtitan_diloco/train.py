@@ -3,7 +3,7 @@
 from torchtitan_diloco.island.lifecycle.drain import listen
 
 if __name__ == "__main__":
-    listen()  # before the imports, of which TorchTitan's take ten seconds: a signal until then would end the process
+    listen()  # a signal would otherwise kill the process during TorchTitan's ten-second import
 
 import logging
 import os
@@ -35,35 +35,35 @@ from torchtitan_diloco.process import die_with_parent, quick_imports
 logger = logging.getLogger(__name__)
 
 TORCHRUN = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-"""What torchrun says to every process that it starts, and torch.distributed and TorchTitan ask for."""
+"""Environment variables that torchrun sets and that torch.distributed and TorchTitan require."""
 
 
 def prepare_environment() -> None:
-    """One setting, one place: TorchFT's variables would beat what the TOML says."""
+    """Set up the environment so that TorchFT's variables cannot override the TOML."""
     for name in [name for name in os.environ if name.startswith("TORCHFT_")]:
         del os.environ[name]
-    # Without a launcher there is none; the one made up here is also that of an error before training.
+    # Without a launcher, generate the incarnation id here so that startup errors carry it too.
     os.environ.setdefault(INCARNATION, uuid.uuid4().hex[:12])
     os.environ.setdefault("RUST_LOG", "warn")  # TorchFT's own logger; at "info" it writes a line per quorum
 
 
 def require_torchrun(arguments: Sequence[str]) -> None:
-    """Raises UserError where nothing says which rank of which world this process is."""
+    """Raise UserError if torchrun's environment variables are missing."""
     missing = [name for name in TORCHRUN if name not in os.environ]
     if missing:
         command = shlex.join(
             ["torchrun", "--nproc_per_node", "1", "-m", "torchtitan_diloco.train", *arguments]
         )
         raise UserError(
-            f"this process is no rank of a job ({', '.join(missing)} not set): start it with `{command}`, or a whole run on "
-            "this machine with `torchtitan-diloco run FILE.toml`"
+            f"this process was not started by torchrun ({', '.join(missing)} not set): start it with `{command}`, "
+            "or a whole run on this machine with `torchtitan-diloco run FILE.toml`"
         )
 
 
 def choose_interface() -> None:
-    """Have gloo meet the island's other nodes over the network in which torchrun has met them.
+    """Make gloo use the network interface of torchrun's rendezvous.
 
-    By itself it takes the address of the host's name, which many an /etc/hosts says is 127.0.1.1.
+    By default gloo resolves the host name, which /etc/hosts often maps to 127.0.1.1.
     """
     several = int(os.environ.get("GROUP_WORLD_SIZE", "1")) > 1  # nodes, as torchrun counts them
     if several and not os.environ.get("GLOO_SOCKET_IFNAME"):
@@ -71,9 +71,9 @@ def choose_interface() -> None:
 
 
 def find_lighthouse(resolved: Resolved) -> None:
-    """Raises UserError where an island that has not finished would look for its Lighthouse in vain, minutes later.
+    """Raise UserError early if an unfinished island cannot reach its Lighthouse.
 
-    Once for the island: on its first rank, which is the one to talk to the Lighthouse.
+    Only rank 0 checks, since it is the rank that connects to the Lighthouse.
     """
     state = read_state(island_folder(resolved.config))
     if int(os.environ["RANK"]) == 0 and (state is None or state.state != "done"):
@@ -81,7 +81,7 @@ def find_lighthouse(resolved: Resolved) -> None:
 
 
 def hold(resolved: Resolved) -> Lease | None:
-    """The island is this start's until it is released; on its first rank. Raises LeaseHeld while another start of it lives."""
+    """Acquire the island's lease on rank 0. Raises LeaseHeld if another incarnation is alive."""
     if int(os.environ["RANK"]) != 0:
         return None
     config = resolved.config
@@ -91,25 +91,28 @@ def hold(resolved: Resolved) -> Lease | None:
 
 
 def lost(reason: str) -> None:
-    """Another start trains in this folder: write nothing more, and let torchrun end the other ranks."""
-    say(f"error: {reason}; this start ends")
+    """Exit without further writes after losing the lease; torchrun stops the other ranks."""
+    say(f"error: {reason}; exiting")
     os._exit(2)
 
 
 def leave() -> None:
-    """As when Slurm warns the job."""
+    """Request a drain, as Slurm's warning signal does."""
     os.kill(os.getpid(), signal.SIGUSR1)
 
 
 def say(words: str) -> None:
-    with suppress(OSError):  # where those who read it have died, a thread has more to do than to speak
+    with suppress(OSError):  # a closed pipe must not kill the calling thread
         sys.stderr.write(f"{words}\n")
         sys.stderr.flush()
 
 
 def report(error: Exception, resolved: Resolved | None, kind: str, message: str) -> None:
-    """Say what is wrong, once and durably. kind: of the `error` event; "config" is an error that another start would meet."""
-    # TorchTitan's trainer left the stack trace there, for torchrun to repeat below our sentence.
+    """Print and record an error once.
+
+    ``kind`` is the kind of the `error` event; "config" marks an error that a restart would not fix.
+    """
+    # TorchTitan wrote the stack trace to this file, and torchrun would print it below the error message.
     if trace_file := os.environ.get("TORCHELASTIC_ERROR_FILE"):
         Path(trace_file).unlink(missing_ok=True)
     first = int(os.environ.get("RANK", "0")) == 0
@@ -117,8 +120,8 @@ def report(error: Exception, resolved: Resolved | None, kind: str, message: str)
     of_node = isinstance(error, UnusableAccelerator) and os.environ.get("LOCAL_RANK") == "0"
     if first or of_node or kind != "config":
         say(f"error: {message}")
-    if first and resolved is not None and not isinstance(error, LeaseHeld):  # its folder is another's
-        with suppress(OSError):  # of a folder that cannot be written
+    if first and resolved is not None and not isinstance(error, LeaseHeld):  # not our folder
+        with suppress(OSError):  # the folder may be unwritable
             trace = Trace(
                 Path(island_folder(resolved.config)),
                 resolved.config.island.id,
@@ -133,19 +136,19 @@ def report(error: Exception, resolved: Resolved | None, kind: str, message: str)
 
 
 def end(code: int) -> NoReturn:
-    """End the process now: threads still inside torch or gRPC must not turn a clear end into a hang or an abort."""
+    """Exit immediately, so that threads still inside torch or gRPC cannot cause a hang or an abort."""
     logging.shutdown()
-    with suppress(OSError):  # nobody reads it any more
+    with suppress(OSError):  # the pipe may be closed
         sys.stdout.flush()
         sys.stderr.flush()
     os._exit(code)
 
 
 def import_trainer() -> None:
-    """Import the trainer and all of TorchTitan and torch below it.
+    """Import the trainer, TorchTitan and torch.
 
-    Without an accelerator TorchTitan's (0.3.0) FlexAttention is never called (see ``cpu.attention``), but asks at its import
-    for a compiled version of itself, for which torch (2.14.1) would load its compiler.
+    On a CPU, TorchTitan 0.3.0 never calls FlexAttention (see ``titan.cpu.attention``) but still wraps it in ``torch.compile``
+    at import, which would make torch 2.14.1 load its compiler.
     """
     with quick_imports():
         import torch
@@ -178,7 +181,7 @@ def train(trainer_config: Any) -> None:
     )
     trainer = trainer_config.build()
     try:
-        # What NCCL or gloo notice themselves they say better.
+        # Let NCCL and gloo time out first: their errors are more specific.
         limit_s = trainer.config.island.stuck_after_s
         limit_s = limit_s and max(limit_s, 2 * trainer.config.comm.train_timeout_seconds)
         with watched(trainer.drain, limit_s, Path(trainer.config.dump_folder), trainer.trace):

@@ -1,8 +1,7 @@
-"""TorchTitan's trainer with a semi-synchronous method beside it.
+"""TorchTitan's trainer, extended with a semi-synchronous method.
 
-Everything that trains is TorchTitan's. This class adds five things at its hooks: it joins the run between loading a
-checkpoint and the first inner step, lets the method lead every inner step, stops between inner steps when asked to, paces
-steps for honest measurement, and keeps the trace.
+TorchTitan does all the training. Through its hooks, this class joins the run after loading a checkpoint, runs each inner step
+through the method, drains between inner steps, paces steps for benchmarks, and writes the event trace.
 """
 
 import os
@@ -41,15 +40,15 @@ from torchtitan_diloco.titan.upstream_loader import partition_training_data
 Batch = tuple[dict[str, torch.Tensor], torch.Tensor]
 
 GROUP_TIMEOUT_S = 3600.0
-"""Ranks of an island meet at least every few seconds while they wait for others, so this only catches a dead rank."""
+"""Ranks synchronize every few seconds while waiting for other islands, so this timeout only catches a dead rank."""
 
 
-class _Over(BaseException):
-    """Ends TorchTitan's loop without the two seconds in which its rank 0 then waits for others, where it is the only one."""
+class _TrainingComplete(BaseException):
+    """Exits TorchTitan's loop on a single-rank island, skipping rank 0's two-second wait for other ranks."""
 
 
 class DiLoCoTrainer(Trainer):
-    """One rank of one island."""
+    """Trainer for one rank of an island."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(IslandTrainerConfig):
@@ -90,7 +89,7 @@ class DiLoCoTrainer(Trainer):
         self.method = semi_sync.make_method(
             build_setup(self, self.group, self.trace, self.drain, self.started)
         )
-        # The schedule is built, for the run's steps; from here on the loop counts the island's.
+        # The LR schedule was built for the run's steps. From here on, the loop counts the island's steps.
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
         training.steps = self.method.last_step() or training.steps
         self.metrics_processor.last_step = training.steps
@@ -112,7 +111,7 @@ class DiLoCoTrainer(Trainer):
     # ---- TorchTitan's hooks ----------------------------------------------------------------------------------------
 
     def batch_generator(self, data_iterable: Iterable[Batch]) -> Iterator[Batch]:
-        """Called once, after the checkpoint is loaded and before the first step: the place to enter the run."""
+        """Join the run and return the batches. Called once, between loading the checkpoint and the first step."""
         self.trace.step = self.train_timeout.loaded_step = self.step
         apply_schedule(self.lr_schedulers)
         if isinstance(self.checkpointer, IslandCheckpointManager):
@@ -123,11 +122,11 @@ class DiLoCoTrainer(Trainer):
             if self.group.any(self.drain.is_set()):
                 raise Resumable("asked to stop before it had entered the run")
             self.drain.doing = "membership wait"
-            self._go_on(self.method.join(self.step))
+            self._continue_after(self.method.join(self.step))
             if not saved and self.step >= self.config.training.steps:  # only an exchange or a heal was left
                 self.checkpointer.save(self.step, last_step=True)
         except Resumable as stopped:
-            self._is_to_stop(stopped)
+            self._ensure_drain(stopped)
             self._stop_early(saved=True)
         self.drain.doing = "inner step"
         return super().batch_generator(data_iterable)
@@ -139,18 +138,18 @@ class DiLoCoTrainer(Trainer):
             self.train_timeout.between_steps(self.step)
             return True
         if self.group.size == 1:
-            raise _Over
+            raise _TrainingComplete
         return False
 
     def train_step(self, data_iterator: Iterator[Batch]) -> None:
         began = time.monotonic()
         self.trace.step = self.step
-        self._go_on(self.method.inner_step(self.step, partial(self._attempt, data_iterator)))
+        self._continue_after(self.method.inner_step(self.step, partial(self._attempt, data_iterator)))
         self.trial.after_step(began, (p for part in self.model_parts for p in part.parameters()))
         try:
-            self._go_on(self.method.after_inner_step(self.step, self.tokens_per_step))
+            self._continue_after(self.method.after_inner_step(self.step, self.tokens_per_step))
         except Resumable as stopped:
-            self._is_to_stop(stopped)
+            self._ensure_drain(stopped)
         self.metrics_processor.end_step(time.monotonic() - began)
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
@@ -161,7 +160,7 @@ class DiLoCoTrainer(Trainer):
         return loss
 
     def train(self) -> None:
-        with suppress(_Over):
+        with suppress(_TrainingComplete):
             super().train()
         self.finished = self._is_complete()
         if not (self.finished or self.drained):
@@ -183,10 +182,10 @@ class DiLoCoTrainer(Trainer):
     def _is_complete(self) -> bool:
         return self.step >= self.config.training.steps and self.method.complete()
 
-    # ---- their parts -----------------------------------------------------------------------------------------------
+    # ---- helpers ---------------------------------------------------------------------------------------------------
 
     def _attempt(self, data_iterator: Iterator[Batch], step: int) -> None:
-        if step != self.step:  # the run has moved on, and this island with it
+        if step != self.step:  # the island caught up with the run
             move_schedule(self.lr_schedulers, step - 1)
             self.step = self.trace.step = step
         self.metrics_processor.begin_step(step)
@@ -198,24 +197,24 @@ class DiLoCoTrainer(Trainer):
             raise
         self.train_timeout.warmed_up = True
 
-    def _go_on(self, step: int) -> None:
-        """Go on after ``step``; the learning rate is that of the run's progress, not of this island's own steps."""
+    def _continue_after(self, step: int) -> None:
+        """Continue after ``step``. The learning rate follows the run's progress, not the island's step count."""
         if step != self.step or self.config.island.own_sync_every is not None:
             self.step = self.trace.step = step
             move_schedule(self.lr_schedulers, self.method.progress(step))
 
-    def _is_to_stop(self, why: Resumable) -> None:
-        """On all ranks. Where one of them was asked to, that is the reason."""
+    def _ensure_drain(self, why: Resumable) -> None:
+        """Request a drain for ``why``, unless a rank already has a drain reason. Call on all ranks."""
         if not self.group.any(self.drain.is_set()):
             self.drain.request(str(why))
 
     def _stop_early(self, saved: bool = False) -> None:
-        """All ranks: say why, leave the other islands, and save, unless that is ``saved`` from which this start went on."""
+        """Record the reason, leave the run and save a checkpoint unless already ``saved``. Call on all ranks."""
         asked = self.group.all_gather((self.drain.reason, self.drain.phase))
         reason, phase = next(one for one in asked if one[0])
         self.drained = True
         self.trace.event("drain", reason=reason, phase=phase, deadline=self.walltime and self.walltime.end)
-        # What stays there if this start is killed while it saves.
+        # This state remains if the process is killed during the save.
         self.trace.state(
             "resume", reason if saved else f"{reason}; step {self.step} has yet to be saved", phase
         )

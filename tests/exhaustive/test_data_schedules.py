@@ -1,4 +1,4 @@
-"""Every sample is accounted for, whatever islands do: the audit against an independent account of ids."""
+"""The audit matches an independent record of sample ids under any schedule of island events."""
 
 import os
 import random

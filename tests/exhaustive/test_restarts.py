@@ -1,4 +1,4 @@
-"""Runs that are stopped and go on, with real trainers, corpora and checkpoints, end as one that was not."""
+"""Resumed runs with real trainers, corpora and checkpoints match uninterrupted runs."""
 
 import re
 import shutil

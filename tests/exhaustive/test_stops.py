@@ -1,8 +1,8 @@
-"""Islands that are told to stop in every phase of their work, one after the other: each goes on from where it was.
+"""Islands drained in turn, in every phase, resume where they stopped.
 
 50 stops in each phase, which takes some minutes:
 
-    DILOCO_STOPS=50 python -m pytest -n 2 --dist worksteal tests/exhaustive/test_stops.py -k told_to_stop
+    DILOCO_STOPS=50 python -m pytest -n 2 --dist worksteal tests/exhaustive/test_stops.py -k drained_island
 """
 
 import os
@@ -145,9 +145,7 @@ def test_kill_9_of_all_islands_costs_at_most_the_steps_since_the_last_checkpoint
 
 
 @pytest.mark.parametrize("number", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, STOPS))])
-def test_an_island_that_is_told_to_stop_goes_on_from_where_it_was_whatever_it_was_doing(
-    number: int, corpus: Path, tmp_path: Path
-) -> None:
+def test_a_drained_island_resumes_from_any_phase(number: int, corpus: Path, tmp_path: Path) -> None:
     """Nine stops, one in each phase, over the jobs of two islands."""
     with replayed_by(f"DILOCO_SEED={SEED + number} DILOCO_STOPS=1"), one_world():
         one(SEED + number, corpus, tmp_path)

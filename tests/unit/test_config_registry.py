@@ -1,4 +1,4 @@
-"""The functions of TorchTitan's registry say what the shipped files say, and what derives from a flag follows it."""
+"""Registry functions match the shipped TOML files, and derived settings follow flags."""
 
 import pytest
 from torchtitan.config import ConfigManager
@@ -43,7 +43,7 @@ def test_flags_apply_on_top_of_the_shipped_file_and_what_derives_from_them_follo
     assert config.build.__self__._owner is DiLoCoTrainer
 
 
-def test_what_is_missing_is_said_in_one_sentence(parse, capsys):
+def test_missing_input_is_reported_in_one_line(parse, capsys):
     with pytest.raises(SystemExit) as stopped:
         parse("--config", "llama3_8b")
     assert stopped.value.code == 2

@@ -1,4 +1,4 @@
-"""Files that are there whole or not at all."""
+"""Atomic and durable file writes."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""The real trainer, when its island takes another's state: before its first step, and at the run's learning rate."""
+"""The real trainer heals before its first step and uses the run's learning rate."""
 
 import json
 from dataclasses import dataclass, field, replace
@@ -130,7 +130,7 @@ def test_the_first_forward_of_a_joiner_is_on_the_run_s_weights(
 
 
 @pytest.mark.parametrize("reached, then", [(9, 11), (10, 12), (14, 13)])
-def test_after_its_first_step_a_late_joiner_goes_on_where_the_others_are_but_not_past_its_first_slot(
+def test_a_late_joiner_catches_up_after_one_step_but_not_past_its_first_slot(
     reached: int, then: int, straight: tuple[Seen, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first step of a start takes long. As late as that it would be at every slot, where the others would wait for it."""

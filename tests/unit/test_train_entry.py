@@ -1,4 +1,4 @@
-"""The trainer's entry point where it cannot train: one sentence, and a word for whoever would start it again."""
+"""The entry point reports startup errors in one line and records whether a restart may help."""
 
 import json
 import os
@@ -25,7 +25,7 @@ def test_without_torchrun_it_gives_the_command(tmp_path: Path) -> None:
     )  # fmt: skip
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()
-    assert line.startswith("error: this process is no rank of a job (RANK, LOCAL_RANK, WORLD_SIZE")
+    assert line.startswith("error: this process was not started by torchrun (RANK, LOCAL_RANK, WORLD_SIZE")
     assert f"`torchrun --nproc_per_node 1 -m torchtitan_diloco.train {' '.join(arguments)}`" in line
     assert not list(tmp_path.iterdir())
 
@@ -38,7 +38,7 @@ def test_without_torchrun_it_gives_the_command(tmp_path: Path) -> None:
         (("semi_sync.method", "diloco"), ""),  # without an address of a Lighthouse
     ],
 )
-def test_a_trainer_says_what_ends_it_and_whether_another_start_may_find_that_in_order(
+def test_a_trainer_reports_its_error_and_whether_a_restart_may_help(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

@@ -1,4 +1,4 @@
-"""A folder that appears complete or not at all, made by one process at a time."""
+"""Atomic creation of a folder, by one process at a time."""
 
 import errno
 import fcntl
@@ -66,10 +66,10 @@ def _acquire(descriptor: int, path: Path) -> bool:
 
 @contextmanager
 def appearing_folder(path: Path, *, clean: bool) -> Iterator[Path]:
-    """Gives an empty hidden sibling of `path` to fill; at the end it is flushed to disk and renamed to `path`.
+    """Yield an empty hidden sibling of `path`, then flush it to disk and rename it to `path`.
 
-    Whatever is raised inside removes it. `clean` (only under the lock) also removes what a killed process left behind.
-    Raises OSError, in particular when `path` has become a non-empty folder in the meantime.
+    An exception removes the sibling. `clean` (only under the lock) also removes leftovers of killed processes. Raises
+    OSError, in particular if `path` has meanwhile become a non-empty folder.
     """
     prefix = f".{path.name}.preparing-"
     if clean:

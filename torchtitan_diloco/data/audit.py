@@ -1,10 +1,9 @@
-"""What became of every sample of a run, from the ledgers of its islands: consumed once, lost, repeated, deferred.
+"""Audit the islands' ledgers: classify every sample as consumed, lost, repeated, deferred or unread.
 
-The policy it holds a run against: a sample counts as consumed when the inner step it was part of belongs to a committed slot
-(without slots, with method "none", when it was done), and that happens at most once per epoch. What was read but never
-committed is read again by whoever has the shard next; where the run ended before that, or a window's weights were not finite,
-the samples are *lost*. Samples of shards that no island of the last slot holds are *deferred*. The rest of an epoch is
-*unread*: its turn has not come.
+A sample is *consumed* when its inner step belongs to a committed slot (with method "none", when the step completes). This
+must happen at most once per epoch. The shard's next owner rereads uncommitted samples; they are *lost* if the run ended first
+or a window's weights were not finite. Samples in shards that no island of the last slot holds are *deferred*. The rest of an
+epoch is *unread*.
 """
 
 import itertools
@@ -18,12 +17,12 @@ from torchtitan_diloco.outer.data_assignment import expand, split, stream
 
 Entry = Mapping[str, Any]
 BEFORE_THE_LEDGERS = -1
-"""As island of what was consumed before the oldest entry that is left."""
+"""Placeholder island id for samples consumed before the oldest surviving entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """Positions [begin, end) of a stream, all in one epoch, and why."""
+    """Lost positions [begin, end) of a stream within one epoch, with the cause."""
 
     stream: str
     begin: int
@@ -50,10 +49,11 @@ class EpochReport:
 
 @dataclass(slots=True)
 class Report:
-    """What became of the samples.
+    """Result of an audit.
 
-    slot: the last committed one, -1 for none. slots: False where there are none, and ``slot`` is the inner step of the last
-    checkpoint. empty: no island has entered the run yet. problems: in what the policy, or the account itself, is broken.
+    ``slot`` is the last committed slot, or -1. If ``slots`` is False, the method has no slots and ``slot`` is the inner step
+    of the last checkpoint. ``empty`` means that no island has joined yet. ``problems`` lists policy violations and ledger
+    inconsistencies.
     """
 
     slot: int = -1
@@ -85,9 +85,9 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """The entries of one island.
+    """One island's ledger entries.
 
-    reading: its ``reading.json``. running: it will go on and may commit what it has read.
+    ``reading`` is its ``reading.json``. ``running`` means that it may still commit the samples it has read.
     """
 
     island: int
@@ -102,7 +102,7 @@ class Account:
 
 
 def audit(accounts: Sequence[Account]) -> Report:
-    """The account of a run from those of its islands; any of them alone has all committed slots it was there for."""
+    """Audit a run from its islands' ledgers. Each ledger covers all slots committed while that island was a member."""
     report = Report()
     sources = _sources(accounts, report)
     head = _head(accounts, report)
@@ -139,7 +139,7 @@ def _sources(accounts: Sequence[Account], report: Report) -> dict[str, dict[str,
 
 
 def _head(accounts: Sequence[Account], report: Report) -> Entry | None:
-    """Where the run stands: the newest among the last places of all islands that are not part of another's history."""
+    """Return the run's head: the newest island head that is not an ancestor of another."""
     last = {
         account.island: next((e for e in reversed(account.entries) if e["kind"] in ("head", "commit")), None)
         for account in accounts
@@ -153,12 +153,12 @@ def _head(accounts: Sequence[Account], report: Report) -> Entry | None:
         ahead = [e for e in _back(entry["lineage"], accounts) if e["lineage"] not in history]
         if entry["lineage"] in history or not ahead:
             continue
-        # An island that has committed on from here is the later one, whatever the clocks say.
+        # An island that committed on top of this head is newer, regardless of timestamps.
         if any(e["parent"] == best["lineage"] for e in ahead):
             best, history = entry, history | {e["lineage"] for e in ahead}
         else:
             report.notes.append(
-                f"island {island} stands on another history (slot {entry['slot']}); its {len(ahead)} slots since the "
+                f"island {island} is on a diverged history (slot {entry['slot']}); its {len(ahead)} slots since the "
                 "fork are not counted"
             )
     return best
@@ -181,7 +181,7 @@ def _back(lineage: str, accounts: Sequence[Account]) -> list[Entry]:
 def _follow(
     head: Entry, accounts: Sequence[Account], report: Report
 ) -> tuple[list[Entry], dict[str, list[Span]]]:
-    """The chain of committed slots, and what they consumed; every range must begin where the last one ended."""
+    """Follow the chain of committed slots and check that the consumed ranges are contiguous."""
     chain = _back(head["lineage"], accounts)
     spans: dict[str, list[Span]] = defaultdict(list)
     reached: dict[str, int] = {}
@@ -204,7 +204,7 @@ def _follow(
                 for name, (begin, end) in streams.items():
                     if begin > reached.get(name, 0):
                         report.problems.append(
-                            f"slot {entry['slot']}: stream {name} goes on at {begin}, but stood at {reached.get(name, 0)}"
+                            f"slot {entry['slot']}: stream {name} continues at {begin}, but ended at {reached.get(name, 0)}"
                         )
                     spans[name].append(Span(begin, end, use, int(island), cause if use == "skipped" else ""))
                     reached[name] = max(reached.get(name, 0), end)
@@ -217,7 +217,7 @@ def _follow(
 def _add_reads(
     spans: dict[str, list[Span]], accounts: Sequence[Account], on_chain: set[str], lineage: str
 ) -> None:
-    """What was read without being committed, as far as the islands could write it down."""
+    """Add the samples that islands recorded as read but did not commit."""
     for account in accounts:
         for entry in account.entries:
             if entry["kind"] == "dropped":
@@ -275,7 +275,7 @@ def _source_report(
 
 
 def _pieces(spans: Iterable[Span], borders: set[int]) -> Iterable[tuple[int, int, list[Span]]]:
-    """[0, last border) in pieces, each with the spans that cover the whole of it."""
+    """Split [0, last boundary) into intervals, each with the spans that cover it."""
     begins: dict[int, list[Span]] = defaultdict(list)
     points = set(borders)
     for span in spans:

@@ -1,4 +1,4 @@
-"""Cuts input files into parts of whole documents, which processes can work on side by side and which survive a kill."""
+"""Split input files into chunks of whole documents for parallel, resumable processing."""
 
 import os
 from collections.abc import Iterator
@@ -16,7 +16,7 @@ CHUNK_BYTES = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """A part of a file (see DocumentReader); None for the whole of it. bytes: of the input, for progress."""
+    """A part of a file (see DocumentReader), or None for the whole file. ``bytes`` is the input size, for progress."""
 
     path: Path
     part: tuple[int, int] | None
@@ -26,7 +26,7 @@ class Chunk:
 def cut(sources: Sources, chunk_bytes: int = CHUNK_BYTES) -> list[Chunk]:
     """All documents of all files, in order, in chunks of about ``chunk_bytes``.
 
-    Compressed text and Arrow streams can only be read from their begin: one chunk a file.
+    Compressed text and Arrow streams can only be read from the start, so each file is one chunk.
     """
     chunks = []
     for path, record in zip(sources.paths, sources.records, strict=True):
@@ -49,7 +49,7 @@ def _cut_text(path: Path, size: int, chunk_bytes: int) -> Iterator[Chunk]:
 
 
 def _next_border(file: object, offset: int, size: int, *, blank: bool) -> int:
-    """The first begin of a line from ``offset`` on, or of one that follows a blank line."""
+    """Return the first start of a line, or of a line after a blank one, at or after ``offset``."""
     assert hasattr(file, "seek") and hasattr(file, "readline") and hasattr(file, "tell")
     if offset >= size:
         return size
@@ -65,7 +65,7 @@ def _cut_parquet(path: Path, size: int, chunk_bytes: int) -> Iterator[Chunk]:
     try:
         groups = row_groups(path)
     except (pa.ArrowException, OSError):
-        yield Chunk(path, None, size)  # whoever reads it says what is wrong
+        yield Chunk(path, None, size)  # the reader reports the error
         return
     begin, weight, stored = 0, 0, max(1, sum(groups))
     for number, group in enumerate(groups, 1):

@@ -1,4 +1,4 @@
-"""Whether a prepared corpus is the one that was asked for: sequence length, tokenizer, and the files it was made from."""
+"""Check that a prepared corpus matches the requested sequence length, tokenizer and source files."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +13,7 @@ from torchtitan_diloco.errors import UserError
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Settings:
-    """By which names the user gave the arguments, for messages."""
+    """User-facing names of the arguments, for error messages."""
 
     input: str = "data.sources.prepare_from"
     output: str = "data.sources.path"
@@ -37,9 +37,9 @@ def check_fits(manifest: Manifest, path: str | Path, tokenizer_dir: str | Path, 
 
 
 def check_same_source(manifest: Manifest, path: str | Path, prepare_from: str) -> None:
-    """Raises UserError unless the corpus was made from what is at ``prepare_from`` now. A source that has gone is fine.
+    """Raise UserError unless the corpus was made from the current ``prepare_from``. A deleted source is accepted.
 
-    A source is hashed once, and again when its size or time has changed (see ``stamp``): at every start would take too long.
+    Hashing is slow, so the hash is cached until the source's size or modification time changes (see ``stamp``).
     """
     if not _is_same_source(manifest, prepare_from):
         made_from = ", ".join(f"{record.name} ({record.bytes} bytes)" for record in manifest.sources)
@@ -52,7 +52,7 @@ def check_same_source(manifest: Manifest, path: str | Path, prepare_from: str) -
 def _is_same_source(manifest: Manifest, prepare_from: str) -> bool:
     place = assets.resolve(prepare_from)
     if not place.exists():
-        name = source_name(prepare_from)  # of a folder the corpus has the files in it
+        name = source_name(prepare_from)  # for a folder, the manifest lists its files
         return all(record.name == name or record.name.startswith(f"{name}/") for record in manifest.sources)
     given = list(named_files([prepare_from], Settings().input))
     sizes = [(name, file.stat().st_size if file.exists() else -1) for name, file in given]
@@ -60,8 +60,8 @@ def _is_same_source(manifest: Manifest, prepare_from: str) -> bool:
         return False
     files = [file for _, file in given]
     try:
-        # The name is no file's, so that this memory is not taken for that of a corpus at the same place.
+        # Use a synthetic path so that the cache entry cannot collide with that of a corpus at the same path.
         found = once(place / "as a source", files, lambda: {"sha256": [sha256_file(file) for file in files]})
     except PermissionError:
-        return True  # whoever has the corpus need not be able to read the source
+        return True  # using the corpus does not require access to the source
     return bool(found["sha256"] == [record.sha256 for record in manifest.sources])

@@ -16,7 +16,7 @@ class Sequences(NamedTuple):
 
     inputs: npt.NDArray[np.int64]
     positions: npt.NDArray[np.int64]
-    """From 0 at the begin of each document and of each sequence."""
+    """From 0 at the start of each document and of each sequence."""
     labels: npt.NDArray[np.int64]
 
 
@@ -49,7 +49,7 @@ class Corpus:
         self._first_rows = np.cumsum([0, *(len(block.tokens) for block in self._blocks)])
         if self._first_rows[-1] != len(self):
             raise UserError(
-                f"{setting}: {self.path} holds {self._first_rows[-1]} sequences, its manifest says {len(self)}; "
+                f"{setting}: {self.path} holds {self._first_rows[-1]} sequences, its manifest lists {len(self)}; "
                 "remove it and prepare it again"
             )
 

@@ -1,4 +1,4 @@
-"""Whether a corpus suits the islands that share it, and the model; no torch, so that a launcher can ask too."""
+"""Check that a corpus fits the islands and the model. Does not import torch, so that launchers can use it."""
 
 from torchtitan_diloco.errors import UserError
 
@@ -20,7 +20,7 @@ def require_batch(
 def require_vocabulary(*, path: str, needed: int, size: int, written: bool) -> None:
     """Raises UserError unless the model has an embedding for every id of the corpus at ``path``.
 
-    size: of the model's vocabulary, 0 = not known. written: it was set, and is not the flavor's own.
+    ``size`` is the model's vocabulary size (0 if unknown). ``written`` is whether model.vocab_size set it.
     """
     if 0 < size < needed and written:
         raise UserError(

@@ -1,4 +1,4 @@
-"""Reads documents one by one from a text, JSONL, Parquet or Arrow file, or a part of it, in flat memory."""
+"""Reads documents one by one from a text, JSONL, Parquet or Arrow file, or a part of it, in constant memory."""
 
 import gzip
 import io
@@ -11,7 +11,7 @@ from typing import BinaryIO, cast
 from torchtitan_diloco.data.tables import TABLE_SUFFIXES, table_documents
 from torchtitan_diloco.errors import UserError
 
-# Only the text of a record is used: a number of any length is as good as another, and int() refuses very long ones.
+# Only the text of a record is used. Parse integers as floats, since int() rejects very long ones.
 _JSON = json.JSONDecoder(parse_int=float)
 JSONL_SUFFIXES = (".jsonl", ".ndjson", ".json")
 
@@ -71,12 +71,12 @@ class DocumentReader:
         return UserError(f"{self._setting}: {self._path}:{line}: {problem}")
 
     def _lines(self) -> Iterator[tuple[int, str]]:
-        """(line number from 1, line without its end)"""
+        """Yield (one-based line number, line without its terminator)."""
         stream: BinaryIO = self._raw
         if self._zipped:
             stream = cast(BinaryIO, io.BufferedReader(gzip.GzipFile(fileobj=self._raw), 1 << 20))
         number = 0
-        first = 1 if self._part is None or self._part[0] == 0 else 0  # a byte order mark stands there only
+        first = 1 if self._part is None or self._part[0] == 0 else 0  # a BOM can only start the file
         try:
             # Decoding line by line keeps the line number of a broken byte right.
             for number, line in enumerate(self._raw_lines(stream), 1):

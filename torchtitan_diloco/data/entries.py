@@ -1,4 +1,4 @@
-"""Whether a line of a ledger holds what its kind must hold: a file that was edited by hand is read too."""
+"""Validate ledger entries, which may have been edited by hand."""
 
 from collections.abc import Callable
 from typing import Any
@@ -70,5 +70,5 @@ _KINDS: dict[str, dict[str, Test]] = {
 
 
 def is_entry(kind: str, entry: dict[str, Any]) -> bool:
-    """Whether all that ``kind`` must hold is there, of the right type. Kinds that are not known hold what they like."""
+    """Return whether an entry has the fields and types that its ``kind`` requires. Unknown kinds are accepted."""
     return all(key in entry and test(entry[key]) for key, test in _KINDS.get(kind, {}).items())

@@ -1,12 +1,12 @@
-"""What every sample of a run was used for: ``island-<id>/ledger.jsonl``, append-only, and ``reading.json`` beside it.
+"""Record of sample usage: ``island-<id>/ledger.jsonl``, append-only, and ``reading.json`` beside it.
 
-Every island writes down every committed slot with the samples of *all* its participants, as their headers gave them, so one
-surviving disk tells all. Entries are chained by lineage: a run that goes on from an older checkpoint leaves entries behind
-that are on no chain any more, and ``audit`` passes over them. Lines are JSON objects with ``t`` (epoch seconds) and ``kind``:
+Every island records every committed slot with the samples of *all* its participants, as their headers gave them, so one
+surviving disk is enough. Entries are chained by lineage: a run that resumes from an older checkpoint leaves entries behind
+that are on no chain any more, and ``audit`` skips them. Lines are JSON objects with ``t`` (epoch seconds) and ``kind``:
 
 - ``start``: an incarnation begins. seed, sources (name -> path, samples, shards), holds. slots is false where a sample
   counts once its inner step is done: with method "none", whose entries ``commit`` are its checkpoints, numbered by step.
-- ``head``: the island stands here: at its entry, and after it took another's state. lineage, slot, tokens_total, positions.
+- ``head``: the island's position after it joined or healed. lineage, slot, tokens_total, positions.
 - ``commit``: a slot. lineage, parent (lineage before), slot, tokens_total, consumed and skipped (island -> stream ->
   [from, to)), members (island -> shards it holds).
 - ``dropped``: read and trained on, but no longer part of this island's weights. lineage, streams, cause.
@@ -46,7 +46,7 @@ class Ledger:
         self._reading = os.open(self._reading_path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o666)
 
     def begin(self, description: Mapping[str, Any], holds: Mapping[str, str]) -> None:
-        """A new incarnation; what the one before had read and not committed is written down."""
+        """Record a new incarnation, and the uncommitted reads of the previous one."""
         left = read_reading(self._reading_path)
         self._write("start", **description, holds=dict(holds))
         if left is not None and left["streams"]:
@@ -55,7 +55,7 @@ class Ledger:
         self.read({})
 
     def head(self, lineage: str, slot: int, tokens_total: int, positions: Mapping[str, int]) -> None:
-        """Where the island stands, after it entered or took another's state."""
+        """Record the island's position after it joined or healed."""
         self._lineage = lineage
         values = {
             "lineage": lineage,
@@ -66,16 +66,16 @@ class Ledger:
         self._write("head", **values)
 
     def read(self, streams: Ranges) -> None:
-        """All that the island's weights have been trained on since the last committed slot; replaces what was said before."""
+        """Record all samples trained on since the last committed slot, replacing the previous record."""
         self._open = dict(streams)
         text = json.dumps({"lineage": self._lineage, "streams": self._open}, separators=(",", ":")) + "\n"
         data = text.encode()
-        with suppress(OSError):  # of a full disk; the next step tries again
+        with suppress(OSError):  # the disk may be full; the next step retries
             os.pwrite(self._reading, data, 0)
             os.ftruncate(self._reading, len(data))
 
     def drop(self, cause: str) -> None:
-        """What was read is no longer part of the weights."""
+        """Record that the uncommitted reads are no longer part of the weights."""
         if self._open:
             self._write("dropped", lineage=self._lineage, streams=self._open, cause=cause)
         self.read({})
@@ -91,7 +91,7 @@ class Ledger:
         skipped: Mapping[int, Ranges],
         members: Mapping[int, Mapping[str, str]],
     ) -> None:
-        """A slot has been committed; this island's own reads are settled by it."""
+        """Record a committed slot, which finalizes this island's reads."""
         self._write(
             "commit",
             slot=slot,
@@ -106,14 +106,16 @@ class Ledger:
         self.read({})
 
     def reached(self) -> dict[str, int]:
-        """How far each stream was ever read, as far as this island knows."""
+        """Return the furthest position of each stream known to this island."""
         ends: dict[str, int] = {}
         for entry in read_ledger(self._path)[0]:
-            said = [entry.get("streams", {})]
-            said += [streams for kind in ("consumed", "skipped") for streams in entry.get(kind, {}).values()]
+            recorded = [entry.get("streams", {})]
+            recorded += [
+                streams for kind in ("consumed", "skipped") for streams in entry.get(kind, {}).values()
+            ]
             positions = [*entry.get("positions", {}).items()]
             for name, end in positions + [
-                (name, end) for streams in said for name, (_, end) in streams.items()
+                (name, end) for streams in recorded for name, (_, end) in streams.items()
             ]:
                 ends[name] = max(end, ends.get(name, 0))
         return ends
@@ -129,7 +131,7 @@ class Ledger:
 
 
 def read_ledger(path: Path) -> tuple[list[dict[str, Any]], int]:
-    """(entries in the order of writing, number of lines that could not be read). Raises OSError."""
+    """Return (entries in file order, number of unreadable lines). Raises OSError."""
     entries, broken = [], 0
     with open(path, encoding="utf-8", errors="replace") as file:
         for line in filter(str.strip, file):
@@ -156,7 +158,7 @@ def read_reading(path: Path) -> dict[str, Any] | None:
 
 
 def ranges(before: Mapping[str, int], positions: Mapping[str, int]) -> dict[str, tuple[int, int]]:
-    """From where each stream stood before to the new positions, where they differ."""
+    """Return the range from the old to the new position of each stream that moved."""
     return {
         name: (before.get(name, 0), end)
         for name, end in sorted(positions.items())

@@ -1,4 +1,4 @@
-"""``manifest.json`` of a prepared corpus: what it holds, how to tell two corpora apart, how to find damage."""
+"""The ``manifest.json`` of a prepared corpus: contents, identity and integrity checks."""
 
 import hashlib
 import json
@@ -29,7 +29,7 @@ class TokenizerRecord:
     sha256: str
     """See tokenizer.tokenizer_sha256."""
     path: str
-    """As given when the corpus was prepared; for people only."""
+    """As given when the corpus was prepared; informational only."""
     vocab_size: int
     """Largest id plus one."""
     bos_id: int | None
@@ -38,7 +38,7 @@ class TokenizerRecord:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Counts:
-    """What was packed."""
+    """Packing statistics."""
 
     documents: int
     sequences: int
@@ -50,7 +50,7 @@ class Counts:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Manifest:
-    """All that is known of a prepared corpus."""
+    """Metadata of a prepared corpus."""
 
     format_version: int
     seq_len: int
@@ -59,7 +59,7 @@ class Manifest:
     tokenizer: TokenizerRecord
     counts: Counts
     content_sha256: str
-    """Of the tokens and document starts themselves, whatever the file format; see prepare."""
+    """Hash of the tokens and document starts, independent of the file format; see prepare."""
     text_key: str
     files: tuple[FileRecord, ...] = field(default=())
     """Files of the corpus folder, without the manifest."""
@@ -94,7 +94,7 @@ def sha256_file(path: Path) -> str:
 
 
 def _what(value: Any) -> str:
-    """What a JSON value is, in the words of JSON."""
+    """Describe the JSON type of a value."""
     if value is None or isinstance(value, bool):
         return json.dumps(value)
     names = {dict: "an object", list: "a list", str: "text", float: "a fraction", int: "a number"}
@@ -102,7 +102,7 @@ def _what(value: Any) -> str:
 
 
 def _read(kind: Any, value: Any, where: str) -> Any:
-    """The value of a field of this type, checked all the way down; ValueError says which field is not as it must be."""
+    """Parse and recursively validate a field of the given type. Raises ValueError naming the invalid field."""
     if is_dataclass(kind):
         if not isinstance(value, dict):
             raise ValueError(f"{where} is {_what(value)} instead of an object")
@@ -128,14 +128,14 @@ def _parse(data: dict[str, Any]) -> Manifest:
     manifest: Manifest = _read(Manifest, data, "it")
     if manifest.digest != digest:
         raise ValueError("its digest does not fit its contents")
-    # Of these the digest knows nothing.
+    # The digest does not cover the file list.
     if not any(record.name.endswith(".arrow") for record in manifest.files):
         raise ValueError("files names no data files")
     return manifest
 
 
 def is_manifest(file: Path) -> bool:
-    """Whether this is one of ours, damaged perhaps, and not something else of the same name."""
+    """Return whether the file is a corpus manifest, possibly damaged, rather than an unrelated file of that name."""
     try:
         return "format_version" in json.loads(file.read_text(encoding="utf-8"))
     except (OSError, ValueError, TypeError, RecursionError):

@@ -2,11 +2,11 @@
 
 The index ("MMIDIDX", version 1; ``megatron/core/datasets/indexed_dataset.py`` of Megatron-LM, ``_IndexWriter``), all
 little-endian: magic of 9 bytes, version uint64, dtype code uint8, number of sequences S uint64, number of documents D + 1
-uint64, then S lengths in tokens int32, S begins in bytes int64, D + 1 indexes of each document's first sequence int64. (A
-multimodal corpus has S modes int8 behind them.)
+uint64, then S lengths in tokens int32, S offsets in bytes int64, D + 1 indexes of each document's first sequence int64. (A
+multimodal corpus has S modes int8 after them.)
 
 Samples are windows of seq_len + 1 tokens, each beginning at the last token of the one before, in the order of the file, as
-Megatron's GPT dataset cuts them; tokens behind the last whole window are left out. Positions restart at documents, so that
+Megatron's GPT dataset cuts them; tokens after the last whole window are left out. Positions restart at documents, so that
 attention does not cross them, which Megatron leaves to its ``reset_position_ids``. A document's last token predicts the first
 of the next.
 """
@@ -28,7 +28,7 @@ DTYPES: dict[int, type[np.generic]] = {
     1: np.uint8, 2: np.int8, 3: np.int16, 4: np.int32, 5: np.int64, 6: np.float64, 7: np.float32, 8: np.uint16,
 }  # fmt: skip
 _PIECE = 1 << 24  # bytes read at once
-_SCANNED = 1 << 22  # tokens, or sequences, looked at at once
+_SCANNED = 1 << 22  # tokens or sequences scanned at once
 
 
 def is_megatron(path: str | Path) -> bool:
@@ -38,7 +38,7 @@ def is_megatron(path: str | Path) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Index:
-    """Contents of an .idx: length and begin (bytes) of each sequence [S], and first sequence of each document [D + 1]."""
+    """Contents of an .idx: length and offset (bytes) of each sequence [S], and first sequence of each document [D + 1]."""
 
     dtype: np.dtype[np.generic]
     lengths: npt.NDArray[np.int32]
@@ -47,7 +47,7 @@ class Index:
 
     @property
     def tokens(self) -> int:
-        """By the place of the last sequence; ``check`` makes sure that it is also the sum of the lengths."""
+        """Token count, from the end of the last sequence; ``check_index`` verifies it against the lengths."""
         if not len(self.lengths):
             return 0
         return int(self.begins[-1]) // self.dtype.itemsize + int(self.lengths[-1])
@@ -86,7 +86,7 @@ def read_index(path: Path, *, setting: str = "data.sources.path") -> Index:
 
 
 def check_index(index: Index, path: Path, bin_bytes: int, *, setting: str = "data.sources.path") -> None:
-    """Reads the whole index. Raises UserError unless its sequences lie one behind the other and fill the .bin exactly."""
+    """Read the whole index. Raises UserError unless its sequences are contiguous and fill the .bin exactly."""
     item, expected = index.dtype.itemsize, 0
     for first in range(0, len(index.lengths), _SCANNED):
         lengths = index.lengths[first : first + _SCANNED].astype(np.int64)
@@ -94,19 +94,19 @@ def check_index(index: Index, path: Path, bin_bytes: int, *, setting: str = "dat
         if lengths.min(initial=0) < 0 or not np.array_equal(
             begins[:-1], index.begins[first : first + _SCANNED]
         ):
-            raise UserError(f"{setting}: {path} is damaged: its sequences do not lie one behind the other")
+            raise UserError(f"{setting}: {path} is damaged: its sequences are not contiguous")
         expected = int(begins[-1])
     starts = index.documents
     if starts[0] != 0 or starts[-1] != len(index.lengths) or bool((np.diff(starts) < 0).any()):
         raise UserError(f"{setting}: {path} is damaged: its documents do not cover its sequences")
     if bin_bytes != expected:
         raise UserError(
-            f"{setting}: {path.with_suffix('.bin')} has {bin_bytes} bytes, its index says {expected}; copy both again"
+            f"{setting}: {path.with_suffix('.bin')} has {bin_bytes} bytes, its index expects {expected}; copy both again"
         )
 
 
 def check_megatron(path: Path, *, setting: str = "data.sources.path") -> Index:
-    """The index of a corpus whose .bin and .idx are there and fit. Raises UserError naming ``setting`` otherwise."""
+    """Return a corpus's index. Raises UserError naming ``setting`` if the .bin or .idx is missing or they mismatch."""
     idx, tokens = path.with_suffix(".idx"), path.with_suffix(".bin")
     for file in (idx, tokens):
         if not file.is_file():
@@ -170,7 +170,7 @@ class MegatronCorpus:
         for row, number in enumerate(ids.tolist()):
             begin = number * length
             tokens[row] = self._tokens[begin : begin + length + 1]
-            # Sequences that begin in the window, and of those the first ones of documents.
+            # Find the sequences that start in the window, then those among them that start a document.
             low, high = np.searchsorted(self.index.begins, [begin * item, (begin + length) * item])
             first = documents[np.searchsorted(documents, low) : np.searchsorted(documents, high)]
             columns = self.index.begins[first] // item - begin if len(first) else np.empty(0, np.int64)

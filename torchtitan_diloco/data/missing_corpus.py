@@ -1,4 +1,4 @@
-"""What to do where no prepared corpus is: the command that prepares one, for what lies there instead."""
+"""Suggest a `data prepare` command for a path that holds no prepared corpus."""
 
 import json
 import re
@@ -6,12 +6,12 @@ import shlex
 from pathlib import Path
 
 _SHARD = re.compile(r"data-\d{5}\.arrow")
-# Of Hugging Face datasets: Dataset.save_to_disk and DatasetDict.save_to_disk.
+# Files written by Hugging Face's Dataset.save_to_disk and DatasetDict.save_to_disk.
 _DATASET, _DATASET_DICT = "state.json", "dataset_dict.json"
 
 
 def remedy(path: str | Path, *, tokenizer: str | Path = "TOKENIZER", seq_len: int | str = "N") -> str:
-    """One clause, and the command where it can be known; input that lies at `path` is left where it is."""
+    """Return a remedy clause, with a command if possible. The command leaves any input at `path` in place."""
     there = Path(path)
     words = ["--tokenizer", str(tokenizer), "--seq-len", str(seq_len)]
     if holds_corpus_files(there):
@@ -39,12 +39,12 @@ def remedy(path: str | Path, *, tokenizer: str | Path = "TOKENIZER", seq_len: in
 
 
 def holds_corpus_files(folder: Path) -> bool:
-    """Whether `data prepare` has written it: `datasets` says in a file's name how many there are."""
+    """Return whether `data prepare` wrote the files. Names written by `datasets` include the file count."""
     return any(_SHARD.fullmatch(file.name) for file in folder.glob("data-*.arrow"))
 
 
 def _dataset(folder: Path) -> Path | None:
-    """The folder itself, or its first split; None where it is none of Hugging Face datasets."""
+    """Return the Hugging Face dataset folder or its first split, or None for any other folder."""
     if (folder / _DATASET).is_file():
         return folder
     try:

@@ -1,9 +1,8 @@
-"""The order in which an island takes samples from the streams it reads: a pure function of their positions.
+"""The order in which an island samples its streams, as a pure function of their positions.
 
-Which source comes next follows the weights through the multiples of the golden ratio modulo 1 (the Kronecker sequence):
-any stretch of it, wherever it begins, has every source within a few samples of its share. So nothing need be remembered but
-positions, and islands, or one island before and after an amendment, may use different weights. Within a source it is the
-stream that has come least far, so that all of them pass through an epoch together.
+Sources are chosen by weight using multiples of the golden ratio modulo 1 (the Kronecker sequence), so in any interval each
+source is within a few samples of its share. Positions are the only state, and weights may differ between islands or change by
+amendment. Within a source the least advanced stream is chosen, so all streams finish an epoch together.
 """
 
 import heapq
@@ -19,7 +18,7 @@ _MASK = (1 << 64) - 1
 
 
 class Mixture:
-    """Takes samples from ``share``, beginning at ``positions``. phase: tells the sequences of islands apart."""
+    """Draws samples from ``share``, starting at ``positions``. ``phase`` offsets the sequence per island."""
 
     def __init__(
         self, sources: Sequence[Source], share: Iterable[str], positions: Mapping[str, int], phase: int = 0
@@ -76,7 +75,7 @@ class Mixture:
         return Picks(*np.array(picked, dtype=np.int64).reshape(-1, 3).T)
 
     def positions(self) -> dict[str, int]:
-        """How far each stream of the share is now."""
+        """Return the current position of each assigned stream."""
         return {
             stream(self._sources[index].name, shard): epoch * self._sources[index].size(shard) + within
             for index, heap in self._heaps.items()

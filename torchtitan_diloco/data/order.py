@@ -1,6 +1,6 @@
 """Sample order of a run: a keyed permutation of [0, n), a pure function of (n, seed, epoch, position).
 
-Nothing is stored or shuffled in memory, so any island can say at any time which sequence any position stands
+Nothing is stored or shuffled in memory, so any island can compute at any time which sequence any position stands
 for, and a resumed run needs one integer. The bits are our own (integer arithmetic only): no NumPy or PyTorch
 generator, whose streams change between releases, takes part.
 

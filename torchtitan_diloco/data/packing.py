@@ -4,11 +4,11 @@ Of a document t[0..n) the model is given t[0..n-1) and predicts t[1..n), as in T
 nothing is predicted across a document's end, and the final token (EOS) is never an input. The inputs of all
 documents form one stream, cut every seq_len tokens. A row stores its seq_len inputs and the label of its last
 one; the other labels are the following inputs, except that where a document starts, the label before it is
-EOS. If a document goes on in the next row, that row therefore begins with this row's final token. Inputs
-behind the last whole row (fewer than seq_len) are left out.
+EOS. If a document continues in the next row, that row therefore begins with this row's final token. Inputs
+after the last whole row (fewer than seq_len) are left out.
 
 `starts` of a row are the columns, in [0, seq_len), at which a document begins; positions restart there and at
-the row's begin.
+the row's start.
 """
 
 from collections.abc import Iterable

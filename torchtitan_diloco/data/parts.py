@@ -1,7 +1,7 @@
-"""Tokenises chunks in worker processes. Every finished chunk is a file, so a killed preparation goes on where it was.
+"""Tokenises chunks in worker processes. Every finished chunk is a file, so a killed preparation can resume.
 
 Workers import neither torch nor TorchTitan. Each has one thread of the tokenizers library: reading, tokenising and the
-conversion of ids then all run side by side, where the library's own threads leave the last to one core.
+conversion of ids then all run in parallel, where the library's own threads leave the last to one core.
 """
 
 import hashlib
@@ -40,7 +40,7 @@ class Recipe:
 
 
 def identity(recipe: Recipe, chunks: Sequence[Chunk], sources: Sequence[str]) -> str:
-    """Hash of all that decides the contents of the parts. sources: hashes of the input files."""
+    """Hash everything that determines the parts' contents. ``sources`` holds the input files' hashes."""
     record = [
         recipe.tokenizer, recipe.prefix, recipe.suffix, recipe.dtype, recipe.text_key,
         [(chunk.path.name, chunk.part) for chunk in chunks], list(sources),
@@ -49,7 +49,7 @@ def identity(recipe: Recipe, chunks: Sequence[Chunk], sources: Sequence[str]) ->
 
 
 class Parts:
-    """Parts of one preparation in ``folder``, which may hold some from a run of it that was killed."""
+    """Tokenised parts in ``folder``, including any left by an interrupted preparation."""
 
     def __init__(self, folder: Path, recipe: Recipe, chunks: Sequence[Chunk], key: str) -> None:
         self._folder, self._recipe, self._chunks = folder, recipe, chunks
@@ -62,15 +62,15 @@ class Parts:
         for unfinished in folder.glob("*.tmp"):
             unfinished.unlink()
         self.found = sum(self._path(number).exists() for number in range(len(chunks)))
-        """Parts that are there already."""
+        """Number of parts that already exist."""
 
     def _path(self, number: int) -> Path:
         return self._folder / f"part-{number:06d}.npy"
 
     def documents(self, workers: int) -> Iterator[tuple[int, list[Tokens]]]:
-        """(bytes of input that came before and with it, documents), a few at a time, in the order of the chunks.
+        """Yield (cumulative input bytes, documents) in small batches, in chunk order.
 
-        Raises what a worker raises: UserError for input that cannot be read, OSError when the disk is full.
+        Propagates worker errors: UserError for unreadable input, OSError for a full disk.
         """
         context = multiprocessing.get_context("spawn")
         with ProcessPoolExecutor(workers, context, _start_worker, (self._recipe,)) as pool:
@@ -87,7 +87,7 @@ class Parts:
                     for documents in _read_part(self._path(number)):
                         yield done, documents
             except BaseException:
-                pool.shutdown(cancel_futures=True)  # waits for those at work: their folder is about to go
+                pool.shutdown(cancel_futures=True)  # wait for running workers before their folder is removed
                 raise
 
     def remove(self) -> None:
@@ -130,7 +130,7 @@ def _start_worker(recipe: Recipe) -> None:
 
 
 def _end_with_parent() -> None:
-    """A worker whose parent was killed would wait for work for ever."""
+    """Exit when the parent dies, instead of waiting for work forever."""
     parent = multiprocessing.parent_process()
     if parent is not None:
         parent.join()

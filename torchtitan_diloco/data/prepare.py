@@ -42,7 +42,7 @@ __all__ = ["Manifest", "Progress", "Settings", "ensure_prepared", "load_manifest
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Progress:
-    """How far a preparation is; bytes are of the source files as stored."""
+    """Progress of a preparation, in bytes of the source files as stored."""
 
     bytes_read: int
     bytes_total: int
@@ -52,7 +52,7 @@ class Progress:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class _Job:
-    """A checked request: what decides the contents of the folder."""
+    """A validated request, which determines the contents of the corpus."""
 
     sources: Sources
     tokenizer_dir: str
@@ -83,9 +83,9 @@ def prepare(
         rows hold one token more (see packing). output: folder to make. If it is there and was made from the
         same files with the same tokenizer, seq_len and text
             key, nothing is done. If another process is making it, that one is waited for.
-        progress: called now and then.
+        progress: called periodically.
         settings: names of the arguments in messages.
-        jobs: processes that tokenise; None = as many as there are cores. What they have done survives a kill, and is
+        jobs: processes that tokenise; None = as many as there are cores. Their output survives a kill, and is
             taken up again by the next call with the same arguments.
 
     Raises:
@@ -163,7 +163,7 @@ def ensure_prepared(
 
 
 def _require_apart(inputs: Sequence[str | Path], target: Path, settings: Settings) -> None:
-    """Raises UserError where the output is an input or holds one: whatever else is said of it, it must not be removed."""
+    """Raise UserError if the output is or contains an input, so that no later error advises removing it."""
     output = target.resolve()
     for given in inputs:
         path = assets.resolve(given).resolve()
@@ -180,7 +180,7 @@ def _is_free(target: Path) -> bool:
 
 def _existing(target: Path, job: _Job) -> Manifest:
     if not holds_corpus_files(target) and not is_manifest(target / FILE_NAME):
-        what = "holds something else than a prepared corpus" if target.is_dir() else "is a file"
+        what = "holds something other than a prepared corpus" if target.is_dir() else "is a file"
         raise UserError(f"{job.settings.output}: {target} {what}; give another folder")
     found = verify_sizes(target, setting=job.settings.output)
     if (found.sources, found.seq_len, found.text_key, found.tokenizer.sha256) != (
@@ -198,14 +198,14 @@ def _existing(target: Path, job: _Job) -> Manifest:
 
 def _output_problem(error: OSError, target: Path, setting: str) -> str:
     if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
-        return f"{setting}: no room to write {target} ({error.strerror}); free some space or give a folder elsewhere"
+        return f"{setting}: not enough space to write {target} ({error.strerror}); free some space or give a folder elsewhere"
     return f"{setting}: cannot write {target}: {error.strerror or error} ({error.filename})"
 
 
 def _documents(
     job: _Job, tokenizer: CorpusTokenizer, parts_folder: Path
 ) -> Iterator[tuple[int, list[Tokens]]]:
-    """(bytes of input done, some documents), in order. Small input needs no processes and leaves nothing to take up."""
+    """Yield (input bytes processed, documents) in order. Small inputs use no workers or resumable parts."""
     chunks = cut(job.sources)
     if len(chunks) == 1 or job.sources.size <= CHUNK_BYTES:
         for done, batch in job.sources.batches():
@@ -226,7 +226,7 @@ def _documents(
     try:
         yield from parts.documents(workers_for(chunks, job.jobs))
     except (OSError, UserError):
-        parts.remove()  # only what was interrupted is kept
+        parts.remove()  # parts are kept only after an interruption
         raise
     parts.remove()
 

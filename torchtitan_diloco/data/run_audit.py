@@ -1,4 +1,4 @@
-"""Reads the ledgers below run folders and audits them; words for people."""
+"""Read and audit the ledgers in run folders, and format the report."""
 
 import json
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from torchtitan_diloco.errors import UserError
 RUN = "run.json"
 """Written by the launcher, which gives a run its id."""
 SHOWN = 20
-"""Lost ranges that are printed of one epoch."""
+"""Maximum number of lost ranges printed per epoch."""
 
 
 def audit_run(runs: Sequence[Path], *, setting: str = "RUN") -> Report:
@@ -39,7 +39,7 @@ def audit_run(runs: Sequence[Path], *, setting: str = "RUN") -> Report:
             if broken:
                 notes.append(f"{path}: {broken} lines cannot be read and are left out")
             island = int(path.parent.name.removeprefix("island-"))
-            running = _will_go_on(path.parent / "state.json")
+            running = _will_continue(path.parent / "state.json")
             accounts.append(Account(island, entries, read_reading(path.parent / READING), running))
     report = audit(accounts)
     report.notes += notes
@@ -51,7 +51,7 @@ def audit_run(runs: Sequence[Path], *, setting: str = "RUN") -> Report:
 
 
 def _require_one_run(runs: Sequence[Path], setting: str) -> None:
-    """Ledgers of two runs add up to an account of neither. Trainers started by hand leave no run.json: that fits any."""
+    """Reject folders of different runs. A folder without run.json (trainers started by hand) matches any run."""
     known = {run: found for run in runs if (found := _run_id(run)) is not None}
     for run, found in known.items():
         first, expected = next(iter(known.items()))
@@ -70,12 +70,12 @@ def _run_id(run: Path) -> str | None:
 
 
 def _ledgers(run: Path) -> list[Path]:
-    """Of its islands; a copy such as ``island-0.old`` is none."""
+    """Find the islands' ledgers, ignoring copies such as ``island-0.old``."""
     found = sorted(run.glob(f"island-*/{LEDGER}"))
     return [path for path in found if path.parent.name.removeprefix("island-").isdecimal()]
 
 
-def _will_go_on(state: Path) -> bool:
+def _will_continue(state: Path) -> bool:
     try:
         return json.loads(state.read_text())["state"] in ("running", "resume")
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
@@ -83,7 +83,7 @@ def _will_go_on(state: Path) -> bool:
 
 
 def describe(report: Report) -> str:
-    """A table of the epochs, then what was lost and why, then what is broken."""
+    """Format a table of epochs, the lost ranges with their causes, and the problems."""
     if report.empty and report.ok:
         return "no island has entered the run yet: there is nothing to audit"
     lines = [f"up to slot {report.slot}"] if report.slot >= 0 else ["no slot was committed"]

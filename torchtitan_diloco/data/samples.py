@@ -1,4 +1,4 @@
-"""Opens what a ``[[data.sources]]`` table names, whatever its format, after checking that it is what it says."""
+"""Verify and open the corpus of a ``[[data.sources]]`` table, in any supported format."""
 
 from pathlib import Path
 from typing import Protocol
@@ -74,7 +74,7 @@ def _identify(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> tu
 
 
 def _entries(folder: Path) -> int | None:
-    """Ids of a tokenizer; None where only TorchTitan can load it."""
+    """Return a tokenizer's vocabulary size, or None if only TorchTitan can load it."""
     file = folder / "tokenizer.json"
     if not file.is_file():
         return None

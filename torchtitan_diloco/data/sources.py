@@ -1,4 +1,4 @@
-"""The files a corpus is made from: found, hashed, and read in pieces of bounded size."""
+"""Locate and hash a corpus's input files, and read them in bounded batches."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -16,7 +16,7 @@ BATCH_DOCUMENTS = 4096
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Sources:
-    """Input files in order; `setting` is how the user gave them."""
+    """Input files in order. `setting` names them in error messages."""
 
     paths: tuple[Path, ...]
     records: tuple[FileRecord, ...]
@@ -25,7 +25,7 @@ class Sources:
 
     @classmethod
     def find(cls, inputs: Sequence[str | Path], text_key: str, setting: str) -> "Sources":
-        """Hashes every file, or what ``bundled:NAME`` means. Raises UserError for one that is no readable file."""
+        """Resolve ``bundled:NAME`` and hash every file. Raises UserError for an unreadable file."""
         if not inputs:
             raise UserError(f"{setting}: no input file given")
         paths, records = [], []
@@ -76,5 +76,5 @@ def named_files(inputs: Sequence[str | Path], setting: str) -> Iterator[tuple[st
 
 
 def source_name(given: str | Path) -> str:
-    """Name in the manifest: ``bundled:NAME`` as it is, of a file the name without its folders."""
+    """Return the name used in the manifest: ``bundled:NAME`` unchanged, or a file's base name."""
     return str(given) if str(given).startswith(assets.PREFIX) else Path(given).name

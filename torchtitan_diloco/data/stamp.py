@@ -1,7 +1,7 @@
-"""Checks a corpus byte by byte on its first use, and remembers that it did, for as long as sizes and times stay.
+"""Verify a corpus in full on first use, and cache the result until file sizes or modification times change.
 
-The memory is a small file per corpus in ``$XDG_CACHE_HOME/torchtitan_diloco`` (``~/.cache`` by default), not beside the
-corpus: a copy made with its times kept is checked again where it arrives.
+The cache is one small file per corpus in ``$XDG_CACHE_HOME/torchtitan_diloco`` (``~/.cache`` by default). It is separate from
+the corpus so that a copy with preserved times is verified again.
 """
 
 import hashlib
@@ -27,20 +27,20 @@ def cache_folder() -> Path:
 
 
 def once(name: Path, files: Sequence[Path], check: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-    """What ``check`` gives: from memory, if it was called before and the files' sizes and times have not changed.
+    """Return the result of ``check``, cached while the files' sizes and modification times are unchanged.
 
-    Of several processes that ask at once, one checks and the others wait. Where nothing can be remembered, the check is
-    done every time, with a warning. Raises what ``check`` raises, and OSError when a file is missing.
+    Among concurrent processes, one runs the check and the others wait. If the cache is unwritable, the check runs every time,
+    with a warning. Propagates errors from ``check``, and raises OSError for a missing file.
     """
     key = [_FORMAT, [[str(file.resolve()), file.stat().st_size, file.stat().st_mtime_ns] for file in files]]
     where = hashlib.sha256(str(name.resolve()).encode()).hexdigest()[:32]
     memory = cache_folder() / f"checked-{where}.json"
-    if (known := _recall(memory, key)) is not None:
+    if (known := _read_cache(memory, key)) is not None:
         return known
     try:
         memory.parent.mkdir(parents=True, exist_ok=True)
         with exclusive(memory):
-            if (known := _recall(memory, key)) is not None:
+            if (known := _read_cache(memory, key)) is not None:
                 return known
             value = check()
             write_whole(memory, [json.dumps({"key": key, "value": value}).encode()])
@@ -52,7 +52,7 @@ def once(name: Path, files: Sequence[Path], check: Callable[[], dict[str, Any]])
         return check()
 
 
-def _recall(memory: Path, key: list[Any]) -> dict[str, Any] | None:
+def _read_cache(memory: Path, key: list[Any]) -> dict[str, Any] | None:
     try:
         known = json.loads(memory.read_text())
         return dict(known["value"]) if known["key"] == key else None

@@ -1,7 +1,7 @@
-"""Where a sample of a run lies: sources cut into shards, each read as an endless stream over epochs.
+"""Sample addressing: sources are split into shards, each read as an endless stream over epochs.
 
 Epoch e of a source with n samples is a permutation of them (see ``order``), keyed by the run's seed and the source. Shard s
-of S holds the places p of it with p % S == s, so shards differ by at most one sample and together hold each once per epoch.
+of S holds the indices p of it with p % S == s, so shards differ by at most one sample and together hold each once per epoch.
 """
 
 import hashlib
@@ -19,14 +19,14 @@ NAME_LENGTH = 12
 """Hex digits of a manifest's digest that name a source within a run."""
 
 SMALL = 1 << 15
-"""Up to this many samples the order of a whole epoch is kept, since a pass over few places costs as much as over many."""
+"""Cache an epoch's whole order up to this many samples, since permuting a few costs as much as many."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Source:
-    """A source as the order of samples sees it. Equal names mean equal samples, on any island.
+    """A source's identity and sharding. Equal names mean equal samples on every island.
 
-    shards: into how many it is cut. present: the shards this island may read.
+    ``shards`` is the shard count, and ``present`` lists the shards that this island may read.
     """
 
     name: str
@@ -92,7 +92,7 @@ class Picks:
         return Picks(self.source[rows], self.shard[rows], self.position[rows])
 
     def counts(self, sources: Sequence[Source]) -> dict[str, int]:
-        """How many of them are of each stream that occurs."""
+        """Count the samples per stream."""
         width = int(self.shard.max(initial=0)) + 1
         found, counts = np.unique(self.source * width + self.shard, return_counts=True)
         return {
@@ -102,7 +102,7 @@ class Picks:
 
 
 def holds(sources: Sequence[Source]) -> dict[str, str]:
-    """What an island tells others of its shards."""
+    """Return the available shards that an island advertises to the others."""
     return {source.name: compact(source.present) for source in sources if source.present}
 
 
@@ -137,7 +137,7 @@ def _whole_order(samples: int, seed: int, epoch: int) -> npt.NDArray[np.int64]:
 
 
 def check_streams(names: Iterable[str], sources: Sequence[Source]) -> list[str]:
-    """Those that belong to none of the sources."""
+    """Return the streams that belong to none of the sources."""
     by_name = {source.name: source for source in sources}
     unknown = []
     for name in names:

@@ -26,7 +26,7 @@ def table_documents(
         if path.suffix == ".parquet":
             parquet = pq.ParquetFile(file)
             _check(parquet.schema_arrow, path, text_key, setting)
-            if part is not None:  # rows are counted from the begin of the file
+            if part is not None:  # rows are counted from the start of the file
                 row = sum(parquet.metadata.row_group(i).num_rows for i in range(part[0]))
             groups = None if part is None else list(range(*part))
             batches = parquet.iter_batches(batch_size=_ROWS, row_groups=groups, columns=[text_key])
@@ -72,7 +72,7 @@ def _check(schema: pa.Schema, path: Path, text_key: str, setting: str) -> None:
 
 
 def row_groups(path: Path) -> list[int]:
-    """Bytes of each row group of a Parquet file. Raises pyarrow's exceptions when it is none."""
+    """Bytes of each row group of a Parquet file. Raises pyarrow's exceptions for other files."""
     metadata = pq.read_metadata(path)
     return [metadata.row_group(i).total_byte_size for i in range(metadata.num_row_groups)]
 

@@ -1,4 +1,4 @@
-"""The tokenizer of a corpus: TorchTitan's own class, in batches, and the hash that tells two tokenizers apart."""
+"""Batch tokenization with TorchTitan's tokenizer class, and the hash that identifies a tokenizer."""
 
 import hashlib
 import json
@@ -21,7 +21,7 @@ SPECIAL_KEYS = tuple(f"{name}_token" for name in ("bos", "eos", "pad", "unk", "s
 
 
 def tokenizer_sha256(folder: Path, *, setting: str = "model.hf_assets_path") -> str:
-    """Hash of all that decides the ids of a text: vocabulary files and declared special tokens; no chat templates.
+    """Hash of everything that determines the ids of a text: vocabulary files and declared special tokens; no chat templates.
 
     Raises UserError naming `setting` when the folder holds no tokenizer.
     """
@@ -48,7 +48,7 @@ def tokenizer_sha256(folder: Path, *, setting: str = "model.hf_assets_path") -> 
 
 
 def load_tokenizer(file: Path, setting: str) -> "Tokenizer":
-    """That of a ``tokenizer.json``. Raises UserError naming ``setting`` when it is damaged or without entries."""
+    """Load a ``tokenizer.json``. Raises UserError naming ``setting`` if it is damaged or empty."""
     from tokenizers import Tokenizer
 
     try:
@@ -101,12 +101,12 @@ class CorpusTokenizer:
 
     @property
     def prefix(self) -> tuple[int, ...]:
-        """Ids before those of every text."""
+        """Ids prepended to every text."""
         return tuple(self._prefix)
 
     @property
     def suffix(self) -> tuple[int, ...]:
-        """Ids after those of every text."""
+        """Ids appended to every text."""
         return tuple(self._suffix)
 
     def to_json(self) -> str:

@@ -1,4 +1,4 @@
-"""An island's way through its streams, batch by batch: what comes next, and how far each stream is."""
+"""Iterate over an island's streams batch by batch, tracking their positions."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -11,7 +11,7 @@ from torchtitan_diloco.data.streams import Picks, Source, holds, ids_of
 from torchtitan_diloco.outer.data_assignment import split
 
 LOOK_AHEAD = 4096
-"""Samples whose order is computed at once, at most: twice as many each time. They are not read before their turn."""
+"""Maximum number of samples whose order is precomputed; the window doubles up to this. No data is prefetched."""
 
 Batch = tuple[npt.NDArray[np.int64], npt.NDArray[np.int64], npt.NDArray[np.int64]]
 """(index of the source, id in it, epoch), all [n]."""
@@ -23,19 +23,19 @@ class Walk:
     def __init__(self, sources: Sequence[Source], batch_size: int, phase: int = 0) -> None:
         self._given = self._sources = sources
         self._batch_size, self._phase = batch_size, phase
-        # Streams that were read and belong to others meanwhile, or have left the site: counted, not read on.
-        self._resting: dict[str, int] = {}
+        # Positions of streams that were reassigned or are no longer at this site: still counted, but not read.
+        self._inactive: dict[str, int] = {}
         self.assign({name: 0 for source in sources for name in source.streams})
 
     def holds(self) -> dict[str, str]:
         return holds(self._sources)
 
     def assign(self, positions: Mapping[str, int]) -> None:
-        """Go on with these streams. Raises ValueError for a position below 0."""
+        """Switch to these streams. Raises ValueError for a position below 0."""
         if any(position < 0 for position in positions.values()):
             raise ValueError(f"positions must not be negative: {dict(positions)}")
         present = {name for source in self._sources for name in source.streams}
-        self._resting = {name: p for name, p in positions.items() if name not in present}
+        self._inactive = {name: p for name, p in positions.items() if name not in present}
         self._begin = {name: p for name, p in positions.items() if name in present}
         self._mixture = Mixture(self._sources, self._begin, self._begin, self._phase)
         self._ahead: Picks | None = None
@@ -44,17 +44,17 @@ class Walk:
         self._own: tuple[tuple[int, int], Batch] | None = None
 
     def weigh(self, weights: Mapping[str, float]) -> None:
-        """Go on in another mixture; sources that are not named have the weight they came with."""
+        """Change the mixture weights. Omitted sources use their original weight."""
         self._sources = [replace(s, weight=weights.get(s.name, s.weight)) for s in self._given]
         self.assign(self.positions())
 
     def positions(self) -> dict[str, int]:
-        """Samples handed out from each stream, counted from its begin."""
+        """Return the number of samples yielded from each stream since its start."""
         now = dict(self._begin)
         if self._ahead is not None:
             for name, count in self._ahead[: self._used].counts(self._sources).items():
                 now[name] += count
-        return now | self._resting
+        return now | self._inactive
 
     def epoch(self) -> int:
         epochs = []
@@ -65,9 +65,9 @@ class Walk:
         return min(epochs, default=0)
 
     def next_batch(self, first: int, count: int) -> Batch:
-        """``count`` samples from the ``first`` on of the island's next micro-batch, which is then used up.
+        """Consume the island's next micro-batch and return ``count`` of its samples, starting at index ``first``.
 
-        Every call must be for the same part of a batch, or ``first`` 0 and ``count`` the whole of it.
+        Every call must request either the same slice or the whole batch.
         """
         if self._ahead is None or self._used >= len(self._ahead):
             self._advance()
@@ -83,8 +83,8 @@ class Walk:
         return source[begin : begin + count], ids[begin : begin + count], epochs[begin : begin + count]
 
     def _advance(self) -> None:
-        resting = self._resting
-        self._begin = {name: p for name, p in self.positions().items() if name not in resting}
+        inactive = self._inactive
+        self._begin = {name: p for name, p in self.positions().items() if name not in inactive}
         batches = self._look_ahead
         self._look_ahead = max(1, min(2 * batches, LOOK_AHEAD // self._batch_size))
         self._ahead, self._used, self._own = self._mixture.take(batches * self._batch_size), 0, None

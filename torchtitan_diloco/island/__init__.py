@@ -1,1 +1,1 @@
-"""One island seen from inside: who it is, its parameters as whole named tensors, and how its ranks agree."""
+"""Island internals: parameter gather and scatter, rank coordination and lifecycle."""

@@ -1,4 +1,4 @@
-"""What is done to inner steps to try a run out: their pace, and faults that a chaos run plants in them."""
+"""Step pacing and fault injection for benchmarks and chaos runs."""
 
 import time
 from collections.abc import Iterable
@@ -12,17 +12,18 @@ from torchtitan_diloco.observe.injection import INJECT
 
 
 class StepInjector:
-    """Of one rank. pace_s: seconds that a step lasts at least. folder: where ``INJECT`` is looked for; None: nowhere."""
+    """Paces one rank's inner steps and injects faults.
+
+    ``pace_s`` is the minimum step time. ``folder`` is polled for ``INJECT``; None disables injection.
+    """
 
     def __init__(self, pace_s: float, folder: Path | None) -> None:
         self._pace_s, self._folder = pace_s, folder
 
     def after_step(self, began: float, parameters: Iterable[torch.Tensor]) -> None:
-        """began: of the step, in ``time.monotonic``'s seconds."""
+        """Apply pacing and faults after a step that started at ``began`` (``time.monotonic``)."""
         if self._folder is not None and (self._folder / INJECT).exists():
-            with suppress(
-                OSError
-            ):  # of several ranks that have seen it one or more obey, which makes no difference
+            with suppress(OSError):  # it does not matter how many ranks apply the fault
                 (self._folder / INJECT).unlink()
             poison(parameters)
         if (rest := began + self._pace_s - time.monotonic()) > 0:
@@ -31,7 +32,7 @@ class StepInjector:
 
 @torch.no_grad()
 def poison(parameters: Iterable[torch.Tensor]) -> None:
-    """Make the first value that this rank holds of each parameter NaN: the next loss is, whatever the batch."""
+    """Set the first local value of each parameter to NaN, so that the next loss is NaN for any batch."""
     for parameter in parameters:
         local = parameter.to_local() if isinstance(parameter, DTensor) else parameter
         if local.numel():

@@ -1,4 +1,4 @@
-"""The ranks of one island as one group: small agreements between inner steps, flat buffers to and from the gateway."""
+"""Process group over an island's ranks, for control values and flat buffers to and from the gateway."""
 
 from datetime import timedelta
 from typing import Any
@@ -13,11 +13,10 @@ GATEWAY = 0
 
 
 class IslandGroup:
-    """A gloo group of its own over all ranks of the island, beside whatever backend training uses.
+    """A dedicated gloo group over all ranks of the island.
 
-    Its own, because the training groups' time-out is tightened after the first step, because CPU tensors cannot travel
-    over a NCCL-only default group, and because the exchange must never queue between two collectives of the model.
-    One rank needs no group (and no torch.distributed).
+    The training groups are unsuitable: their timeout shrinks after the first step, NCCL cannot carry CPU tensors, and the
+    exchange must never queue between two model collectives. A single rank needs neither a group nor torch.distributed.
     """
 
     def __init__(self, timeout_s: float = 600.0) -> None:
@@ -34,11 +33,11 @@ class IslandGroup:
         return self.rank == GATEWAY
 
     def awake(self) -> bool:
-        """On the gateway: whether no rank stands still. Takes no part in collectives."""
+        """Return whether no rank has stalled. Gateway only; not a collective."""
         return self._roll is None or self._roll.awake()
 
     def part(self) -> None:
-        """This rank takes part in nothing any more, and may end before the gateway does."""
+        """Leave the group, so that this rank may exit before the gateway."""
         if self._roll is not None and not self.is_gateway:
             self._roll.leave()
 
@@ -51,9 +50,9 @@ class IslandGroup:
         return bool(value.item())
 
     def broadcast(self, value: Any = None) -> Any:
-        """The gateway's (small, picklable) value, on every rank. All ranks must call it.
+        """Broadcast a small, picklable value from the gateway. All ranks must call it.
 
-        Within one job the ranks trust one another: this is the only place that pickles, and nothing of it leaves the island.
+        Pickle is safe here: the ranks of a job trust each other, and the data never leaves the island.
         """
         if self.size == 1:
             return value

@@ -49,8 +49,8 @@ def local_part(tensor: torch.Tensor) -> torch.Tensor:
 class IslandParameters:
     """Gather and scatter of the exchanged tensors of one island. All ranks call each method together.
 
-    Raises UserError, on every rank, when the ranks' shards do not make up each tensor exactly once, or when torch
-    cannot tell which part of a tensor a shard is (a layout that is not supported).
+    Raises UserError, on every rank, when the ranks' shards do not cover each tensor exactly once, or when torch
+    cannot determine which part of a tensor a shard is (a layout that is not supported).
     """
 
     def __init__(self, model_parts: Iterable[nn.Module], group: IslandGroup) -> None:
@@ -77,7 +77,7 @@ class IslandParameters:
             )
         self.specs = layout.specs
         self._senders = layout.senders
-        # The gateway cuts for everybody; the others only look after themselves.
+        # The gateway needs the shards of all ranks; the others need only their own.
         wanted = range(group.size) if group.is_gateway else [group.rank]
         self._boxes: dict[int, dict[str, Box]] = {rank: reports[rank].box_table() for rank in wanted}
         self._shards_of: dict[tuple[Fragment, int, bool], list[Shard]] = {}
@@ -85,9 +85,9 @@ class IslandParameters:
         self._staging = Staging(devices.pop() if len(devices) == 1 else torch.device("cpu"))
 
     def snapshot(self, fragment: Fragment, out: torch.Tensor | None = None) -> torch.Tensor | None:
-        """The fragment's present values, float32, 1-D with ``fragment.numel`` elements; on the gateway only.
+        """Gather the fragment to the gateway as a 1-D float32 tensor of ``fragment.numel`` elements.
 
-        out: filled and returned instead of a new tensor, whose first touch costs more than the gather itself.
+        Pass ``out`` to reuse a buffer: first touching a new tensor costs more than the gather.
         """
         if not self.group.is_gateway:
             shards = self._shards(fragment, self.group.rank, only_sent=True)
@@ -112,9 +112,9 @@ class IslandParameters:
         return flat
 
     def present(self, fragment: Fragment) -> Concatenated | None:
-        """The fragment's present values, on the gateway only; to be read before training goes on.
+        """Return the fragment's current values on the gateway, valid until training continues.
 
-        Where one rank holds all of them in memory that the CPU reads, they are read where they are, else gathered first.
+        The values are read in place if a single rank holds them all in host memory, and gathered otherwise.
         """
         if self.group.size == 1 and not self._staging.staged:
             return Concatenated([self._held(shard).reshape(-1) for shard in self._shards(fragment, GATEWAY)])
@@ -129,7 +129,7 @@ class IslandParameters:
         dtype that the island trains in.
         """
         for module in self._sharded:
-            module.reshard()  # FSDP would go on computing with whole copies that an evaluation has left behind
+            module.reshard()  # FSDP would otherwise reuse unsharded copies left by an evaluation
         mine = self._shards(fragment, self.group.rank)
         if not self.group.is_gateway:
             if mine:
@@ -150,11 +150,11 @@ class IslandParameters:
         self._put(self._staged(mine, wanted) if self._staging.staged else wanted, alpha)
 
     def _buffer(self, shards: list["Shard"]) -> torch.Tensor:
-        """Room for the shards of one rank, until next time."""
+        """Return a buffer for one rank's shards, valid until the next call."""
         return self._staging.buffer(sum(shard.inside.numel for shard in shards))
 
     def _fetched(self, shards: list["Shard"]) -> torch.Tensor:
-        """The present values of shards of this rank, one after the other, in host memory."""
+        """Return the current values of this rank's shards, concatenated in host memory."""
         buffer = self._buffer(shards)
         with self._staging.fetching():
             for shard, values in cut(buffer, shards):
@@ -162,13 +162,13 @@ class IslandParameters:
         return buffer
 
     def _staged(self, shards: list["Shard"], wanted: Iterable["Held"]) -> Iterator["Held"]:
-        """The same values in memory that an accelerator copies from by itself."""
+        """Return the values in pinned memory, for asynchronous copies to the accelerator."""
         for (shard, staged), (_, values) in zip(cut(self._buffer(shards), shards), wanted, strict=True):
             staged.copy_(values)
             yield shard, staged
 
     def _held(self, shard: "Shard") -> torch.Tensor:
-        """The values of a shard of this rank, as a view of what it trains."""
+        """Return a local shard as a view of the trained tensor."""
         return shard.of_local.of(local_part(self._local[shard.piece.spec.name]))
 
     def _put(self, wanted: Iterable["Held"], alpha: float) -> None:
@@ -180,7 +180,7 @@ class IslandParameters:
                 held.copy_(values, non_blocking=True)
 
     def _shards(self, fragment: Fragment, rank: int, only_sent: bool = False) -> list["Shard"]:
-        """What a rank holds of a fragment, in the order of its pieces."""
+        """Return a rank's shards of a fragment, in piece order."""
         key = (fragment, rank, only_sent)
         if (known := self._shards_of.get(key)) is not None:
             return known
@@ -199,7 +199,7 @@ class IslandParameters:
 
 @dataclass(frozen=True, slots=True)
 class Shard:
-    """The part of a piece that one rank holds: as a box inside the piece, and inside what the rank holds of the tensor."""
+    """One rank's part of a piece, as a box in the piece and a box in the rank's local tensor."""
 
     piece: Piece
     inside: Box
@@ -210,7 +210,7 @@ Held = tuple[Shard, torch.Tensor]
 
 
 def cut(buffer: torch.Tensor, shards: list[Shard]) -> Iterator[Held]:
-    """Each shard's values as a view of a flat buffer that holds them one after the other."""
+    """Split a flat buffer into one view per shard."""
     offset = 0
     for shard in shards:
         yield shard, buffer[offset : offset + shard.inside.numel].view(shard.inside.shape)

@@ -1,6 +1,6 @@
-"""One rank's part of an island that is a replica of the others: its gradients, and all that makes its next step.
+"""One rank's gradients and training state, for islands that are exact replicas of each other.
 
-Islands have equal layouts, so rank r of each holds the same shards, and what one rank sends fits the other as it is.
+The islands have identical layouts, so rank r holds the same shards on each and no resharding is needed.
 """
 
 import hashlib
@@ -21,7 +21,7 @@ Average = Callable[[torch.Tensor], None]
 
 @dataclass(slots=True)
 class Replica:
-    """model_parts, optimizers: of this rank. backwards: backward passes in one inner step."""
+    """This rank's model parts and optimizers. ``backwards`` is the number of backward passes per inner step."""
 
     model_parts: Sequence[nn.Module]
     optimizers: Sequence[Optimizer]
@@ -30,10 +30,10 @@ class Replica:
     # ---- gradients -------------------------------------------------------------------------------------------------
 
     def hook(self, average: Average) -> bool:
-        """Have FSDP average each unit's gradients while the backward pass goes on. False where it cannot.
+        """Make FSDP average each unit's gradients during the backward pass.
 
-        It cannot where a module has parameter groups of several meshes (expert parallelism: torch refuses the hook), or
-        there is no FSDP. With several backward passes it must not: each would send a whole gradient.
+        Returns False without FSDP, if a module has parameter groups on several meshes (torch rejects the hook under expert
+        parallelism), or if a step has several backward passes (each would send a full gradient).
         """
         units = [m for part in self.model_parts for m in part.modules() if isinstance(m, FSDPModule)]
         if self.backwards > 1 or not all(isinstance(part, FSDPModule) for part in self.model_parts):
@@ -43,7 +43,7 @@ class Replica:
                 unit.set_all_reduce_hook(average)
         except ValueError:
             for unit in units:
-                for group in unit._get_fsdp_state()._fsdp_param_groups:  # no public way back
+                for group in unit._get_fsdp_state()._fsdp_param_groups:  # no public API removes the hook
                     group._all_reduce_hook = None
             return False
         return True
@@ -64,14 +64,14 @@ class Replica:
                 offset += grad.numel()
 
     def average_routing(self, average: Average) -> None:
-        """Average what the balance of mixture-of-experts layers is made of, so that it moves alike on all islands."""
+        """Average the mixture-of-experts routing statistics, so that load balancing is identical on all islands."""
         for counts in self._routing():
             means = counts.float()
             average(means)
             counts.copy_(means)
 
     def forget_routing(self) -> None:
-        """The step is not taken: its tokens do not count."""
+        """Discard the routing statistics of an aborted step."""
         for counts in self._routing():
             counts.zero_()
 
@@ -88,8 +88,9 @@ class Replica:
         return any(optimizer.state for optimizer in self.optimizers)
 
     def tensors(self, *, moments: bool) -> list[torch.Tensor]:
-        """This rank's share of the parameters and trained buffers; with ``moments`` that of the optimizer state, which is
-        made where there is none. In the same order on all islands. Drops the gradients.
+        """Return this rank's shards of the parameters and trained buffers, in the same order on all islands.
+
+        With ``moments``, also return those of the optimizer state, initializing it if needed. Drops the gradients.
         """
         found = [local_part(tensor) for _, tensor in canonical_tensors(self.model_parts)]
         for optimizer in self.optimizers if moments else ():
@@ -108,7 +109,7 @@ class Replica:
             optimizer.state.clear()
 
     def layout(self) -> list[tuple[str, tuple[int, ...], tuple[int, ...], str]]:
-        """Name, whole shape, this rank's shape and dtype of each tensor: equal on ranks that fit each other."""
+        """Return each tensor's name, global shape, local shape and dtype. Equal on compatible ranks."""
         return [
             (name, tuple(tensor.shape), tuple(local_part(tensor).shape), str(tensor.dtype))
             for name, tensor in canonical_tensors(self.model_parts)
@@ -122,7 +123,7 @@ class Replica:
         return sha.hexdigest()
 
     def reshard(self) -> None:
-        """Parameters were overwritten: FSDP must not go on with whole copies of the old ones."""
+        """Drop FSDP's unsharded copies after the parameters were overwritten."""
         for part in self.model_parts:
             for module in part.modules():
                 if isinstance(module, FSDPModule):
@@ -135,5 +136,5 @@ def _bytes_of(tensor: torch.Tensor) -> memoryview:
 
 
 def combine(digests: Iterable[str]) -> str:
-    """One digest for the island from those of its ranks, in rank order."""
+    """Combine the ranks' digests, in rank order, into the island's digest."""
     return hashlib.sha256("".join(digests).encode()).hexdigest()

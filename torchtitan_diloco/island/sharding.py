@@ -1,6 +1,6 @@
-"""Which part of which tensor each rank of an island holds, and the proof that the parts make up the whole.
+"""Map tensor shards to ranks and verify that they cover each tensor exactly once.
 
-Pure geometry on integers, so that it is tested without a process group and stays fast for a thousand ranks.
+Uses only integer geometry, so it is testable without a process group and fast for a thousand ranks.
 """
 
 import math
@@ -17,7 +17,7 @@ from torchtitan_diloco.outer.fragments import TensorSpec
 
 
 class UnsupportedLayout(Exception):
-    """A tensor that is spread over the ranks in a way that cannot be gathered; the message completes a sentence."""
+    """A tensor's sharding cannot be gathered. The message is meant to follow the tensor's name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Box:
         return Box((first, *self.offset[1:]), (last - first, *self.shape[1:]))
 
     def within(self, offset: int) -> "Box":
-        """This box counted from row ``offset`` of the whole tensor."""
+        """Return this box relative to row ``offset`` of the full tensor."""
         return Box((self.offset[0] - offset, *self.offset[1:]), self.shape) if self.shape else self
 
     def of(self, whole: torch.Tensor) -> torch.Tensor:
@@ -53,7 +53,7 @@ class Box:
 
 
 def box_of(tensor: torch.Tensor) -> Box:
-    """The box that this rank holds. Raises UnsupportedLayout where it holds no box, or torch cannot tell which."""
+    """Return this rank's box. Raises UnsupportedLayout if the shard is not a box or torch cannot locate it."""
     if not isinstance(tensor, DTensor):
         return Box((0,) * tensor.dim(), tuple(tensor.shape))
     mesh, placements = tensor.device_mesh, tensor.placements
@@ -62,15 +62,15 @@ def box_of(tensor: torch.Tensor) -> Box:
     held = tuple(tensor.to_local().shape)
     if tuple(shape) != held:
         raise UnsupportedLayout(
-            f"holds {held} on a rank where its placements {placements} say {tuple(shape)}"
+            f"holds {held} on a rank where its placements {placements} imply {tuple(shape)}"
         )
     return Box(tuple(offset), held)
 
 
 def refuse_placements(shape: Sequence[int], mesh: Sequence[int], placements: Sequence[object]) -> None:
-    """Raises UnsupportedLayout for placements whose boxes torch gets wrong, or that are no boxes.
+    """Raises UnsupportedLayout for placements whose boxes torch gets wrong, or that are not boxes.
 
-    A strided shard (FSDP over tensor parallelism) says "split by the mesh dimensions to my right first". Torch counts
+    A strided shard (FSDP over tensor parallelism) means "split by the mesh dimensions to my right first". Torch counts
     its elements from left to right, which names the same ones only where every split is even.
     """
     for placement in placements:
@@ -91,10 +91,10 @@ Holdings = Mapping[str, tuple[tuple[int, ...], torch.dtype, Box]]
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What one rank tells the others of its tensors, in a form that is small and quick to pickle.
+    """Compact description of one rank's tensors, for the all-gather.
 
-    tensors: (name, whole shape, dtype). boxes: int64, 1-D: for each tensor its offset, then its shape. problems: as
-    sentences.
+    ``tensors`` lists (name, global shape, dtype). ``boxes`` is 1-D int64 with each tensor's offset, then its shape.
+    ``problems`` lists error messages.
     """
 
     tensors: tuple[tuple[str, tuple[int, ...], torch.dtype], ...]
@@ -123,7 +123,7 @@ class Layout:
     """All ranks' holdings. Of ranks that hold the same box (replicas), the lowest one sends it.
 
     specs: every tensor of the island. senders: per rank, the names of the tensors whose box it sends. problems: why
-    this layout cannot be exchanged, as sentences (then there are no senders).
+    this layout cannot be exchanged, as messages (then there are no senders).
     """
 
     specs: dict[str, TensorSpec]
@@ -137,7 +137,7 @@ class Layout:
         specs: dict[str, TensorSpec] = {}
         senders: list[set[str]] = [set() for _ in reports]
         held: dict[str, list[tuple[np.ndarray, np.ndarray]]] = {}
-        for ranks, stacked, tensors in _alike(reports):
+        for ranks, stacked, tensors in _group_by_stage(reports):
             column = 0
             for name, shape, dtype in tensors:
                 dims = len(shape)
@@ -156,11 +156,11 @@ class Layout:
             for rank in ranks[order][first].tolist():
                 senders[rank].add(name)
             if not tiles(spec.shape, boxes[first]):
-                problems.append(f"the shards of {name} {spec.shape} do not make it up exactly once")
+                problems.append(f"the shards of {name} {spec.shape} do not cover it exactly once")
         return cls(specs, () if problems else tuple(map(frozenset, senders)), tuple(problems))
 
 
-def _alike(
+def _group_by_stage(
     reports: Sequence[Report],
 ) -> Iterator[tuple[np.ndarray, np.ndarray, tuple[tuple[str, tuple[int, ...], torch.dtype], ...]]]:
     """(ranks, their boxes stacked, tensors) for each set of ranks that hold the same tensors (a pipeline stage)."""

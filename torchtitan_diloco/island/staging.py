@@ -1,4 +1,4 @@
-"""Host memory that a rank's accelerator copies to and from: page-locked, so at the link's speed and beside training."""
+"""Pinned host memory, for full-bandwidth device transfers that overlap with training."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -7,14 +7,14 @@ import torch
 
 
 class Staging:
-    """One buffer for whatever moves next, used again and again: fresh memory is several times slower than a copy.
+    """A reusable transfer buffer, since allocating fresh memory is several times slower than a copy.
 
-    On a CPU it is ordinary memory, and nothing waits for anything. staged: False where tensors can as well be copied
-    straight to where they are wanted.
+    On a CPU it is ordinary memory and needs no synchronization. ``staged`` is False if tensors can be copied directly to
+    their destination.
     """
 
     def __init__(self, device: torch.device, staged: bool | None = None) -> None:
-        """staged: True puts the CPU through the motions of an accelerator."""
+        """Pass ``staged=True`` to use the accelerator code path on a CPU."""
         self._device = torch.get_device_module(device.type)
         self._pinned = device.type != "cpu"
         self.staged = self._pinned if staged is None else staged
@@ -22,17 +22,17 @@ class Staging:
         self._buffer = torch.empty(0, dtype=torch.float32)
 
     def buffer(self, length: int) -> torch.Tensor:
-        """float32, 1-D, with whatever values; valid until next time."""
+        """Return an uninitialized 1-D float32 buffer, valid until the next call."""
         if self._buffer.numel() < length:
             self._buffer = torch.empty(length, dtype=torch.float32, pin_memory=self._pinned)
         return self._buffer[:length]
 
     @contextmanager
     def fetching(self) -> Iterator[None]:
-        """Copies to the host, begun inside, are complete on leaving.
+        """Context for device-to-host copies, which are complete on exit.
 
-        They run beside the training stream, after what it has been given so far; what it is given later waits for them, or
-        the next optimizer step could overtake them. The host waits for nothing else.
+        The copies run on a side stream after the work queued on the training stream. Later training work waits for them, so
+        the next optimizer step cannot overtake them. The host waits only for the copies.
         """
         if self._stream is None:
             yield
@@ -48,9 +48,9 @@ class Staging:
 
     @contextmanager
     def pushing(self) -> Iterator[None]:
-        """Copies to the device, begun inside, are complete on leaving, so that the buffer may be used again.
+        """Context for host-to-device copies, which are complete on exit so that the buffer can be reused.
 
-        They take their turn on the training stream: the next inner step needs them.
+        The copies run on the training stream, since the next inner step needs them.
         """
         yield
         if self.staged:

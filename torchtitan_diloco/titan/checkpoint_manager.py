@@ -1,7 +1,7 @@
-"""TorchTitan's checkpoint manager, with what makes a folder of files a checkpoint that one can rely on.
+"""TorchTitan's checkpoint manager, extended with atomic commits, verification and outer state.
 
-``step-N/`` holds TorchTitan's DCP files (this island's model, inner optimizer, schedule and data position; read only by
-this island), the outer part (``outer.json`` and safetensors; canonical, the same on every island) and the seal.
+``step-N/`` holds TorchTitan's DCP files (model, inner optimizer, schedule and data position; read only by this island), the
+outer state (``outer.json`` and safetensors; identical on every island) and the commit marker.
 """
 
 import logging
@@ -31,34 +31,39 @@ from torchtitan_diloco.titan.warm_start import WarmStart
 logger = logging.getLogger(__name__)
 
 OUTER = "outer"
-"""The outer part, beside TorchTitan's names of states."""
+"""Name of the outer state, alongside TorchTitan's state names."""
 
 
 class IslandCheckpointManager(WarmStart):
-    """The trainer sets these once it is built: ``outer_state``, what to save (empty on ranks that hold none); ``taken``, how
-    often the island has taken another's state; ``trace``."""
+    """Checkpoint manager of an island.
+
+    Once built, the trainer sets ``outer_state`` (the state to save; empty on ranks without one), ``taken`` (the number of
+    heals) and ``trace``.
+    """
 
     @dataclass(kw_only=True, slots=True)
     class Config(CheckpointManager.Config):
-        """TorchTitan's own fields, and these."""
+        """TorchTitan's checkpoint settings, extended."""
 
         load: Literal["auto", "required", "optional"] = "auto"
-        """Go on from the newest complete checkpoint; without one refuse to begin anew ("required"), do so ("optional"), or
-        refuse if the island has saved some ("auto")."""
+        """Behaviour when there is no complete checkpoint to resume from.
+
+        Fail ("required"), start from scratch ("optional"), or fail only if the island has saved before ("auto").
+        """
 
         allow_missing: list[str] = field(default_factory=list)
         """States that may be missing in a checkpoint that is loaded."""
 
         slow_save_s: float = 300.0
-        """Seconds after which a save that is not on the disk is reported, with the ranks that still write."""
+        """Seconds after which an unfinished save is reported, with the ranks that are still writing."""
 
     def __init__(self, config: Config, **arguments: Any) -> None:
         self.outer_state: Callable[[], State] = lambda: ({}, {})
         self.taken: Callable[[], int] = lambda: 0
         self.trace: Trace | None = None
         self._drain_at: int | None = None
-        self._saved = (0, 0)  # the last step that was, and ``taken`` then
-        self._step = 0  # of the last call of ``save``, or loaded
+        self._saved = (0, 0)  # step and heal count of the last save
+        self._step = 0  # last step passed to ``save``, or the loaded step
         self._last = False
         super().__init__(config, **arguments)
         if not self.enable:
@@ -69,7 +74,7 @@ class IslandCheckpointManager(WarmStart):
         self._asked = {"load_step": -1, "exclude_from_loading": sorted(config.exclude_from_loading)}
         self._choice = Choice(None, True)
         self._ranks, self._parts = Ranks(), OuterParts()
-        self.pg = self._ranks.group  # TorchTitan's own gives up after half an hour
+        self.pg = self._ranks.group  # TorchTitan's group times out after 30 minutes
         self._saving = Saving(
             self._ranks,
             self._parts,
@@ -85,7 +90,7 @@ class IslandCheckpointManager(WarmStart):
     # ---- saving ----------------------------------------------------------------------------------------------------
 
     def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
-        if curr_step == 0 or self._saved == (curr_step, self.taken()):  # a step that was not taken after all
+        if curr_step == 0 or self._saved == (curr_step, self.taken()):  # the step was aborted
             return False
         # An island that catches up with the run may jump over the step at which it would have saved.
         due = curr_step // self.interval > self._step // self.interval or curr_step == self._drain_at
@@ -99,9 +104,9 @@ class IslandCheckpointManager(WarmStart):
     def _save(self, curr_step: int, last_step: bool = False) -> bool:
         if not self._should_save(curr_step, last_step):
             return False
-        self.maybe_wait_for_saving()  # the save before this one speaks over the same group
+        self.maybe_wait_for_saving()  # the previous save uses the same group
         if not self._is_finite():
-            # Older checkpoints are pruned for newer ones: this one would cost the last from which the island can go on.
+            # Saving could prune the last checkpoint from which the island can resume.
             logger.warning("step %d is not saved: the model has values that are not finite", curr_step)
             return False
         self._last = last_step
@@ -122,9 +127,9 @@ class IslandCheckpointManager(WarmStart):
         enable_garbage_collection: bool = False,
         to_hf: bool = False,
     ) -> Any:
-        """As upstream, into another folder, which becomes the checkpoint once all of it is on the disk.
+        """Save into a temporary folder that becomes the checkpoint once it is fully on disk.
 
-        What it returns is done then. Raises OSError where the disk refuses the run's last checkpoint.
+        A returned future completes at that point. Raises OSError if the run's final checkpoint cannot be written.
         """
         state = self.outer_state()
         there = [name for name in self.states if name in state_dict]
@@ -140,7 +145,7 @@ class IslandCheckpointManager(WarmStart):
         self._saving.begin(save)
         written: Future[Any] = Future()
         try:
-            if async_mode == AsyncMode.ASYNC:  # with a stager of ours
+            if async_mode == AsyncMode.ASYNC:  # uses a custom stager
                 upstream: Any = dcp.async_save(
                     state_dict,
                     checkpoint_id=str(save.folder),
@@ -151,7 +156,7 @@ class IslandCheckpointManager(WarmStart):
                 upstream = super().dcp_save(
                     state_dict, str(save.folder), async_mode, enable_garbage_collection, to_hf
                 )
-        except CheckpointException as error:  # on all ranks alike
+        except CheckpointException as error:  # raised on all ranks
             written.set_exception(error)
         else:
             if isinstance(upstream, AsyncSaveResponse):
@@ -164,7 +169,7 @@ class IslandCheckpointManager(WarmStart):
         return None
 
     def _purge_stale_checkpoints(self) -> None:
-        """Not here: a save that is under way may fail yet."""
+        """Defer pruning, since a save in progress may still fail."""
 
     def _delete(self, path: Path) -> None:
         if self.purge_thread is not None and self.purge_thread.is_alive():
@@ -173,28 +178,28 @@ class IslandCheckpointManager(WarmStart):
             filesystem.rmtree(path)
 
     def _readers(self) -> int:
-        """Ranks that read data of their own."""
+        """Count the ranks that read distinct data."""
         dims = getattr(self.states[TRAIN_STATE], "parallel_dims", None)
         return self._ranks.size // (dims.tp * dims.pp) if dims is not None else self._ranks.size
 
     @torch.no_grad()
     def _is_finite(self) -> bool:
-        """Whether all parameters, buffers and moments are, on all ranks; the same answer on each."""
+        """Return whether all parameters, buffers and moments are finite on all ranks. Collective."""
         tensors = [t for part in self.states[MODEL].model for t in (*part.parameters(), *part.buffers())]
         for optimizer in self.states[OPTIMIZER].optimizers:
             tensors += [t for state in optimizer.state.values() for t in state.values() if torch.is_tensor(t)]
         held = [t for t in map(local, tensors) if t.is_floating_point() and t.numel()]
-        # A finite sum has finite terms; one look at the device for all of them.
+        # A finite sum implies finite terms, so one device synchronization checks all tensors.
         sums = [t.sum(dtype=torch.float32) for t in held]
         finite = bool(torch.stack([s.to(sums[0].device) for s in sums]).isfinite().all()) if sums else True
         return all(self._ranks.collect(finite or all(bool(t.isfinite().all()) for t in held)))
 
     def save_for_drain(self, step: int) -> str:
-        """Save ``step`` now, whatever the interval, and wait until it is on the disk. Returns why it is not; "" if it is."""
+        """Save ``step`` regardless of the interval and wait for it. Return "" on success, else the reason."""
         if not self.enable or self.load_only:
             return "checkpoint.load_only is on" if self.enable else "checkpoint.enable is off"
         self._drain_at = step
-        self.save(step)  # unless that was done
+        self.save(step)  # no-op if already saved
         self.maybe_wait_for_saving()
         if self._saved != (step, self.taken()):
             return "the model has values that are not finite"
@@ -213,9 +218,9 @@ class IslandCheckpointManager(WarmStart):
     # ---- loading ---------------------------------------------------------------------------------------------------
 
     def _load(self, step: int = -1) -> bool:
-        """As upstream; ``step`` and ``exclude_from_loading`` are obeyed by the first start that has them.
+        """Load a checkpoint. ``step`` and ``exclude_from_loading`` apply only to the first incarnation given them.
 
-        Raises UserError naming what a checkpoint lacks, or why there is none to go on from.
+        Raises UserError if the checkpoint lacks a state, or a required checkpoint is missing.
         """
         self._asked["load_step"] = step
         folder = Path(self.folder)
@@ -228,18 +233,18 @@ class IslandCheckpointManager(WarmStart):
             self.trace.event("rewind", step=choice.seal.step)
         self.exclude_from_loading = list(self._config.exclude_from_loading) if choice.excludes else []
         if choice.seal is not None and choice.seal.step > 0:
-            self.exclude_from_loading += self._lacking(choice.seal.step, choice.seal.states)
+            self.exclude_from_loading += self._missing_states(choice.seal.step, choice.seal.states)
         if self._ranks.rank == 0 and not self.load_only:
             weights = sum(
                 p.numel() * p.element_size() for part in self.states[MODEL].model for p in part.parameters()
             )
-            # With two moments; anchor and momentum of the outer loop.
+            # Five copies: the weights, two moments, the anchor and the outer momentum.
             if words := space_shortage(folder, 5 * weights, self.keep_latest_k):
                 logger.warning("%s", words)
         loaded = bool(super()._load(-1))
         self._step = 0 if choice.seal is None else choice.seal.step
         trainer = self.states[TRAIN_STATE]
-        if choice.seal is not None and hasattr(trainer, "ntokens_seen"):  # counted by each of them
+        if choice.seal is not None and hasattr(trainer, "ntokens_seen"):  # counted per rank
             trainer.ntokens_seen = trainer.ntokens_seen * choice.seal.readers // self._readers()
         return loaded
 
@@ -248,8 +253,8 @@ class IslandCheckpointManager(WarmStart):
             return int(super()._find_load_step(folder))
         return -1 if self._choice.seal is None else self._choice.seal.step
 
-    def _lacking(self, step: int, there: tuple[str, ...]) -> list[str]:
-        """TorchTitan's states that the checkpoint does not have. Raises UserError where that is not allowed."""
+    def _missing_states(self, step: int, there: tuple[str, ...]) -> list[str]:
+        """Return the TorchTitan states missing from the checkpoint. Raises UserError unless they are allowed to be."""
         lacking = [name for name in self.states if name not in (*there, *self.exclude_from_loading)]
         self._allow(step, lacking)
         return lacking
@@ -260,21 +265,21 @@ class IslandCheckpointManager(WarmStart):
             names = ", ".join(f'"{name}"' for name in refused)
             raise UserError(
                 f"checkpoint.folder: the checkpoint of step {step} lacks {names}; set checkpoint.allow_missing = [{names}] "
-                "to go on without, or choose another job.name, or another checkpoint.load_step"
+                "to resume anyway, or choose another job.name, or another checkpoint.load_step"
             )
         for name in lacking:
-            logger.warning("the checkpoint of step %d lacks %r, which begins anew", step, name)
+            logger.warning("the checkpoint of step %d lacks %r, which is reinitialized", step, name)
 
     def dcp_load(self, state_dict: dict[str, Any], checkpoint_id: str, *arguments: Any, **named: Any) -> None:
-        """As upstream. Raises UserError, on all ranks, where it is of another model, optimizer or data."""
+        """Load the DCP files. Raises UserError on all ranks if the model, optimizer or data does not match."""
         try:
             super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
         except CheckpointException as error:
             rank, (reason, _) = min(error.failures.items(), key=lambda failure: failure[0])
             what = (str(reason).strip() or type(reason).__name__).splitlines()[0]
             raise UserError(
-                f"checkpoint.folder: {checkpoint_id} does not fit this model, optimizer and data (rank {rank}: {what}); set "
-                "back what has changed, or choose another job.name"
+                f"checkpoint.folder: {checkpoint_id} does not fit this model, optimizer and data (rank {rank}: {what}); "
+                "restore the previous settings, or choose another job.name"
             ) from error
 
     def restore_outer(
@@ -284,9 +289,9 @@ class IslandCheckpointManager(WarmStart):
         tensors: bool,
         required: bool,
     ) -> None:
-        """Call ``restore`` with the outer part of ``step`` (and its tensors, where this rank needs them).
+        """Call ``restore`` with the outer state of ``step`` (and its tensors, where this rank needs them).
 
-        Raises UserError where that does not fit, is damaged, or is missing though ``required``.
+        Raises UserError if the state does not match, is damaged, or is missing though ``required``.
         """
         saved = self._parts.read(Path(self._create_checkpoint_id(step)), tensors) if self.enable else None
         if saved is None:

@@ -1,4 +1,4 @@
-"""TensorBoard's curves of an island: one folder for all its starts, and one value for every step."""
+"""TensorBoard logging with one folder for all incarnations of an island and one value per step."""
 
 import logging
 from contextlib import suppress
@@ -46,5 +46,5 @@ class Curves(TensorBoardLogger):
 
     def close(self) -> None:
         if self.writer is not None:
-            with suppress(OSError):  # told before
+            with suppress(OSError):  # already reported
                 super().close()

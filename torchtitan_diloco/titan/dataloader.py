@@ -1,4 +1,4 @@
-"""The data loader of an island: the samples of the streams it reads, cut over its ranks."""
+"""The island's data loader, which splits the samples of its assigned streams across its ranks."""
 
 import json
 import logging
@@ -25,27 +25,27 @@ logger = logging.getLogger(__name__)
 
 
 class CorpusDataLoader(BaseDataLoader):
-    """Yields what TorchTitan's text loader yields, from prepared corpora, endlessly.
+    """Infinite loader over prepared corpora, with the batch format of TorchTitan's text loader.
 
-    ``({"input": int64 [B, L], "positions": int64 [B, L]}, labels int64 [B, L])``; no label is ignored, as
-    sequences are full.
+    Yields ``({"input": int64 [B, L], "positions": int64 [B, L]}, labels int64 [B, L])``. Sequences are full, so no label is
+    ignored.
 
-    Which samples: those of the streams assigned last (see ``outer.shares``; at first all that this island may read), in
-    the order of ``mixture``. Of a step's D * B samples, rank r of D takes [r * B, (r + 1) * B). So the state is a position
-    per stream, equal on all ranks, and an island resumes with any number of ranks. There are no worker processes and
-    nothing is fetched ahead, so a state says exactly what was handed out.
+    Samples come from the assigned streams (see ``outer.data_assignment``; initially all that the island may read), in
+    ``data.mixture`` order. Of a step's D * B samples, rank r of D takes [r * B, (r + 1) * B). The state is one position per
+    stream, equal on all ranks, so an island can resume with any number of ranks. There are no workers and no prefetching, so
+    the state reflects exactly the samples yielded.
     """
 
     @dataclass(kw_only=True, slots=True)
     class Config(BaseDataLoader.Config):
         sources: Annotated[list[DataSource], tyro.conf.Suppress] = field(default_factory=list)
-        """Corpora, with their shares."""
+        """Corpora and their weights."""
 
         seed: int = 0
         """Seed of the sample order; the same for all islands of a run."""
 
         shards: int = 64
-        """Into how many shards each source is cut; the same for all islands of a run."""
+        """Number of shards per source; the same for all islands of a run."""
 
         island_id: int = 0
         """Number of this island, from 0."""
@@ -57,7 +57,7 @@ class CorpusDataLoader(BaseDataLoader):
         """Vocabulary of the model, to be checked against the corpora; 0 = not checked."""
 
         vocab_size_is_written: bool = False
-        """Whether that is model.vocab_size, and not the flavor's own."""
+        """Whether the size comes from model.vocab_size rather than the flavor."""
 
     def __init__(
         self,
@@ -95,28 +95,28 @@ class CorpusDataLoader(BaseDataLoader):
         self._first, self._count = dp_rank * local_batch_size, local_batch_size
         self.walk = Walk(self.sources, self.batch_size, phase=config.island_id)
         self.placed = False
-        """Whether a saved state has said where to go on."""
+        """Whether the position was restored from a saved state."""
 
-    # ---- what the trainer asks -------------------------------------------------------------------------------------
+    # ---- trainer interface -----------------------------------------------------------------------------------------
 
     def holds(self) -> dict[str, str]:
         """The shards this island may read, by source."""
         return self.walk.holds()
 
     def positions(self) -> dict[str, int]:
-        """How far each stream is that this island reads, over all ranks and epochs."""
+        """Return the position of each of the island's streams, counted over all ranks and epochs."""
         return self.walk.positions()
 
     def assign(self, positions: Mapping[str, int]) -> None:
-        """Read these streams, from these positions on; also while iterating: the next batch then comes from them."""
+        """Switch to these streams and positions from the next batch on. Safe during iteration."""
         self.walk.assign(positions)
 
     def weigh(self, weights: Mapping[str, float]) -> None:
-        """Mix by these weights from the next batch on; sources that are not named have that of the settings."""
+        """Use these mixture weights from the next batch on. Omitted sources use their configured weight."""
         self.walk.weigh(weights)
 
     def describe(self) -> dict[str, Any]:
-        """What the ledger must know to turn positions into samples."""
+        """Return the metadata that the ledger needs to map positions to samples."""
         names = {s.name: (s, o.path) for s, o in zip(self.sources, self._config.sources, strict=True)}
         sources = {
             name: {"path": path, "samples": source.samples, "shards": source.shards}
@@ -126,14 +126,14 @@ class CorpusDataLoader(BaseDataLoader):
 
     @property
     def epoch(self) -> int:
-        """Epoch, from 0, of the stream that has come least far."""
+        """Return the zero-based epoch of the least advanced stream."""
         return self.walk.epoch()
 
     # ---- TorchTitan's interface ------------------------------------------------------------------------------------
 
     def __iter__(self) -> Iterator[tuple[dict[str, torch.Tensor], torch.Tensor]]:
         while True:
-            # Counted before it is yielded: a state taken while the batch is in use says that it has been used.
+            # Advance before yielding, so that a state saved while the batch is in use counts it as consumed.
             source, ids, _ = self.walk.next_batch(self._first, self._count)
             inputs, positions, labels = self._read(source, ids)
             yield (
@@ -153,20 +153,20 @@ class CorpusDataLoader(BaseDataLoader):
         return whole
 
     def state_dict(self) -> dict[str, Any]:
-        """Positions by stream (as JSON: the number of entries varies) and what they count in; the same on every rank."""
+        """Return the stream positions (as JSON, since their number varies) and order settings. Equal on all ranks."""
         config = self._config
         return {"positions": json.dumps(self.positions()), "seed": config.seed, "shards": config.shards}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Goes on at the saved positions; an empty state changes nothing.
+        """Resume at the saved positions. An empty state is ignored.
 
-        Raises UserError when the state counts in another corpus, in other shards or in another order.
+        Raises UserError if the state was saved for a different corpus, shard count or sample order.
         """
         if not state_dict:
             return
         if "positions" not in state_dict:
             raise UserError(
-                "checkpoint.folder: the checkpoint has no positions by stream (it is of an earlier release); "
+                "checkpoint.folder: the checkpoint has no positions by stream (it is from an earlier release); "
                 "choose another job.name, or another checkpoint.load_step"
             )
         config = self._config
@@ -174,7 +174,7 @@ class CorpusDataLoader(BaseDataLoader):
             if state_dict[key] != (here := getattr(config, key)):
                 raise UserError(
                     f"data.{key}: was {state_dict[key]} in the checkpoint and is {here} now, so its samples "
-                    "could not be told from new ones; set it back"
+                    "cannot be distinguished from new ones; set it back"
                 )
         positions: dict[str, int] = json.loads(state_dict["positions"])
         if unknown := check_streams(positions, self.sources):

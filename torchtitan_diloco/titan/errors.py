@@ -1,4 +1,4 @@
-"""What TorchTitan's own dataclasses refuse, in terms of our settings."""
+"""Convert TorchTitan's configuration errors into user errors."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -8,7 +8,7 @@ from torchtitan_diloco.errors import UserError
 
 @contextmanager
 def refused_by_torchtitan(section: str = "") -> Iterator[None]:
-    """Checks in TorchTitan's dataclasses are about settings: pass their wording on as a `UserError`."""
+    """Re-raise validation errors of TorchTitan's dataclasses as `UserError`, keeping their message."""
     ours = {"profiler": "profiling", "validator": "validation"}.get(section, section)
     try:
         yield

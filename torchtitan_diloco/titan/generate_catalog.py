@@ -1,6 +1,6 @@
-"""Asks the installed TorchTitan for its models and for the values of its config functions, in our own keys.
+"""Generate the catalog of TorchTitan's models and config function values, by TOML key.
 
-``python -m torchtitan_diloco.titan.generate_catalog`` writes the table that `config/schema/catalog.py` answers from.
+``python -m torchtitan_diloco.titan.generate_catalog`` writes the table that `config/schema/catalog.py` reads.
 """
 
 import importlib
@@ -18,7 +18,7 @@ from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS
 from torchtitan_diloco.errors import UserError
 
 _SECTIONS = {"profiling": "profiler", "validation": "validator"}
-"""Ours -> TorchTitan's, where the names differ."""
+"""TOML section -> TorchTitan section, where the names differ."""
 _OWN = {"debug.pace_step_seconds", "debug.dump_sends", "debug.inject_faults"}
 
 
@@ -38,7 +38,7 @@ def base_config(name: str) -> Any:
     """A fresh ``Trainer.Config`` from the function that job.base names.
 
     Raises:
-        UserError: no such function, or what it needs is not installed or not there on this machine.
+        UserError: no such function, or a package or file that it needs is missing on this machine.
     """
     function = base_functions().get(name)
     if function is None:
@@ -50,7 +50,7 @@ def base_config(name: str) -> Any:
 
 
 def values_of(config: Any) -> dict[str, Any]:
-    """Dotted key -> value for every key of ours that a ``Trainer.Config`` decides."""
+    """Return the value of every dotted TOML key that a ``Trainer.Config`` determines."""
     found: dict[str, Any] = {
         "model.name": config.model_spec.name,
         "model.flavor": config.model_spec.flavor,
@@ -82,7 +82,7 @@ def values_of(config: Any) -> dict[str, Any]:
 
 
 def optimizer_values(group: Any) -> dict[str, Any]:
-    """Our optimizer keys of one of TorchTitan's parameter groups."""
+    """Return the [optimizer] values of a TorchTitan parameter group."""
     options = group.optimizer_kwargs
     return {
         "optimizer.name": group.optimizer_name,
@@ -95,7 +95,7 @@ def optimizer_values(group: Any) -> dict[str, Any]:
 
 
 def comm_backend(spec: Any) -> str:
-    """What parallelism.expert_parallel_comm_backend says of a model spec."""
+    """Return the value of parallelism.expert_parallel_comm_backend for a model spec."""
     from torchtitan.models.common import token_dispatcher as dispatch
 
     backends = {
@@ -119,7 +119,7 @@ def _ac_mode(section: Any) -> str:
 def without_hardware() -> Iterator[None]:
     """Let config functions run where torchao or their accelerator is missing: models come without the conversion.
 
-    Nothing that our keys say depends on it.
+    No TOML value depends on the conversion.
     """
     modules = [importlib.import_module(f"torchtitan.models.{model}.config_registry") for model in TEXT_MODELS]
     originals = [module.model_registry for module in modules]

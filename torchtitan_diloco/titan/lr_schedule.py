@@ -7,10 +7,10 @@ from torchtitan.components.optimizer import LRSchedulersContainer
 
 
 def hold_at_end(schedulers: LRSchedulersContainer, last: int) -> None:
-    """Keep the learning rate of step ``last``, with which the schedule ends, for whatever comes after it.
+    """Hold the learning rate constant after step ``last``, the end of the schedule.
 
-    A checkpoint may be from beyond ``training.steps``, which is said once it is loaded. There TorchTitan 0.3.0's schedule
-    falls below its end value or, where the warm-up takes all steps, fails an assertion.
+    A checkpoint may be past ``training.steps``, which is reported only after loading. There, TorchTitan 0.3.0's schedule
+    falls below its final value, or fails an assertion if the warm-up spans all steps.
     """
     for scheduler in schedulers.schedulers:
         scheduler.lr_lambdas = [partial(_held, scale, last) for scale in scheduler.lr_lambdas]
@@ -26,7 +26,7 @@ def apply_schedule(schedulers: LRSchedulersContainer) -> None:
 
 
 def move_schedule(schedulers: LRSchedulersContainer, step: int) -> None:
-    """Put the inner learning rate where it is after ``step`` steps of the run.
+    """Set the inner learning rate to its value after ``step`` steps of the run.
 
     TorchTitan 0.3.0's ``load_state_dict`` sets the position but leaves the parameter groups' rate until the next step.
     """

@@ -1,4 +1,4 @@
-"""What a method works with, taken from a built trainer."""
+"""Build a method's dependencies from a constructed trainer."""
 
 import os
 from functools import partial
@@ -30,7 +30,7 @@ RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 def build_setup(
     trainer: Trainer, group: IslandGroup, trace: Trace, drain: DrainFlag, started: float
 ) -> Setup:
-    """Called on all ranks together. started: epoch seconds at which this incarnation began."""
+    """Build the method's setup. Call on all ranks. ``started`` is the incarnation's start time in epoch seconds."""
     config: IslandTrainerConfig = trainer.config
     folder = Path(config.dump_folder)
     network = config.island, config.lighthouse, config.transport
@@ -64,9 +64,9 @@ def build_setup(
 def restore_method(
     checkpoints: IslandCheckpointManager, method: SemiSync, step: int, last: int, gateway: bool
 ) -> int:
-    """Bring ``method`` to where the trainer is, which has loaded ``step``. last: the island's last step.
+    """Restore ``method`` to the ``step`` that the trainer loaded. ``last`` is the island's final step.
 
-    Returns the step of the island, on which all ranks agree. Raises UserError.
+    Returns the island's step, equal on all ranks. Raises UserError.
     """
     if checkpoints.began_with is not None:
         own = method.begin(step)
@@ -75,7 +75,7 @@ def restore_method(
                 f"training.steps: {checkpoints.began_with} is at step {step} already; raise it, or begin at step 0 with "
                 "its weights only (checkpoint.initial_load_model_only = true)"
             )
-        # The optimizer's state brings the rate of a schedule that may have been another.
+        # The loaded optimizer state may carry the learning rate of a different schedule.
         move_schedule(checkpoints.states[LR_SCHEDULER], step)
         return own
     if step > 0:

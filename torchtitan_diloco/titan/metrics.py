@@ -1,4 +1,4 @@
-"""TorchTitan's metrics with what a run of several islands needs: events, the last step, one TensorBoard folder."""
+"""TorchTitan's metrics, extended with events, logging of the last step and a single TensorBoard folder."""
 
 import math
 import os
@@ -47,7 +47,7 @@ class IslandMetrics(MetricsProcessor):
         return bool(super().should_log(step)) or step == self.last_step
 
     def _build_metric_logger(self, *, config: Config, **arguments: Any) -> BaseLogger:
-        # Upstream names TensorBoard's folder by the minute of the start, so that every restart begins another curve.
+        # TorchTitan names the TensorBoard folder after the start time, so every restart would begin a new curve.
         quiet: Any = replace(config, enable_tensorboard=False)  # type: ignore[call-arg]
         rank = dist.get_rank()
         chosen = _get_metrics_rank(
@@ -87,7 +87,7 @@ class IslandMetrics(MetricsProcessor):
         super().log(step, global_avg_loss, global_max_loss, grad_norm, extra_metrics)
         rates = [value for name, value in (extra_metrics or {}).items() if name.startswith("lr")]
         self._pending = {
-            "step": step,  # the island may go on from another
+            "step": step,  # the island may continue from another step
             "loss": global_avg_loss if math.isfinite(global_avg_loss) else None,
             "tokens": self.tokens_per_step,
             "lr": rates[0] if rates else None,
@@ -105,7 +105,7 @@ class IslandMetrics(MetricsProcessor):
             self._curves.begin_step(step)
 
     def end_step(self, seconds: float) -> None:
-        """An inner step is over, with its exchange, after ``seconds`` of wall time; its event can be written."""
+        """Write the event of an inner step that took ``seconds`` of wall time, including its exchange."""
         self._seconds += seconds
         self._steps += 1
         if self._pending is not None and self.trace is not None:

@@ -15,7 +15,7 @@ def run_model(config: RunConfig) -> Any:
     """The model spec of a run: that of job.base, with its conversions, where the settings name the same model.
 
     Raises:
-        UserError: as `model_spec`, and as `upstream_table.base_config`.
+        UserError: as `model_spec`, and as `generate_catalog.base_config`.
     """
     base = base_config(config.job.base) if config.job.base else None
     if base is None or not is_model_of_base(config, base):
@@ -36,7 +36,7 @@ def model_spec(
     """A fresh TorchTitan ``ModelSpec`` (trainers mutate theirs).
 
     Raises:
-        UserError: unknown model or flavor, naming what there is; a conversion that this machine cannot do.
+        UserError: unknown model or flavor, listing the choices; a conversion that this machine cannot do.
     """
     from torchtitan.models import _supported_models
     from torchtitan.models.common.decoder import Decoder
@@ -119,7 +119,7 @@ def flavors(module: Any) -> list[str]:
 
 
 def _sized(spec: Any, model: ModelConfig) -> Any:
-    """``spec`` with the vocabulary and the number of layers that the settings say."""
+    """Return ``spec`` with the configured vocabulary size and number of layers."""
     layers = spec.model.layers
     if model.n_layers > len(layers):
         raise UserError(

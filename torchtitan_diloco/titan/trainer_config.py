@@ -1,4 +1,4 @@
-"""What the trainer of an island is told beside TorchTitan's own configuration."""
+"""Trainer settings that an island adds to TorchTitan's configuration."""
 
 from dataclasses import dataclass, field
 from typing import Annotated, Any
@@ -17,18 +17,18 @@ from torchtitan_diloco.config.schema.diloco import (
 
 @dataclass(kw_only=True, slots=True)
 class IslandTrainerConfig(Trainer.Config):
-    """TorchTitan's fields and ours."""
+    """TorchTitan's trainer configuration, extended with island settings."""
 
     run_name: str = "run"
-    """Name of the run; islands of another name are strangers."""
+    """Name of the run; islands with a different name are not members."""
     island: IslandConfig = field(default_factory=IslandConfig)
-    """Which island this is."""
+    """Identity and settings of this island."""
     lighthouse: LighthouseConfig = field(default_factory=LighthouseConfig)
-    """Membership."""
+    """Lighthouse (membership) settings."""
     transport: TransportConfig = field(default_factory=TransportConfig)
-    """How deltas travel."""
+    """Transport that carries the deltas."""
     semi_sync: SemiSyncConfig = field(default_factory=SemiSyncConfig)
-    """The method."""
+    """Semi-synchronous method and its settings."""
     walltime: WalltimeConfig = field(default_factory=WalltimeConfig)
     """When the island's job ends."""
     shared_data: bool = True
@@ -38,7 +38,7 @@ class IslandTrainerConfig(Trainer.Config):
     dump_sends: bool = False
     """Write the parameters at every send."""
     inject_faults: bool = False
-    """Obey the file `inject` in the island's folder."""
+    """Inject the faults requested by the file `inject` in the island's folder."""
     agreement: Annotated[dict[str, Any], tyro.conf.Suppress] = field(default_factory=dict)
     """Settings that must be equal on all islands."""
     written: Annotated[frozenset[str], tyro.conf.Suppress] = frozenset()

@@ -161,7 +161,7 @@ def _activation_checkpoint(config: RunConfig, base: Any) -> Any:
 
 
 def _loader(section: TrainingConfig | ValidationConfig, start: Any, *, infinite: bool) -> Any:
-    """TorchTitan's text loader; that of a base which is of another class stays unless a data set is named."""
+    """Configure TorchTitan's text loader. A custom loader of job.base is kept unless a dataset is named."""
     from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 
     target, named = HuggingFaceTextDataLoader.Config, section.dataset != type(section)().dataset
@@ -177,7 +177,7 @@ def _loader(section: TrainingConfig | ValidationConfig, start: Any, *, infinite:
 
 
 def _with_vocabulary(loss: Any, size: int) -> Any:
-    """The loss of a base, for a vocabulary that may not be the base's."""
+    """Adapt the loss of job.base to the configured vocabulary size."""
     inner = getattr(loss, "loss_fn", loss)
     inner.global_vocab_size = size
     return loss
@@ -189,7 +189,7 @@ def _config_class(component: type) -> Any:
 
 
 def _copy(target: Any, section: Any, start: Any = None, **other: Any) -> Any:
-    """Instance of the dataclass ``target``: what ``start`` says, under what ``section`` says, under ``other``."""
+    """Build the dataclass ``target`` from ``start``, overridden by ``section`` and then by ``other``."""
     theirs = {f.name for f in fields(target) if f.init}
     values: dict[str, Any] = {}
     for source in filter(None, (start, section)):
@@ -203,7 +203,7 @@ def _none(value: str) -> str | None:
 
 
 def _initial_load_model_only(checkpoint: CheckpointConfig) -> bool:
-    """Its default without anything to load makes TorchTitan warn at every start."""
+    """Choose initial_load_model_only. With nothing to load, its default makes TorchTitan warn at startup."""
     wanted = checkpoint.initial_load_path is not None or checkpoint.initial_load_in_hf
     return checkpoint.initial_load_model_only and wanted
 

@@ -16,12 +16,12 @@ from torchtitan_diloco.titan.even_batches import even_batches, pad_rows
 from torchtitan_diloco.titan.partition import Reader, partition
 
 
-class _BrokenOff(Exception):
-    """Raised on all ranks, where they would take their next batch."""
+class _Interrupted(Exception):
+    """Raised on all ranks to interrupt validation before the next batch."""
 
 
 class IslandValidator(Validator):
-    """The trainer sets ``stops``, which is asked before every batch, on all ranks together."""
+    """Interruptible validator. The trainer sets ``stops``, which all ranks call before every batch."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(Validator.Config):
@@ -48,7 +48,7 @@ class IslandValidator(Validator):
         empty = True
         for batch in even_batches(batches, mesh, self.local_batch_size // rows):
             if self.stops():
-                raise _BrokenOff
+                raise _Interrupted
             empty = False
             yield batch
         if empty:
@@ -67,8 +67,8 @@ class IslandValidator(Validator):
         return loader
 
     def validate(self, model_parts: Sequence[nn.Module], step: int) -> None:
-        """Where it is broken off it gives no loss, which would be one of fewer samples than the others."""
-        with suppress(_BrokenOff):
+        """Run validation. An interrupted pass reports no loss, since it covers fewer samples."""
+        with suppress(_Interrupted):
             super().validate(model_parts, step)
         for part in model_parts:
             part.train()

@@ -1,7 +1,7 @@
-"""A run that begins with what was trained elsewhere: a checkpoint of plain TorchTitan, or Hugging Face weights.
+"""Initialize a run from a plain TorchTitan checkpoint or Hugging Face weights.
 
-TorchTitan loads it, by its own ``checkpoint.initial_load_*`` settings, where the island has no checkpoint of its own. Here
-mistakes become sentences, and the position in the data is kept wherever it means something.
+TorchTitan loads them through ``checkpoint.initial_load_*`` if the island has no checkpoint of its own. This module adds clear
+errors and restores the data position when it is still valid.
 """
 
 import json
@@ -28,12 +28,12 @@ PATH = "checkpoint.initial_load_path"
 
 
 class WarmStart(CheckpointManager):
-    """TorchTitan's checkpoint manager, as far as its ``initial_load_*`` settings go."""
+    """Extends the ``initial_load_*`` handling of TorchTitan's checkpoint manager."""
 
     _ranks: Ranks
 
     began_with: str | None = None
-    """The checkpoint with which this start has begun the run; None where it has gone on, or begun with random weights."""
+    """The initial checkpoint that this incarnation loaded; None after a resume or random initialization."""
 
     def _load(self, step: int = -1) -> bool:
         path = self.initial_load_path or (self.sd_adapter.hf_assets_path if self.initial_load_in_hf else None)
@@ -46,7 +46,7 @@ class WarmStart(CheckpointManager):
         return bool(super()._load(step))
 
     def dcp_load(self, state_dict: dict[str, Any], checkpoint_id: str, *arguments: Any, **named: Any) -> None:
-        """As upstream. Raises UserError, on all ranks, where the initial checkpoint does not hold what is wanted of it."""
+        """Load a checkpoint. Raises UserError on all ranks if the initial checkpoint lacks a requested state."""
         if self.began_with is None:
             super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
             return
@@ -71,7 +71,7 @@ class WarmStart(CheckpointManager):
             logger.warning("%s: the data is read from its beginning, since %s", PATH, why)
 
     def _require_names(self, state_dict: Mapping[str, torch.Tensor]) -> None:
-        """Raises UserError where parameters would stay random, since TorchTitan does not know their names there."""
+        """Raise UserError if parameters would stay random because TorchTitan lacks their Hugging Face names."""
         buffers = {canonical_fqn(n) for part in self.states[MODEL].model for n, _ in part.named_buffers()}
         if lost := [name for name in unknown_to_hf(self.sd_adapter, state_dict) if name not in buffers]:
             raise UserError(
@@ -81,12 +81,12 @@ class WarmStart(CheckpointManager):
 
 
 def some(names: Sequence[str]) -> str:
-    """The first, and how many there are beside it."""
+    """Format the first name and the number of remaining ones."""
     return names[0] + (f" and {len(names) - 1} more" if len(names) > 1 else "")
 
 
 def require_checkpoint(folder: Path, in_hf: bool) -> None:
-    """Raises UserError, saying what to give instead, where ``folder`` is no checkpoint of the kind that is expected."""
+    """Raise UserError, with a remedy, if ``folder`` is not a checkpoint of the expected kind."""
     if not folder.is_dir():
         raise Absent(
             f"{PATH}: {folder} does not exist on this island; copy it there, or set it for an island that has it only (in "
@@ -105,13 +105,13 @@ def require_checkpoint(folder: Path, in_hf: bool) -> None:
             instead = "it holds safetensors: set checkpoint.initial_load_in_hf = true"
         else:
             instead = "it has no .metadata, which is written last"
-        raise UserError(f"{PATH}: {folder} is no whole checkpoint of TorchTitan; {instead}")
+        raise UserError(f"{PATH}: {folder} is not a complete TorchTitan checkpoint; {instead}")
 
 
 def require_undamaged(folder: Path, ranks: Ranks) -> None:
-    """Raises UserError where one of our own checkpoints is not as it was written: nothing else notices a flipped bit.
+    """Verify the hashes of an island checkpoint, since nothing else detects a flipped bit. Raises UserError.
 
-    TorchTitan's have no hashes. On all ranks, which share the reading.
+    Plain TorchTitan checkpoints have no hashes. Call on all ranks, which share the reading.
     """
     why = ""
     try:
@@ -125,14 +125,14 @@ def require_undamaged(folder: Path, ranks: Ranks) -> None:
 
 
 def unknown_to_hf(adapter: Any, state_dict: Mapping[str, torch.Tensor]) -> list[str]:
-    """The names that an adapter of TorchTitan loses on the way to Hugging Face and back: it passes over them in silence."""
+    """Return the names that a TorchTitan adapter silently drops in a round trip through the Hugging Face format."""
     blank = {name: torch.empty(tensor.shape, device="meta") for name, tensor in state_dict.items()}
     known = adapter.from_hf(adapter.to_hf(blank))
     return [name for name in state_dict if name not in known]
 
 
 def names_in(folder: str) -> set[str]:
-    """What a checkpoint of TorchTitan holds, by its flat names. Raises UserError where it does not say."""
+    """Return the flat keys of a TorchTitan checkpoint. Raises UserError if its metadata is unreadable."""
     reader: Any = _storage_setup(None, folder, reader=True)  # TorchTitan takes remote addresses too
     try:
         return set(reader.read_metadata().state_dict_metadata)
@@ -141,7 +141,7 @@ def names_in(folder: str) -> set[str]:
 
 
 def go_on_reading(loader: Any, folder: str, held: set[str]) -> str:
-    """Have a data loader go on where a checkpoint says. Returns why it cannot, "" where it does. On all ranks together."""
+    """Restore a data loader's position from a checkpoint. Return "" on success, else the reason. Call on all ranks."""
     there = {name.partition(".")[2] for name in held if name.startswith(f"{DATALOADER}.")}
     state = loader.state_dict()
     ranks = state.get("world_size")  # each rank of TorchTitan's own loader saves a state of its own
@@ -149,12 +149,12 @@ def go_on_reading(loader: Any, folder: str, held: set[str]) -> str:
         before = sum(name.startswith("dp_rank_") for name in there)
         if ranks and before:
             return f"TorchTitan's loader was saved for {before} data-parallel ranks, and there are {ranks}"
-        return f"{folder} does not say where this data loader was"
+        return f"{folder} has no position for this data loader"
     assign = getattr(loader, "assign", None)
     begin: dict[str, int] = loader.positions() if assign else {}
     try:
         dcp.load({DATALOADER: loader}, checkpoint_id=folder)
-    except UserError as error:  # it counts in another corpus, or in another order
+    except UserError as error:  # saved for a different corpus or sample order
         return str(error)
     if assign is not None:
         assign(begin | read_by_all(Path(folder)) | loader.positions())
@@ -162,7 +162,7 @@ def go_on_reading(loader: Any, folder: str, held: set[str]) -> str:
 
 
 def read_by_all(folder: Path) -> dict[str, int]:
-    """How far a whole run had read, by stream, where the checkpoint is of an island of one."""
+    """Return the whole run's stream positions, if an island wrote the checkpoint."""
     try:
         description = json.loads((folder / "outer.json").read_text())
     except FileNotFoundError:

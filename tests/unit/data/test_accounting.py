@@ -55,7 +55,7 @@ def test_nothing_is_lost_or_repeated_while_an_island_is_away(tmp_path: Path) -> 
     assert [row.consumed for row in survivors.epochs] == [row.consumed for row in report.epochs]
 
 
-def test_a_run_goes_on_with_one_island_and_then_with_three(tmp_path: Path) -> None:
+def test_a_run_resumes_with_one_island_and_then_with_three(tmp_path: Path) -> None:
     whole = [source("a", 60, shards=7), source("b", 20, shards=7, weight=0.5)]
     two = Schedule(tmp_path, [whole, whole], seed=2, slots=3, calm=True)
     two.run()
@@ -167,7 +167,7 @@ def test_a_ledger_that_repeats_samples_or_leaves_a_gap_is_broken(tmp_path: Path)
     assert not report.ok and sum(row.repeated for row in report.epochs) == 1
     assert f"stream {name}: positions {begin - 1} to {begin} (epoch" in report.problems[0]
     commits[2]["consumed"]["0"][name] = [begin + 1, end]
-    assert any(f"goes on at {begin + 1}, but stood at {begin}" in p for p in audit([account]).problems)
+    assert any(f"continues at {begin + 1}, but ended at {begin}" in p for p in audit([account]).problems)
 
 
 class Plain:
@@ -232,7 +232,7 @@ def test_an_island_alone_keeps_an_account_without_slots(saves: bool, tmp_path: P
     assert len(report.epochs) >= 3
 
 
-def test_an_older_checkpoint_that_an_island_alone_goes_on_from_is_what_counts(tmp_path: Path) -> None:
+def test_the_audit_follows_a_lone_island_resumed_from_an_older_checkpoint(tmp_path: Path) -> None:
     island = Plain(tmp_path)
     island.start()
     island.train(2)

@@ -1,4 +1,4 @@
-"""The bundled text and tokenizer are what their notes say, and can be rebuilt."""
+"""The bundled text and tokenizer match their documentation and can be rebuilt."""
 
 import gzip
 import importlib.util

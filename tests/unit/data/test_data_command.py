@@ -88,7 +88,7 @@ def test_verify_notices_files_that_the_manifest_lacks(
     manifest = json.loads((output / "manifest.json").read_text())
     for files, message in (
         ([], "files names no data files"),
-        (manifest["files"][1:], "sequences, its manifest says"),
+        (manifest["files"][1:], "sequences, its manifest lists"),
         ([{"name": 5, "bytes": 1, "sha256": ""}], "files[0].name is a number instead of text"),
     ):
         (output / "manifest.json").write_text(json.dumps(manifest | {"files": files}))

@@ -1,4 +1,4 @@
-"""The island's data loader: who reads what, and that resuming anywhere with any number of ranks changes nothing."""
+"""The island's data loader: sample assignment, and exact resumption with any number of ranks."""
 
 import itertools
 from collections.abc import Callable

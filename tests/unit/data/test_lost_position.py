@@ -1,4 +1,4 @@
-"""FR-15: a checkpoint that does not say where the island was in the data. Whoever goes on without reads nothing twice."""
+"""Resuming from a checkpoint without a data position reads no sample twice."""
 
 from pathlib import Path
 from typing import Any

@@ -84,7 +84,7 @@ def test_every_token_is_predicted_exactly_once(
     assert got == wanted[: len(got)]
 
 
-def test_a_document_that_goes_on_repeats_its_last_token_as_the_next_rows_first() -> None:
+def test_a_split_document_repeats_its_last_token_as_the_next_rows_first() -> None:
     packer = Packer(seq_len=5, rows_per_block=2, dtype=np.uint16)
     block = packer.add(documents_of([30]))[0]
     assert block.tokens[0, -1] == block.tokens[1, 0]

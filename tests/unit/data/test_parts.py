@@ -1,4 +1,4 @@
-"""Preparing in parallel, in parts, gives what preparing in one go gives, and goes on after a kill."""
+"""Parallel preparation matches serial preparation and resumes after a kill."""
 
 import json
 import signal

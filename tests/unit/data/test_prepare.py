@@ -192,7 +192,7 @@ def test_what_is_no_corpus_is_refused_with_the_command_that_makes_one(
         load_manifest(path)
 
 
-def test_a_corpus_without_its_manifest_is_told_from_a_folder_of_datasets(
+def test_a_corpus_without_its_manifest_is_not_mistaken_for_a_dataset(
     corpus_dir: Path, tokenizer_dir: Path
 ) -> None:
     (corpus_dir / "manifest.json").unlink()
@@ -360,7 +360,7 @@ def test_a_target_that_is_no_corpus_is_left_alone(
     for name in ("folder", "empty"):
         (tmp_path / name).mkdir()
     (tmp_path / "folder" / "precious").write_text("mine")
-    foreign = r"data\.sources\.path: .* holds something else than a prepared corpus; give another folder$"
+    foreign = r"data\.sources\.path: .* holds something other than a prepared corpus; give another folder$"
     with pytest.raises(UserError, match=foreign):
         prepare([text_file], tokenizer_dir, SEQ_LEN, tmp_path / "folder")
     assert_nothing_but(tmp_path / "folder", "precious")
@@ -407,7 +407,9 @@ def small_files_only() -> Iterator[None]:
 def test_a_write_that_fails_leaves_nothing_behind(
     text_file: Path, tokenizer_dir: Path, tmp_path: Path
 ) -> None:
-    refusal = pytest.raises(UserError, match=r"data\.sources\.path: no room to write .*free some space")
+    refusal = pytest.raises(
+        UserError, match=r"data\.sources\.path: not enough space to write .*free some space"
+    )
     with refusal, small_files_only():
         prepare([text_file], tokenizer_dir, SEQ_LEN, tmp_path / "out" / "corpus")
     assert_nothing_but(tmp_path / "out")
@@ -421,7 +423,7 @@ def test_a_disk_that_fills_up_at_the_flush_leaves_nothing_behind(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", full)
-        with pytest.raises(UserError, match=r"no room to write .*No space left on device"):
+        with pytest.raises(UserError, match=r"not enough space to write .*No space left on device"):
             prepare([text_file], tokenizer_dir, SEQ_LEN, tmp_path / "out" / "corpus")
     assert_nothing_but(tmp_path / "out")
     prepare([text_file], tokenizer_dir, SEQ_LEN, tmp_path / "out" / "corpus")

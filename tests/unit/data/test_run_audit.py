@@ -1,4 +1,4 @@
-"""``data audit`` on folders that are no runs, and on ledgers that were edited."""
+"""``data audit`` on folders that are not runs, and on edited ledgers."""
 
 import json
 import shutil
@@ -93,7 +93,7 @@ def test_a_whole_ledger_is_accounted_for(run: Path, capsys: pytest.CaptureFixtur
         (2, ("members", "0"), 5),
     ],
 )
-def test_an_edited_line_is_left_out_and_said_so(
+def test_an_edited_line_is_skipped_and_reported(
     run: Path, capsys: pytest.CaptureFixture[str], line: int, keys: tuple[str, ...], value: object
 ) -> None:
     edit(run, line, *keys, value=value)

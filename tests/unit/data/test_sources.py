@@ -1,4 +1,4 @@
-"""What a source may be: a prepared corpus that is checked on its first use, or a Megatron corpus."""
+"""Source formats: prepared corpora, verified on first use, and Megatron corpora."""
 
 import json
 import os
@@ -63,11 +63,11 @@ def test_a_megatron_corpus_is_named_by_its_contents(
     [
         (lambda idx, bin: idx.write_bytes(b"PK" + idx.read_bytes()[2:]), "is not the index of a Megatron corpus"),
         (lambda idx, bin: idx.write_bytes(idx.read_bytes()[:-8]), "is damaged or was cut off"),
-        (lambda idx, bin: bin.write_bytes(bin.read_bytes()[:-2]), r"has \d+ bytes, its index says \d+"),
+        (lambda idx, bin: bin.write_bytes(bin.read_bytes()[:-2]), r"has \d+ bytes, its index expects \d+"),
         (lambda idx, bin: bin.unlink(), r"there is no .*corpus\.bin"),
         (lambda idx, bin: idx.write_bytes(_changed(idx, 9, 2)), "has index version 2"),
         (lambda idx, bin: idx.write_bytes(_changed(idx, 17, 7)), "type code 7, which are not integers"),
-        (lambda idx, bin: idx.write_bytes(_changed(idx, 34, 200)), "do not lie one behind the other"),
+        (lambda idx, bin: idx.write_bytes(_changed(idx, 34, 200)), "are not contiguous"),
         (lambda idx, bin: bin.write_bytes(b"\xff\xff" + bin.read_bytes()[2:]), "holds the id 65535, but the tokenizer"),
     ],
 )  # fmt: skip

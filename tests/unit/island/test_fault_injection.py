@@ -1,4 +1,4 @@
-"""What is done to inner steps to try a run out."""
+"""Step pacing and fault injection."""
 
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""One rank of a replica: when FSDP averages its gradients, what goes beside it, and the state that another rank can take."""
+"""Gradient averaging and transferable state of one rank of a replica."""
 
 import copy
 from unittest import mock

@@ -1,4 +1,4 @@
-"""The proof that the ranks' shards make up each tensor exactly once, and the refusal of layouts where they do not."""
+"""Shards must cover each tensor exactly once; other layouts are rejected."""
 
 import itertools
 
@@ -113,7 +113,7 @@ def test_the_lowest_rank_of_a_replica_sends_and_pipeline_stages_send_their_own()
 
 def test_a_layout_with_a_hole_names_the_tensor():
     layout = Layout.of([report(a=((3,), Box((0,), (1,)))), report(a=((3,), Box((2,), (1,))))])
-    assert layout.problems == ("the shards of a (3,) do not make it up exactly once",)
+    assert layout.problems == ("the shards of a (3,) do not cover it exactly once",)
 
 
 def test_ranks_that_disagree_about_a_tensor_and_problems_of_single_ranks_are_reported():

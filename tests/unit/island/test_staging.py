@@ -1,4 +1,4 @@
-"""Shards on their way through page-locked memory: the CPU goes through an accelerator's motions, and gives the same bits."""
+"""The pinned-memory code path, run on the CPU, gives bit-identical shards."""
 
 from functools import partial
 from typing import Any

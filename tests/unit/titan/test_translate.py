@@ -1,4 +1,4 @@
-"""TorchTitan 0.3.0 gets every setting of ours that is its own, and refuses in terms of our settings."""
+"""Settings are passed to TorchTitan 0.3.0, and its errors name the TOML keys."""
 
 import dataclasses
 import re

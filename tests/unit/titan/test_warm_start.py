@@ -1,4 +1,4 @@
-"""A run that begins with a checkpoint of plain TorchTitan trains as that would have gone on, until its first slot."""
+"""A run initialized from a plain TorchTitan checkpoint matches TorchTitan until its first slot."""
 
 import json
 import shutil
@@ -117,7 +117,7 @@ def test_weights_alone_begin_a_run_at_step_0(
     "step, settings, options, says",
     [
         ("step-99", {}, {}, "checkpoint.initial_load_path: .*/step-99 does not exist on this island; copy it there"),
-        ("", {}, {}, f"no whole checkpoint .* give one of them, .*/step-{STEPS} for instance"),
+        ("", {}, {}, f"not a complete TorchTitan checkpoint; .* give one of them, .*/step-{STEPS} for instance"),
         (f"step-{STEPS}", {}, {}, f"step-{STEPS} holds the model only, .*initial_load_model_only = true"),
         (
             f"step-{LOADED}",
@@ -136,7 +136,7 @@ def test_weights_alone_begin_a_run_at_step_0(
         ),
     ],
 )  # fmt: skip
-def test_what_cannot_be_begun_with_is_said_in_a_sentence(
+def test_an_unusable_initial_checkpoint_is_a_user_error(
     step: str, settings: dict[str, Any], options: dict[str, Any], says: str,
     plain: tuple[Path, list[tuple[float, float]]], tmp_path: Path,
 ) -> None:  # fmt: skip
@@ -183,7 +183,7 @@ class Numbers(IterableDataset):
         self.next = state["next"]
 
 
-def test_torchtitans_own_loader_goes_on_where_it_was_on_as_many_ranks_only(tmp_path: Path) -> None:
+def test_torchtitans_loader_resumes_only_with_the_same_rank_count(tmp_path: Path) -> None:
     loader = ParallelAwareDataloader(Numbers(), dp_rank=0, dp_world_size=1, batch_size=2)
     read = iter(loader)
     assert [next(read).tolist() for _ in range(2)] == [[0, 1], [2, 3]]
@@ -198,10 +198,10 @@ def test_torchtitans_own_loader_goes_on_where_it_was_on_as_many_ranks_only(tmp_p
     assert next(iter(more)).tolist() == [0, 1]
     other = tiny.SyntheticDataLoader.Config()
     corpus = other.build(dp_world_size=1, dp_rank=0, tokenizer=None, seq_len=8, local_batch_size=1)
-    assert go_on_reading(corpus, str(tmp_path), held).endswith("does not say where this data loader was")
+    assert go_on_reading(corpus, str(tmp_path), held).endswith("has no position for this data loader")
 
 
-def test_a_run_of_several_islands_is_gone_on_from_where_all_of_them_were(tmp_path: Path) -> None:
+def test_a_warm_start_restores_the_data_positions_of_all_islands(tmp_path: Path) -> None:
     loader = Shares({"source/0": 7})
     dcp.save({"dataloader": loader}, checkpoint_id=str(tmp_path), no_dist=True)
     (tmp_path / "outer.json").write_text('{"outer": {"positions": {"source/0": 5, "source/1": 6}}}')

@@ -1,6 +1,6 @@
-"""The request to stop early: signals and the clock only leave a note, which the training loop looks at between inner steps.
+"""Drain requests: signals and the walltime set a flag that the training loop checks between inner steps.
 
-Imports nothing heavy: ``train.py`` listens to signals before it loads torch.
+Keep imports light: ``train.py`` installs the signal handlers before it loads torch.
 """
 
 import signal
@@ -26,29 +26,29 @@ Phase = Literal[
     "validation",
     "checkpoint write",
 ]
-"""What an island may be doing when it is asked to stop; the `phase` of its `drain` event."""
+"""The island's activity when a drain is requested: the `phase` field of the `drain` event."""
 
 
 class DrainFlag:
     """Set by SIGTERM, SIGINT, SIGUSR1 or SIGUSR2 of this process, by ``request``, or when it is ``due``.
 
-    What is asked first counts. Nothing here takes a lock: a second signal may interrupt the handler of the first.
+    The first request wins. Nothing here takes a lock: a second signal may interrupt the handler of the first.
     """
 
     SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
 
     def __init__(self) -> None:
         self.due: Callable[[bool], str] = lambda exchange: ""
-        """Why it is time to leave; "" while it is not. Told whether an exchange would have to end before."""
+        """Returns the reason to drain now, or "". The argument is whether to allow time for an exchange."""
         self.doing: Phase | Callable[[], Phase] = "start-up"
         self.asked = 0
-        """How often ``is_set`` was: the sign of life of the training loop."""
+        """Number of ``is_set`` calls, which serves as the training loop's heartbeat."""
         self.reason = ""
         self.phase: Phase | None = None
-        """What this rank was doing when it was asked to stop."""
+        """This rank's phase when the drain was requested."""
 
     def install(self) -> "DrainFlag":
-        """Take over the signals. Main thread only."""
+        """Install the signal handlers. Main thread only."""
         for number in self.SIGNALS:
             signal.signal(number, self._on_signal)
         return self
@@ -59,10 +59,10 @@ class DrainFlag:
     def request(self, reason: str) -> None:
         if not self.reason:
             self.phase = self.doing if isinstance(self.doing, str) else self.doing()
-            self.reason = reason  # last, since whoever sees it reads the phase
+            self.reason = reason  # set last: readers expect the phase to be set already
 
     def is_set(self, *, exchange: bool = False) -> bool:
-        """exchange: also where an exchange that begins now would not end in time."""
+        """Return whether to drain; with ``exchange``, also if an exchange starting now would not finish in time."""
         self.asked += 1
         if not self.reason and (why := self.due(exchange)):
             self.request(why)
@@ -70,7 +70,7 @@ class DrainFlag:
 
     @contextmanager
     def during(self, phase: Phase | Callable[[], Phase]) -> Iterator[None]:
-        """phase: a function is called by signal handlers, so it must take no lock."""
+        """Set the phase within the context. A callable ``phase`` runs in signal handlers and must not lock."""
         before, self.doing = self.doing, phase
         try:
             yield
@@ -78,7 +78,7 @@ class DrainFlag:
             self.doing = before
 
     def watch(self, call: Callable[P, T], phase: Phase) -> Callable[P, T]:
-        """The same call, which is that phase for as long as it takes."""
+        """Wrap a callable so that the given phase is set while it runs."""
 
         @wraps(call)
         def watched(*arguments: P.args, **named: P.kwargs) -> T:
@@ -92,20 +92,20 @@ _early: list[DrainFlag] = []
 
 
 def listen() -> None:
-    """Take over the signals of this process before there is a trainer; it is told of those that have come by ``heard``."""
+    """Install signal handlers before the trainer exists. The trainer gets the flag from ``drain_flag``."""
     _early.append(DrainFlag().install())
 
 
 def drain_flag() -> DrainFlag:
-    """The flag that has listened since the process began, or a new one; for the trainer."""
+    """Return the flag installed by ``listen``, or a new one."""
     return (_early.pop() if _early else DrainFlag()).install()
 
 
 def outlast_signals(loader: Any) -> None:
-    """Have a data loader's worker processes, if it is of a kind that has any, end with the trainer and not before.
+    """Make a data loader's worker processes, if any, survive drain signals and exit with the trainer.
 
-    torchrun and batch systems signal all processes of a group. PyTorch takes a worker that a signal has ended for a failure,
-    and raises it in the middle of whatever the trainer does: of the very checkpoint that the signal asks for.
+    torchrun and batch systems signal the whole process group. PyTorch raises an error in the trainer when a signal kills a
+    worker, which would interrupt the drain checkpoint.
     """
     if hasattr(loader, "worker_init_fn"):
         loader.worker_init_fn = _outlast_signals

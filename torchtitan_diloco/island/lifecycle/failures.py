@@ -1,4 +1,4 @@
-"""Ends of training that are no defects and no mistakes of the configuration, each in one sentence: worth another start."""
+"""Classify recoverable training failures: a full disk or a non-finite loss."""
 
 import re
 from dataclasses import dataclass
@@ -17,21 +17,21 @@ class RecoverableFailure:
 
 
 def classify_failure(error: BaseException, folder: Path) -> RecoverableFailure | None:
-    """What has ended training, for people; None for what may be a defect. folder: of the island."""
+    """Return a message for a recoverable failure, or None for a possible bug. ``folder`` is the island's folder."""
     refused = refused_by_disk(error)
     if refused is not None and refused.errno in FULL:
         where = refused.filename or f"{folder}"
         setting = "" if refused.filename else "job.dump_folder: "
         return RecoverableFailure(
             "disk",
-            f"{setting}cannot write to {where}: the disk is full; free some space there, and this island goes on from its "
+            f"{setting}cannot write to {where}: the disk is full; free some space there, and this island resumes from its "
             "last checkpoint",
         )
     for cause in causes(error):
         if found := NOT_FINITE.search(str(cause)):
             return RecoverableFailure(
                 "loss",
-                f"the loss of step {found[1]} is not finite; this island goes on from the others' state or its last "
-                "checkpoint; if it comes back to this, lower optimizer.lr or semi_sync.outer.lr, and have its node tested",
+                f"the loss of step {found[1]} is not finite; this island resumes from the others' state or its last "
+                "checkpoint; if this recurs, lower optimizer.lr or semi_sync.outer.lr, and have its node tested",
             )
     return None

@@ -1,7 +1,7 @@
-"""One start of an island at a time: whoever trains in its folder holds the lease there, and a second copy is refused.
+"""A lease on the island's folder that allows one incarnation at a time.
 
-The holder writes ``lease.json`` anew every few seconds. Nothing else can be relied on: file systems of clusters often have
-no locks, or locks of one node only; clocks of two machines differ; Slurm can run two instances of one job at once.
+The holder rewrites ``lease.json`` every few seconds. The alternatives are unreliable: cluster file systems often lack
+cross-node locks, clocks differ between machines, and Slurm can run two instances of one job at once.
 """
 
 import json
@@ -19,26 +19,29 @@ from torchtitan_diloco.observe.events import write_json
 
 BEAT_S = 5.0
 STALE_S = 30.0
-"""How long the lease of a process that cannot be looked at has to stay as it is until it counts as dead."""
+"""Seconds without a heartbeat after which a holder whose process cannot be inspected counts as dead."""
 
 SAVE_S = 120.0
-"""How long a start that was asked to leave may take to save, until the island is taken from it."""
+"""Seconds that a holder has to save after being asked to leave, before its lease is taken over."""
 
 LEASE = "lease.json"
 LEAVE = "leave"
-"""Beside it: the incarnation that is asked to leave."""
+"""File next to the lease that names the incarnation asked to leave."""
 OVER = "TORCHTITAN_DILOCO_OVER"
-"""Environment variable: an incarnation whose Slurm job has ended; where Slurm has lost the node, its processes live on."""
+"""Environment variable naming an incarnation whose Slurm job ended. It may still run if Slurm lost the node."""
 
 
 class LeaseHeld(UserError):
-    """Another start of the island is alive. Its folder is not to be written to."""
+    """Another incarnation of the island is alive, so its folder must not be written."""
 
 
 @dataclass(frozen=True, slots=True)
 class Holder:
-    """Who holds an island. place, born: tell its process from others with that pid. folder: tells the island's from a copy,
-    on one machine. beats: how often it has said so."""
+    """The holder of a lease.
+
+    ``place`` and ``born`` distinguish processes with the same pid. ``folder`` distinguishes the island's folder from a copy
+    on the same machine. ``beats`` counts heartbeats.
+    """
 
     incarnation: str
     host: str
@@ -52,7 +55,7 @@ class Holder:
 
     def __str__(self) -> str:
         if self is UNREADABLE:
-            return f"a process that is not known, since {LEASE} cannot be read"
+            return f"an unknown process, since {LEASE} cannot be read"
         job = f", Slurm job {self.job}" if self.job else ""
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.since))
         return f"process {self.pid} on {self.host}{job}, since {since}"
@@ -62,10 +65,10 @@ UNREADABLE = Holder("", "", 0, "", "", "", "", 0.0, 0)
 
 
 class Lease:
-    """What this process holds. Called in a thread: lost, with a sentence, when somebody else has taken the island over; leave
-    when somebody waits for this start to save and end.
+    """This process's lease on an island.
 
-    beat_s, stale_s, save_s: as ``BEAT_S``, ``STALE_S`` and ``SAVE_S``.
+    A background thread calls ``lost`` with a reason after a takeover, and ``leave`` when a successor is waiting for this
+    incarnation to save and exit. For ``beat_s``, ``stale_s`` and ``save_s``, see ``BEAT_S``, ``STALE_S`` and ``SAVE_S``.
     """
 
     def __init__(
@@ -85,16 +88,16 @@ class Lease:
         self._beat_s, self._stale_s, self._save_s = beat_s, stale_s, save_s
         job = " of ".join(filter(None, map(os.environ.get, ("SLURM_JOB_ID", "SLURM_CLUSTER_NAME"))))
         pid = os.getpid()
-        host, born = socket.gethostname(), _born(pid)
+        host, born = socket.gethostname(), _start_ticks(pid)
         self._mine = Holder(incarnation, host, pid, _place(), born, "", job, time.time(), 0)
-        self._former = ""  # whom this start has taken the island from
+        self._former = ""  # the previous holder
         self._released = threading.Event()
         self._writing = threading.Lock()
 
     def take(self, say: Callable[[str], None]) -> None:
-        """Hold the island from now on. Waits where it cannot be known yet whether the last holder lives, and says so.
+        """Acquire the lease. If the previous holder may be alive, report that and wait for its heartbeat.
 
-        Raises LeaseHeld when it does, UserError where the folder cannot be written.
+        Raises LeaseHeld if the holder is alive, and UserError if the folder is unwritable.
         """
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -110,7 +113,7 @@ class Lease:
         threading.Thread(target=self._beat, daemon=True, name="lease").start()
 
     def release(self) -> None:
-        """Idempotent."""
+        """Release the lease. Idempotent."""
         with self._writing:
             if not self._released.is_set():
                 self._released.set()
@@ -118,15 +121,15 @@ class Lease:
                     self._path.unlink(missing_ok=True)
 
     def _is_dead(self, holder: Holder) -> bool:
-        """Whether it is known to have ended, or to hold another folder, which only its own machine can know."""
+        """Return whether the holder has exited or holds another folder. Detectable only on the holder's machine."""
         here = holder.place == self._mine.place
-        return here and (holder.born != _born(holder.pid) or holder.folder != self._mine.folder)
+        return here and (holder.born != _start_ticks(holder.pid) or holder.folder != self._mine.folder)
 
     def _watch(self, holder: Holder, say: Callable[[str], None]) -> None:
         if holder.place != self._mine.place:
             say(
-                f"island {self._island} was held by {holder}, and has not been given back; waiting at most "
-                f"{self._stale_s:g} s for a sign of life"
+                f"island {self._island} was held by {holder}, and has not been released; waiting at most "
+                f"{self._stale_s:g} s for a heartbeat"
             )
             deadline = time.monotonic() + self._stale_s
             while (now := self._holder()) in (holder, UNREADABLE):
@@ -137,18 +140,18 @@ class Lease:
                 return
             holder = now
         if holder.incarnation == os.environ.get(OVER):
-            self._outlive(holder, say)
+            self._evict(holder, say)
             return
         raise LeaseHeld(
-            f"island.id: island {self._island} in {self._path.parent} is held by {holder}; stop that one or wait for its "
-            "end, or give this one an island.id of its own"
+            f"island.id: island {self._island} in {self._path.parent} is held by {holder}; stop that process, wait for it to "
+            "exit, or give this one an island.id of its own"
         )
 
-    def _outlive(self, holder: Holder, say: Callable[[str], None]) -> None:
-        """Have it save and leave. If it does not in time, it ends when it sees whose the island is."""
+    def _evict(self, holder: Holder, say: Callable[[str], None]) -> None:
+        """Ask the holder to save and leave. A holder that takes too long exits when it sees the takeover."""
         say(
-            f"island {self._island} is held by {holder}, which lives on although Slurm has ended that job; waiting at most "
-            f"{self._save_s:g} s for it to save and leave"
+            f"island {self._island} is held by {holder}, which is still running although Slurm has ended that job; "
+            f"waiting at most {self._save_s:g} s for it to save and leave"
         )
         note = self._path.with_name(LEAVE)
         note.write_text(holder.incarnation)
@@ -167,7 +170,7 @@ class Lease:
         return _read(self._path)
 
     def _is_mine(self, holder: Holder | None) -> bool:
-        # A write that failed may have left its beat all the same.
+        # A failed write may still have updated the heartbeat count.
         return holder is not None and replace(holder, beats=self._mine.beats) == self._mine
 
     def _beat(self) -> None:
@@ -178,7 +181,7 @@ class Lease:
                 holder = self._holder()
                 if holder is UNREADABLE:
                     continue
-                # One that was just writing its beat when the island was taken from it has yet to see that.
+                # The previous holder may have been writing a heartbeat during the takeover.
                 if holder is not None and not self._is_mine(holder) and holder.incarnation != self._former:
                     self._released.set()
                     self._lost(f"island {self._island} in {self._path.parent} was taken over by {holder}")
@@ -193,26 +196,26 @@ class Lease:
 
 
 def outlives_its_job(folder: Path) -> bool:
-    """Whether a start of the island in this folder lives on on this machine, though Slurm has ended its job."""
+    """Return whether an incarnation of the island still runs on this machine after its Slurm job ended."""
     holder = _read(folder / LEASE)
     if holder is None or holder.incarnation != os.environ.get(OVER):
         return False
-    return holder.place == _place() and holder.born == _born(holder.pid)
+    return holder.place == _place() and holder.born == _start_ticks(holder.pid)
 
 
 def _read(path: Path) -> Holder | None:
     try:
         holder = Holder(**json.loads(path.read_bytes()))
-        str(holder)  # it may have the right names, and no time
+        str(holder)  # validates the timestamp
         return holder
     except FileNotFoundError:
         return None
-    except (OSError, ValueError, TypeError, OverflowError):  # damaged, or a file system that has its moments
+    except (OSError, ValueError, TypeError, OverflowError):  # corrupt file or transient I/O error
         return UNREADABLE
 
 
 def _place() -> str:
-    """The same for two processes that see one another's pids."""
+    """Return an id that is equal for processes in the same pid namespace."""
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return f"{boot} {os.readlink('/proc/self/ns/pid')}"
@@ -220,12 +223,12 @@ def _place() -> str:
         return f"{socket.gethostname()} {os.getpid()}"
 
 
-def _born(pid: int) -> str:
-    """When a process here started, in the kernel's ticks; "" where there is none."""
+def _start_ticks(pid: int) -> str:
+    """Return a local process's start time in kernel ticks, or "" if it does not exist."""
     try:
-        # The command's name, in brackets, may hold blanks and brackets.
+        # The command name may contain spaces and parentheses.
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
-        # One that has ended stays until its parent has noticed, which some containers' first process never does.
+        # Zombies count as dead: the init process of some containers never reaps them.
         return "" if fields[0] in "ZX" else fields[19]
     except OSError:
         return ""

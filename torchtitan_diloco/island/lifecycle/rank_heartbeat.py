@@ -1,7 +1,6 @@
-"""Tells the gateway whether every rank of its island runs.
+"""Heartbeats that let the gateway detect a stalled rank of its island.
 
-One that stands still (a signal, a node that has died) holds up the others in their next collective, and minutes pass until a
-time-out of theirs says so.
+A stopped process or dead node blocks the other ranks in their next collective, which takes minutes to time out.
 """
 
 import logging
@@ -16,23 +15,22 @@ import torch.distributed as dist
 logger = logging.getLogger(__name__)
 
 BEAT_S = 0.25
-RANKS_A_SECOND = 1000  # that may write; in larger islands each does so less often
-MISSED = 3  # beats, after which a rank is said to stand still
+RANKS_A_SECOND = 1000  # limit on writes; larger islands use a longer interval
+MISSED = 3  # missed heartbeats after which a rank counts as stalled
 LEFT = "left"
 
 
 class RankHeartbeat:
-    """Each rank writes a number that grows into the store through which ranks find one another; the gateway reads them.
+    """Each rank increments a counter in the rendezvous store, and the gateway reads the counters.
 
-    With threads and connections of its own, since the others are blocked in such a collective. It begins before all ranks
-    have met in one.
+    Uses its own threads and connections, since the others may be blocked in a collective. Starts before the first collective.
     """
 
     def __init__(self, rank: int, size: int, store: dist.Store) -> None:
         self._rank, self._store = rank, store
         self._keys = [f"diloco/roll/{other}" for other in range(size)]
         self._beat_s = max(BEAT_S, size / RANKS_A_SECOND)
-        self._heard = time.monotonic()  # from the rank that has been silent for longest
+        self._heard = time.monotonic()  # last heartbeat of the rank that has been silent longest
         self._over = threading.Event()
         store.set(self._keys[rank], "0")
         self._thread = threading.Thread(
@@ -43,11 +41,11 @@ class RankHeartbeat:
         self._thread.start()
 
     def awake(self) -> bool:
-        """On the gateway."""
+        """Return whether no rank has stalled. Gateway only."""
         return time.monotonic() - self._heard < MISSED * self._beat_s
 
     def leave(self) -> None:
-        """Nobody waits for this rank any more: it is about to end, and does not stand still."""
+        """Mark this rank as exiting, so that it does not count as stalled."""
         self._over.set()
         self._thread.join(2.0)
         with suppress(RuntimeError):
@@ -61,26 +59,26 @@ class RankHeartbeat:
                 self._store.set(self._keys[self._rank], str(beats))
 
     def _read(self) -> None:
-        said, heard = [b""] * len(self._keys), [self._heard] * len(self._keys)
+        previous, heard = [b""] * len(self._keys), [self._heard] * len(self._keys)
         while not self._over.wait(self._beat_s):
             try:
                 words = self._store.multi_get(self._keys)
-            except RuntimeError as error:  # then nobody knows, and torchrun is about to end the island
-                logger.debug("the ranks' store does not answer: %s", error)
-                words = said
+            except RuntimeError as error:  # liveness is unknown, and torchrun is about to stop the island
+                logger.debug("the rendezvous store is not responding: %s", error)
+                words = previous
                 heard = [time.monotonic()] * len(heard)
             now = time.monotonic()
             for rank, word in enumerate(words):
-                if rank == self._rank or word != said[rank] or word == LEFT.encode():
+                if rank == self._rank or word != previous[rank] or word == LEFT.encode():
                     heard[rank] = now
-            said, was = words, self.awake()
+            previous, was = words, self.awake()
             self._heard = min(heard)
             if was and not self.awake():
-                logger.warning("rank %d of this island stands still", heard.index(self._heard))
+                logger.warning("rank %d of this island has stalled", heard.index(self._heard))
 
 
 def call(rank: int, size: int) -> RankHeartbeat | None:
-    """Begun, where ranks have been started as torchrun does it."""
+    """Start the heartbeat if the ranks were launched with torchrun's environment."""
     host, port = os.environ.get("MASTER_ADDR"), os.environ.get("MASTER_PORT")
     if size == 1 or not (host and port):
         return None

@@ -1,4 +1,4 @@
-"""When the job of this island ends, and how long before that it has to save and leave."""
+"""Track the end of the island's job and decide when to drain."""
 
 import os
 import subprocess
@@ -18,18 +18,17 @@ from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.process import LAUNCHER_PID
 
 FIRST_SAVE_S = 120.0
-"""What a save is taken to last before any has been measured; in a short job a twentieth of its time."""
+"""Assumed save time until one is measured, capped at a twentieth of the job's duration."""
 ASK_AHEAD_S, ASK_AGAIN_S = 180.0, 600.0
-"""Slurm is asked for the end of the job that long before the island would leave, as it may have been extended; and again
-where it had no answer."""
+"""Seconds before the drain at which to query Slurm for an extension, and the retry interval."""
 SLURM_S = 30.0
 EARLIER_BYTES = 1 << 18
 
 
 class Walltime:
-    """On the gateway. It learns from the island's own events what saves and exchanges take, from earlier starts as well.
+    """Drain deadline on the gateway, using save and exchange times from the events of all incarnations.
 
-    end: epoch seconds, None as long as it is not known; then only a signal makes the island leave.
+    ``end`` is in epoch seconds, or None while unknown; then only a signal drains the island.
     """
 
     def __init__(
@@ -40,13 +39,16 @@ class Walltime:
         now: Callable[[], float] = time.time,
         ask: Callable[[str], float | None] | None = None,
     ) -> None:
-        """folder: of the island. Raises UserError where ``walltime.end`` is over, or the whole job too short for a step."""
+        """Read timings from the island's ``folder``.
+
+        Raises UserError if ``walltime.end`` has passed or the job is too short for a step.
+        """
         self._config, self._now, self._ask = config, now, ask or slurm_end
         self._saves: deque[float] = deque(maxlen=3)
         self._exchanges: deque[float] = deque(maxlen=5)
         self._step_s = 0.0
         self._asked = float("-inf")
-        self._job = ""  # whose end Slurm is asked for
+        self._job = ""  # job id for Slurm queries
         self.end: float | None = None
         if config.end:
             self.end, self._source = epoch_seconds(config.end), "walltime.end"
@@ -71,7 +73,7 @@ class Walltime:
             self._require_time(self.end - begun)
 
     def _require_time(self, whole_s: float) -> None:
-        """Raises UserError where a job of that length would only ever save and leave, and so would all that follow it."""
+        """Raise UserError if jobs of this length would only ever save and exit."""
         if whole_s <= (needs := self._margin_s()):
             setting = "walltime.slack_s" if self._config.margin_s is None else "walltime.margin_s"
             raise UserError(
@@ -82,7 +84,7 @@ class Walltime:
     def _margin_s(self) -> float:
         if self._config.margin_s is not None:
             return self._config.margin_s
-        # Of two saves one may be under way when the island has to leave.
+        # Allow for two saves: one may be in progress when the drain starts.
         save_s = 2 * max(self._saves, default=self._first_save_s)
         return save_s + self._step_s + self._config.slack_s
 
@@ -95,7 +97,7 @@ class Walltime:
             self._step_s = float(event.get("seconds") or 0.0)
 
     def due(self, exchange: bool) -> str:
-        """Why the island has to leave now, in words; "" while it need not. exchange: one that begins now is to end before."""
+        """Return the reason to drain now, or "". With ``exchange``, allow time for an exchange starting now."""
         needs = self._margin_s()
         what = f"{needs:.0f} s are kept for saving"
         if exchange:
@@ -119,9 +121,9 @@ class Walltime:
 
 
 def slurm_end(job: str) -> float | None:
-    """When Slurm will end the job, in epoch seconds; None where it does not say. Takes up to ``SLURM_S``."""
+    """Return the job's end time from Slurm in epoch seconds, or None if unknown. Takes up to ``SLURM_S``."""
     try:
-        said = subprocess.run(
+        completed = subprocess.run(
             ["squeue", "-h", "-j", job, "-o", "%e"],
             env={**os.environ, "SLURM_TIME_FORMAT": "standard"},
             stdin=subprocess.DEVNULL,
@@ -132,11 +134,11 @@ def slurm_end(job: str) -> float | None:
         )
     except (OSError, subprocess.SubprocessError):
         return None
-    return epoch_seconds(said.stdout.partition("\n")[0])
+    return epoch_seconds(completed.stdout.partition("\n")[0])
 
 
 def job_start(environment: Mapping[str, str], now: float) -> float:
-    """Epoch seconds: Slurm's word, or the start of `run` or torchrun, which outlive this process and its predecessors."""
+    """Return the job's start in epoch seconds: from Slurm, or else that of `run` or torchrun, which survive restarts."""
     if (start := epoch_seconds(environment.get("SLURM_JOB_START_TIME", ""))) is not None:
         return start
     try:

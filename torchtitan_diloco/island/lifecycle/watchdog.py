@@ -1,7 +1,7 @@
-"""Ends an island whose training stands still. Nobody may look for days, and the next job of its chain goes on.
+"""Terminate an island whose training has stalled, so that the next job of its chain can resume unattended.
 
-The training loop asks between any two inner steps, and every half second while it waits for others, whether it is to stop
-(``drain.py``). As long as it asks, it is alive.
+The heartbeat is the training loop's poll of the drain flag (``drain.py``): between inner steps, and every half second while
+waiting for other islands.
 """
 
 import logging
@@ -21,15 +21,15 @@ logger = logging.getLogger(__name__)
 
 LOOK_S = 10.0
 UNHURRIED = ("start-up", "validation", "checkpoint write")
-"""What takes as long as it takes."""
+"""Phases without a time limit."""
 MOVES = 3
-"""Looks that have seen inner steps go on, before they are expected to: the first ones compile the model."""
+"""Checks that must see progress before the watchdog arms, since the first steps compile the model."""
 SLOWER = 5
-"""A step, or a wait, may take so many times as long as the longest before it."""
+"""A step or wait may take this many times as long as the longest so far."""
 
 
 class Watchdog:
-    """Of one rank. limit_s: how long its loop may be silent at least."""
+    """Stall detector for one rank. ``limit_s`` is the minimum timeout."""
 
     def __init__(self, flag: DrainFlag, limit_s: float) -> None:
         self._flag, self._limit_s = flag, limit_s
@@ -38,14 +38,12 @@ class Watchdog:
         self._silent_s = self._longest_s = 0.0
 
     def look(self, since_s: float) -> float:
-        """Seconds for which the loop has been silent, if that is too long, else 0. since_s: since the last look."""
+        """Return the stall's duration in seconds if over the limit, else 0. ``since_s`` is the time since the last check."""
         flag = self._flag
-        if (
-            flag.reason or flag.doing in UNHURRIED
-        ):  # once it leaves, its own time-outs and Slurm's limit count
+        if flag.reason or flag.doing in UNHURRIED:  # a drain is bounded by its own timeouts and Slurm's limit
             self._silent_s = 0.0
         elif flag.asked == self._asked:
-            # After a longer pause of this thread, the whole process was stopped.
+            # A longer gap means that the whole process was suspended.
             self._silent_s += min(since_s, 2 * LOOK_S)
         else:
             self._moves += flag.doing == "inner step"
@@ -59,7 +57,7 @@ class Watchdog:
 
 @contextmanager
 def watched(flag: DrainFlag, limit_s: float, folder: Path, trace: Trace) -> Iterator[None]:
-    """Inside, a loop that falls silent ends the process. folder: of the island. limit_s: 0 = never."""
+    """Exit the process if training stalls in this context. ``folder`` is the island's; a ``limit_s`` of 0 disables it."""
     over = threading.Event()
 
     def watch() -> None:
@@ -67,10 +65,10 @@ def watched(flag: DrainFlag, limit_s: float, folder: Path, trace: Trace) -> Iter
         while not over.wait(LOOK_S):
             now = time.monotonic()
             if silent_s := dog.look(now - last):
-                # It may be the file system that everything waits for.
-                teller = threading.Thread(target=tell, args=(silent_s, folder, trace), daemon=True)
-                teller.start()
-                teller.join(5 * STACKS_S)
+                # Report from a thread, since the file system may be the cause of the stall.
+                reporter = threading.Thread(target=tell, args=(silent_s, folder, trace), daemon=True)
+                reporter.start()
+                reporter.join(5 * STACKS_S)
                 os._exit(1)
             last = now
 
@@ -83,11 +81,11 @@ def watched(flag: DrainFlag, limit_s: float, folder: Path, trace: Trace) -> Iter
 
 
 def tell(silent_s: float, folder: Path, trace: Trace) -> None:
-    """Have all ranks write down their stacks, and say why this one ends."""
+    """Make all ranks dump their stacks, and report the stall."""
     (folder / REQUEST).touch()
     words = (
-        f"training has stood still for {silent_s:.0f} s (island.stuck_after_s), so this island ends; the next start goes on "
-        f"from its newest checkpoint, and {folder}/logs/stacks-rank-*.txt show where each rank stood"
+        f"training has stalled for {silent_s:.0f} s (island.stuck_after_s), so this island exits; a restart resumes "
+        f"from its newest checkpoint, and {folder}/logs/stacks-rank-*.txt show each rank's stack"
     )
     logger.error("%s", words)
     trace.event("error", kind="stuck", message=words)

@@ -1,6 +1,6 @@
 """TorchTitan on the CPU: device shim, document-aware attention and settings that make sense without an accelerator.
 
-Every public function does nothing, and says so by its return value, where an accelerator is present.
+Every public function is a no-op, as its return value indicates, if an accelerator is present.
 """
 
 from torchtitan_diloco.titan.cpu.adapt import adapt_config, adapt_model

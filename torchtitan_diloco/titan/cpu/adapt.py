@@ -1,4 +1,4 @@
-"""Fits a TorchTitan trainer configuration, and then the built model, to the CPU."""
+"""Adapt a TorchTitan trainer configuration and the built model to the CPU."""
 
 import logging
 from collections.abc import Collection, Iterator
@@ -108,7 +108,7 @@ def _substitute_attention(config: Trainer.Config) -> None:
 
 
 def _unavailable(config: Trainer.Config, user_set: Collection[str]) -> Iterator[str]:
-    """One sentence for each setting that the CPU cannot honour, naming it as the TOML does."""
+    """Yield an error message, with the TOML key, for each setting that the CPU does not support."""
     assert config.model_spec is not None, "adapt_config needs a configuration whose model_spec is set"
     model = config.model_spec.model
     checkpoint, parallelism, optimizer = config.checkpoint, config.parallelism, config.optimizer

@@ -1,4 +1,4 @@
-"""Tells TorchTitan that its device is the CPU, also when its modules have been imported before.
+"""Make TorchTitan use the CPU, even if its modules are already imported.
 
 TorchTitan picks its device type once, at import, and falls back to "cuda" where it finds no accelerator.
 """
@@ -18,7 +18,7 @@ from torchtitan.tools import utils as tt_utils
 
 from torchtitan_diloco.titan.cpu.attention import create_boolean_mask
 
-# What TorchTitan bound at its own import; modules that hold these very objects are the ones to rebind.
+# Objects that TorchTitan bound at import. Modules that reference them are rebound.
 _UPSTREAM: dict[str, Any] = {
     "device_type": tt_utils.device_type,
     "device_module": tt_utils.device_module,
@@ -58,7 +58,7 @@ class CpuDeviceModule:
         """Nothing to reset, see :meth:`memory_stats`."""
 
     def empty_cache(self) -> None:
-        """The host allocator keeps no cache of ours."""
+        """Do nothing: there is no host allocator cache to empty."""
 
     def set_device(self, device: Any) -> None:
         """There is one CPU device."""

@@ -1,4 +1,4 @@
-"""Ends of training that are told in one sentence, and those whose stack trace stays."""
+"""Recoverable failures get a one-line message; other errors keep their stack trace."""
 
 import errno
 from pathlib import Path
@@ -62,14 +62,14 @@ def test_a_real_write_to_a_full_device_is_known() -> None:
     assert classify_failure(failed.value, FOLDER) is not None
 
 
-def test_a_loss_that_is_not_finite_is_told_with_its_step() -> None:
+def test_a_non_finite_loss_is_reported_with_its_step() -> None:
     words = "Loss is not finite (global_avg_loss=nan) at step 6. Stopping training."
     what = classify_failure(RuntimeError(words), FOLDER)
     assert what is not None and what.kind == "loss"
     assert "of step 6 is not finite" in what.sentence and "optimizer.lr" in what.sentence
 
 
-def test_torchtitan_still_says_it_in_these_words() -> None:
+def test_torchtitans_message_is_unchanged() -> None:
     import torchtitan.trainer
 
     assert "Loss is not finite (global_avg_loss=" in Path(torchtitan.trainer.__file__).read_text()
@@ -82,7 +82,7 @@ def test_whatever_else_happens_may_be_a_defect(error: Exception) -> None:
     assert classify_failure(error, FOLDER) is None
 
 
-def test_errors_that_stand_for_each_other_are_looked_at_once() -> None:
+def test_cyclic_causes_are_visited_once() -> None:
     one, other = RuntimeError("a"), RuntimeError("b")
     one.__context__, other.__context__ = other, one
     assert classify_failure(one, FOLDER) is None

@@ -1,4 +1,4 @@
-"""One start of an island at a time: who is refused, who takes over, and who notices."""
+"""The lease allows one incarnation at a time: rejection, takeover and loss."""
 
 import errno
 import json
@@ -59,7 +59,7 @@ def elsewhere(folder: Path, **changes: object) -> None:
     unfinished.replace(folder / LEASE)
 
 
-def test_a_lease_that_is_given_back_leaves_nothing_and_the_next_start_takes_it_at_once(
+def test_a_released_lease_is_removed_and_can_be_acquired_immediately(
     tmp_path: Path,
 ) -> None:
     for name in ("first", "second"):
@@ -85,7 +85,7 @@ def test_a_second_copy_on_this_machine_is_refused_and_writes_nothing(
     first.release()
 
 
-def test_a_second_copy_on_another_machine_is_refused_as_soon_as_the_first_shows_life(
+def test_a_remote_duplicate_is_rejected_at_the_holders_next_heartbeat(
     tmp_path: Path,
 ) -> None:
     elsewhere(tmp_path)
@@ -98,7 +98,7 @@ def test_a_second_copy_on_another_machine_is_refused_as_soon_as_the_first_shows_
 
 
 THEIRS = "process 41 on node7, Slurm job 815, since 2023-11-14 22:13:20 UTC"
-NOBODY = "a process that is not known, since lease.json cannot be read"
+NOBODY = "an unknown process, since lease.json cannot be read"
 
 
 @pytest.mark.parametrize(
@@ -111,9 +111,7 @@ NOBODY = "a process that is not known, since lease.json cannot be read"
     ],
     ids=["whole", "torn", "no time", "no such time"],
 )
-def test_a_lease_without_life_is_taken_over(
-    tmp_path: Path, change: Callable[[Path], object], who: str
-) -> None:
+def test_a_stale_lease_is_taken_over(tmp_path: Path, change: Callable[[Path], object], who: str) -> None:
     elsewhere(tmp_path)
     change(tmp_path)
     said: list[str] = []
@@ -122,13 +120,13 @@ def test_a_lease_without_life_is_taken_over(
     mine.take(said.append)
     assert time.monotonic() - began >= 0.3
     assert said == [
-        f"island 3 was held by {who}, and has not been given back; waiting at most 0.3 s for a sign of life"
+        f"island 3 was held by {who}, and has not been released; waiting at most 0.3 s for a heartbeat"
     ]
     assert holder(tmp_path)["incarnation"] == "mine"
     mine.release()
 
 
-def test_a_last_beat_of_the_one_before_does_not_take_the_island_back(tmp_path: Path) -> None:
+def test_a_late_heartbeat_does_not_undo_a_takeover(tmp_path: Path) -> None:
     elsewhere(tmp_path)
     mine = lease(tmp_path, "mine", stale_s=0.1)
     mine.take(lambda words: None)
@@ -214,7 +212,7 @@ def test_after_a_crash_on_this_machine_nobody_waits(tmp_path: Path, reused: bool
     mine.release()
 
 
-def test_the_holder_shows_life_and_ends_when_it_was_taken_over(tmp_path: Path) -> None:
+def test_the_holder_sends_heartbeats_and_exits_after_a_takeover(tmp_path: Path) -> None:
     """As after a freeze: it has to stop before it writes into a folder that is another's now."""
     lost: list[str] = []
     over = threading.Event()
@@ -232,7 +230,7 @@ def test_the_holder_shows_life_and_ends_when_it_was_taken_over(tmp_path: Path) -
     assert len(lost) == 1 and "was taken over by process 41 on node7, Slurm job 815" in lost[0]
 
 
-def test_who_lives_on_after_its_job_saves_and_leaves_before_the_next_start(
+def test_a_holder_that_outlives_its_job_drains_before_the_takeover(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Slurm may end a job on a node that it has lost, and start the next one elsewhere."""
@@ -248,7 +246,10 @@ def test_who_lives_on_after_its_job_saves_and_leaves_before_the_next_start(
     first.release()
     taking.join(10)
     assert holder(tmp_path)["incarnation"] == "second" and len(list(tmp_path.iterdir())) == 1
-    assert len(said) == 1 and "lives on although Slurm has ended that job; waiting at most 60 s" in said[0]
+    assert (
+        len(said) == 1
+        and "is still running although Slurm has ended that job; waiting at most 60 s" in said[0]
+    )
     second.release()
 
 
@@ -267,7 +268,7 @@ def test_who_lives_on_and_cannot_leave_ends_when_the_island_is_taken_over(
     second.release()
 
 
-def test_a_beat_that_was_written_though_the_disk_complained_is_its_own(
+def test_a_heartbeat_written_despite_an_io_error_keeps_the_lease(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mine, complaints = lease(tmp_path, "mine"), threading.Semaphore(0)

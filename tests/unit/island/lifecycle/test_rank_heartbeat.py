@@ -1,4 +1,4 @@
-"""One rank of an island stands still: the gateway knows within a second, and when it is over; a rank that ends does not."""
+"""The gateway detects a rank's stall and recovery. An exiting rank does not count as stalled."""
 
 import threading
 import time
@@ -31,7 +31,7 @@ class Rank:
 
 
 @pytest.mark.parametrize("victim", [1, 2])
-def test_the_gateway_knows_of_a_rank_that_stands_still(victim: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_gateway_detects_a_stalled_rank(victim: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rank_heartbeat, "BEAT_S", 0.05)
     monkeypatch.setattr(rank_heartbeat, "MISSED", 20)
     server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)

@@ -64,7 +64,7 @@ def test_without_a_known_end_only_a_signal_makes_it_leave(tmp_path: Path) -> Non
     assert limit.due(True) == ""
 
 
-def test_slurm_is_asked_where_it_has_not_said_the_end(tmp_path: Path) -> None:
+def test_slurm_is_queried_if_the_end_time_is_unknown(tmp_path: Path) -> None:
     """Slurm 22.05 sets no SLURM_JOB_END_TIME."""
     limit, _ = walltime(tmp_path, {"SLURM_JOB_ID": "7"}, asked=START + 50, margin_s=100.0)
     deadline = time.monotonic() + 30
@@ -74,7 +74,7 @@ def test_slurm_is_asked_where_it_has_not_said_the_end(tmp_path: Path) -> None:
     assert "(Slurm)" in why
 
 
-def test_the_margin_follows_what_saving_has_taken_in_earlier_starts_too(tmp_path: Path) -> None:
+def test_the_margin_uses_save_times_of_earlier_incarnations(tmp_path: Path) -> None:
     events = [
         {"event": "checkpoint", "step": 1, "durable": True, "seconds": 40.0},
         {"event": "inner", "t": START, "step": 2, "seconds": 2.0},

@@ -1,4 +1,4 @@
-"""When training counts as stuck, and what becomes of it then."""
+"""Stall detection and the resulting exit."""
 
 import json
 import subprocess
@@ -81,7 +81,7 @@ def test_slow_steps_give_more_time(loop: Loop) -> None:
     assert loop.is_silent(1000) > 900
 
 
-def test_a_process_that_was_stopped_is_not_stuck_when_it_goes_on(loop: Loop) -> None:
+def test_a_suspended_process_is_not_stalled_when_it_resumes(loop: Loop) -> None:
     loop.works(1000)
     assert loop.dog.look(86_400.0) == 0
 
@@ -118,12 +118,12 @@ with watchdog.watched(flag, 0.1, folder, Trace(folder, 3, "a")):
 """
 
 
-def test_the_process_ends_and_says_where_it_stood(tmp_path: Path) -> None:
+def test_a_stalled_process_dumps_its_stacks_and_exits(tmp_path: Path) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", STUCK, str(tmp_path)], capture_output=True, text=True, timeout=50
     )
     assert ended.returncode == 1
-    assert "training has stood still" in ended.stderr and "Traceback" not in ended.stderr
+    assert "training has stalled" in ended.stderr and "Traceback" not in ended.stderr
     assert "waits_for_ever" in (tmp_path / "logs" / "stacks-rank-0.txt").read_text()
     event = json.loads((tmp_path / "events.jsonl").read_text().splitlines()[-1])
     assert (event["event"], event["kind"], event["island"]) == ("error", "stuck", 3)

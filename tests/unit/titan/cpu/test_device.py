@@ -1,4 +1,4 @@
-"""The CPU shim takes effect whenever it is installed, and keeps its hands off where an accelerator is present."""
+"""The CPU shim works whenever it is installed, and does nothing if an accelerator is present."""
 
 import math
 import mmap

@@ -1,4 +1,4 @@
-"""Who reads what: every stream has one reader at most, whatever islands know, and weights are kept to."""
+"""Stream assignment gives each stream at most one reader and respects the mixture weights."""
 
 import random
 from collections import Counter
@@ -127,7 +127,7 @@ def test_any_stretch_of_a_mixture_keeps_to_the_weights(weights: tuple[float, ...
             assert abs(counts[index] - length * weight / sum(weights)) < 4
 
 
-def test_a_mixture_goes_on_from_its_positions_as_if_it_had_never_stopped() -> None:
+def test_a_mixture_resumes_exactly_from_its_positions() -> None:
     sources = [source("a", 37, 8, weight=0.7), source("b", 11, 4, weight=0.3)]
     share = [name for s in sources for name in s.streams]
     whole = Mixture(sources, share, {}).take(300)
