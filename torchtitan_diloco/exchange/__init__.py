@@ -1,4 +1,4 @@
-"""How islands talk: the slot protocol, the transports that carry it, and healing."""
+"""Communication between islands: the slot protocol, its transports, and healing."""
 
 from importlib import import_module
 
@@ -15,7 +15,7 @@ __all__ = ["Transport", "find_transport", "make_transport", "register_transport"
 
 
 def find_transport(kind: str) -> MakeTransport:
-    """What makes the transport of this name. Raises UserError, listing what is registered, when it is unknown."""
+    """Return the factory of the named transport. Raises UserError, listing what is registered, when it is unknown."""
     for module in ("gloo.transport", "hub_client.transport", "hub_client.spool", "memory"):
         import_module(f"{__name__}.{module}")  # registers the transport
     return transport_class(kind)
@@ -24,5 +24,5 @@ def find_transport(kind: str) -> MakeTransport:
 def make_transport(
     island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
 ) -> Transport:
-    """The transport that ``[transport] kind`` names. Raises UserError when it is unknown or cannot start."""
+    """Build the transport that ``[transport] kind`` names. Raises UserError when it is unknown or cannot start."""
     return find_transport(transport.kind)(island, lighthouse, transport, merge)

@@ -1,6 +1,7 @@
-"""What a method needs of a link that keeps islands in step: one group at a time, the same for all, and its collectives.
+"""Interface for per-step collectives between islands, which all share one process group at a time.
 
-Every rank of an island has one; rank r of all islands form a group. ``managed`` makes it of TorchFT's Manager.
+Each rank holds one instance; rank r of all islands forms a group. ``gloo.ft_manager`` implements it with TorchFT's
+Manager.
 """
 
 from abc import ABC, abstractmethod
@@ -11,14 +12,14 @@ import torch
 
 @dataclass(slots=True)
 class Cost:
-    """What averaging has cost this rank: seconds that it waited, bytes it sent (it received as many)."""
+    """This rank's all-reduce cost: seconds waited and bytes sent (equal to bytes received)."""
 
     seconds: float = 0.0
     sent: int = 0
 
 
 class Lockstep(ABC):
-    """One rank's side. Calls block; all but ``average`` are made between, or instead of, the steps of the model."""
+    """Cross-island collectives of one rank. Calls block; only ``average`` is called during a training step."""
 
     cost: Cost
     patience_s: float
@@ -26,25 +27,25 @@ class Lockstep(ABC):
 
     @abstractmethod
     def ask(self, step: int) -> bool:
-        """Agree with the other islands on who takes part in the step after ``step``; False if that took too long."""
+        """Request the quorum for the step after ``step``. Return False on timeout."""
 
     @property
     @abstractmethod
     def is_new(self) -> bool:
-        """Whether the group is another than before, or its islands do not all stand at the same step."""
+        """Whether the group has changed or its islands are at different steps."""
 
     @property
     @abstractmethod
     def islands(self) -> tuple[int, ...]:
-        """Ids of the islands of the group, in the group's order; one may be there twice, by mistake of its owner."""
+        """Island ids in group order. A misconfigured id may appear twice."""
 
     @abstractmethod
     def connect(self) -> None:
-        """Make the group's connections, if they are not there. Raises RuntimeError when they cannot be made."""
+        """Connect the group if necessary. Raises RuntimeError on failure."""
 
     @abstractmethod
     def gather(self, message: bytes) -> list[bytes]:
-        """Everybody's message, in the group's order. Raises RuntimeError."""
+        """All-gather one message per member, in group order. Raises RuntimeError."""
 
     @abstractmethod
     def broadcast(self, tensor: torch.Tensor, source: int) -> None:
@@ -65,7 +66,7 @@ class Lockstep(ABC):
 
     @abstractmethod
     def fail(self, reason: str) -> None:
-        """The step is not to be taken: hang up, so that the others notice at once."""
+        """Abort the step and disconnect, so that peers notice immediately."""
 
     @abstractmethod
     def commit(self) -> bool:
@@ -73,4 +74,4 @@ class Lockstep(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Leave. Idempotent."""
+        """Leave the group. Idempotent."""

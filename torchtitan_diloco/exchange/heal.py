@@ -1,4 +1,4 @@
-"""Another's outer state, taken by an island that joins or heals: what differs travels, and what has come stays."""
+"""Download outer state for a joining or healing island. Downloads are incremental and resumable."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -12,18 +12,18 @@ from torchtitan_diloco.outer.state import OuterState, to_hold
 
 
 class StateDownloader:
-    """What has come is kept, so that a heal that breaks off goes on where it was, from whoever it is to be had next."""
+    """Keeps received data, so that an interrupted heal can resume from any source."""
 
     def __init__(self) -> None:
         self._coming: dict[str, Upload] = {}  # by tensor and history
         self._moving: TransferProgress | None = None
 
     def done(self) -> None:
-        """Nothing of what has come is needed any more."""
+        """Release the downloaded data."""
         self._coming, self._moving = {}, None
 
     def progress(self) -> str:
-        """How far it has come, in words; "" while nothing is being taken. For another thread than the one that takes."""
+        """Describe the download progress; "" when idle. Called from another thread."""
         moving = self._moving
         if moving is None:
             return ""
@@ -38,11 +38,14 @@ class StateDownloader:
         whole: bool,
         clock: SlotClock | None = None,
     ) -> int:
-        """Make ``state`` what is offered: all of it, or the fragments that are further there. Returns the bytes it took.
+        """Copy the offered state, or only its newer fragments, into ``state``. Return the bytes downloaded.
 
-        clock: the run's. get: fetches what is missing of a tensor. What it raises passes through, and nothing is changed
-        then. Raises ValueError, and changes nothing, when what has come is damaged; it is all fetched anew next time. Raises
-        UserError as ``to_hold``.
+        Raises ValueError on corrupt data, leaving ``state`` unchanged; the next call downloads everything again. Raises
+        UserError as ``to_hold`` does.
+
+        Args:
+            clock: The run's slot clock.
+            get: Fetches the missing ranges of a tensor. Its exceptions propagate and leave ``state`` unchanged.
         """
         mine = state.describe()
         description = to_hold(mine, offered["state"], whole, clock)
@@ -55,12 +58,12 @@ class StateDownloader:
             for name in (f"anchor.{i}", f"momentum.{i}"):
                 tensors.pop(name, None)
                 if name in offered["tensors"]:
-                    # The same history gives the same bits, whoever they come from.
+                    # Equal lineages have identical bits, regardless of the source.
                     key = f"{name} {theirs['lineage']} {theirs['digest']}"
                     coming[key] = self._coming.get(key) or Upload(4 * state.fragments[i].numel)
                     tensors[name] = coming[key].data.view(torch.float32)
                     parts.append((name, coming[key]))
-        self._coming = coming  # what was begun of other versions is of no use any more
+        self._coming = coming  # drop partial downloads of other versions
         self._moving = (
             TransferProgress(sum(upload.nbytes for upload in coming.values()), _here(coming))
             if parts
@@ -79,6 +82,6 @@ class StateDownloader:
 
 
 def _here(coming: Mapping[str, Upload]) -> int:
-    """Bytes that have come."""
+    """Count the received bytes."""
     uploads = list(coming.values())
     return sum(u.nbytes - sum(stop - start for start, stop in u.missing()) for u in uploads)

@@ -44,10 +44,7 @@ BULK_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Boundary:
-    """One message about to travel: its number in the run, what it is, from whom to whom, about which slot.
-
-    stage: of a bulk.
-    """
+    """A message about to be sent: sequence number, kind, sender, recipient, slot and, for payloads, transfer stage."""
 
     number: int
     kind: Literal["message", "bulk"]
@@ -69,25 +66,27 @@ class Delivery:
 
 Script = Callable[[Boundary], Delivery]
 Meeting = tuple[tuple[int, str], Stage]
-"""Attempt and stage of a bulk."""
+"""Attempt and stage of a payload transfer."""
 
 
 class MemoryNet:
     """The network, the clock and the membership of one simulated run."""
 
     def __init__(self, script: Script | None = None, patience_s: float | None = None) -> None:
-        """patience_s: how long islands wait for founders, each in a thread of its own; None: who comes first founds it."""
+        """``patience_s`` is the bootstrap timeout, with one thread per island. With None the first island bootstraps
+        alone.
+        """
         self.now = 0.0
         self.patience_s, self.overdue = patience_s, False
         self.founders: dict[int, MemoryTransport] = {}
-        self.door = threading.Condition()  # one comes in at a time
+        self.door = threading.Condition()  # serializes joins
         self.script = script or (lambda boundary: Delivery())
         self.nodes: dict[int, MemoryTransport] = {}
         self.boundaries = itertools.count()
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._epochs = itertools.count()
-        self._told: dict[Member, int] = {}  # of which epoch last: nobody goes back to an older one
+        self._told: dict[Member, int] = {}  # last epoch delivered; never decreases
         self._bulks: dict[Meeting, dict[Member, Transfer]] = {}
         self.on_crash: Callable[[int], None] = lambda island: None
 
@@ -95,7 +94,7 @@ class MemoryNet:
         heapq.heappush(self._events, (self.now + delay, next(self._order), action))
 
     def step(self) -> bool:
-        """Let the next event happen; False when there is none."""
+        """Process the next event. Return False if there is none."""
         if not self._events:
             return False
         self.now, _, action = heapq.heappop(self._events)
@@ -103,7 +102,7 @@ class MemoryNet:
         return True
 
     def run(self, seconds: float) -> None:
-        """Let everything happen that is due within ``seconds``."""
+        """Process all events due within ``seconds``."""
         end = self.now + seconds
         while self._events and self._events[0][0] <= end:
             self.step()
@@ -112,18 +111,18 @@ class MemoryNet:
     # ---- membership ------------------------------------------------------------------------------------------------
 
     def renew(self, by: Member | None = None, delay: float = 0.05) -> None:
-        """Everybody present learns of a new epoch, one after the other. by: who has asked for it."""
+        """Deliver a new epoch to each present member in turn. ``by`` is the requester."""
         members, number = self.present(), next(self._epochs)
         epoch = Epoch(f"epoch-{number}", members)
         for i, member in enumerate(members):
             self.at(delay * (1 + i), partial(self._enter, member, epoch, number))
 
     def present(self) -> tuple[Member, ...]:
-        """Whom the next epoch holds."""
+        """Return the members of the next epoch."""
         return tuple(node.me for _, node in sorted(self.nodes.items()) if not node.outranked)
 
     def within_reach(self, me: Member) -> "list[MemoryTransport]":
-        """Of whom ``me`` can take state."""
+        """Return the peers from which ``me`` can download state."""
         return [node for node in self.nodes.values() if node.me != me]
 
     def _enter(self, member: Member, epoch: Epoch, number: int) -> None:
@@ -166,7 +165,7 @@ class MemoryNet:
             node.perform(node.protocol.receive(sender, message))
 
     def bulk(self, me: Member, bulk: Transfer) -> None:
-        """A member has reached a stage of the bulk; when all have, each gets its parts, unless the script loses some."""
+        """Register a member at a transfer stage. Once all have arrived, deliver the parts that the script does not drop."""
         meeting = (bulk.attempt, bulk.stage)
         arrived = self._bulks.setdefault(meeting, {})
         arrived[me] = bulk
@@ -242,7 +241,7 @@ class MemoryTransport(Transport):
             return self._come_in(hello, state)
 
     def _await_founders(self, hello: Hello, patience_s: float) -> None:
-        """Until the run is there, or this island is to found it. Raises Resumable."""
+        """Wait until the run exists or this island must bootstrap it. Raises Resumable."""
         net, rule, islands = self.net, hello.found, hello.num_islands
         what = awaited(rule, islands, patience_s)
         since, net.founders[hello.island] = net.now, self
@@ -265,7 +264,7 @@ class MemoryTransport(Transport):
             del net.founders[hello.island]
 
     def rank(self) -> tuple[int, int]:
-        """Of two histories, the one that ranks higher is the run's."""
+        """Return the precedence of a lineage; the run follows the highest."""
         assert self.state is not None
         return self.state.tokens_total, self.state.slot
 
@@ -281,7 +280,7 @@ class MemoryTransport(Transport):
         return self.net.within_reach(self.me)
 
     def came_back(self) -> None:
-        """It was cut off, and reaches the others again."""
+        """Handle reconnection after a network partition."""
         self._look_around()
         self.perform(self.protocol.lost_touch("was away"))
 
@@ -292,7 +291,7 @@ class MemoryTransport(Transport):
 
     def heal(self, state: OuterState) -> Joined:
         if self.outranked:
-            raise LineageSuperseded("the others went on from a history with more tokens")
+            raise LineageSuperseded("the others continued from a history with more tokens")
         return self._take(state, whole=False)
 
     def _take(self, state: OuterState, whole: bool) -> Joined:
@@ -339,7 +338,7 @@ class MemoryTransport(Transport):
     def result(self, slot: int, timeout_s: float) -> Outcome | None:
         self._look_around()
         if self.outranked:
-            return Outcome(slot, "behind", reason="the run goes on from another history")
+            return Outcome(slot, "behind", reason="the run continues from another history")
         if slot not in self.outcomes and timeout_s > 0:
             self.net.run(timeout_s)
         return self.outcomes.pop(slot, None)
@@ -371,7 +370,7 @@ class MemoryTransport(Transport):
         return self.several_ends() if reason == "done" else ""
 
     def several_ends(self) -> str:
-        """See ``outer.history.several_ends``."""
+        """See ``outer.lineage.several_ends``."""
         assert self.state is not None
         others = {node.me.island: node.state.describe() for node in self._others() if node.state is not None}
         return several_ends(self.me.island, self.state.describe(), others)

@@ -1,14 +1,14 @@
-"""What each open slot has put on the network."""
+"""Network traffic accounting for open slots."""
 
 import threading
 import time
 from collections.abc import Callable
 
-QUIET_S = 5.0  # a pause in a transfer that is worth a word
+QUIET_S = 5.0  # shortest transfer pause that is reported
 
 
 class TransferProgress:
-    """How far a transfer of ``total`` bytes has come; in words, in MB (1e6 bytes) and MB/s. before: how many were there."""
+    """Progress of a transfer of ``total`` bytes, shown in MB (1e6 bytes) and MB/s. ``before``: bytes already present."""
 
     def __init__(self, total: int, before: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
         self.total, self.moved = total, before
@@ -16,7 +16,7 @@ class TransferProgress:
         self._began = self._last = clock()
 
     def reach(self, moved: int) -> None:
-        """So much of it is there by now."""
+        """Set the number of bytes transferred so far."""
         if moved > self.moved:
             self.moved, self._last = moved, self._clock()
 
@@ -47,13 +47,13 @@ class Traffic:
             self._open[slot] = [0, 0]
 
     def expect(self, slot: int, total: int) -> None:
-        """A transfer begins that moves ``total`` bytes, both ways together."""
+        """Start tracking a transfer of ``total`` bytes, counting both directions."""
         with self._lock:
             if slot in self._open:
                 self._moving[slot] = (TransferProgress(total, clock=self._clock), sum(self._open[slot]))
 
     def add(self, slot: int, sent: int = 0, received: int = 0) -> None:
-        """A slot that is not open is none of ours any more: an attempt that was given up may come to its end late."""
+        """Count transferred bytes. Closed slots are ignored, since an aborted attempt may finish late."""
         with self._lock:
             if slot in self._open:
                 self._open[slot][0] += sent
@@ -63,12 +63,12 @@ class Traffic:
                     moving.reach(sum(self._open[slot]) - before)
 
     def progress(self, slot: int | None) -> str:
-        """How far the slot's latest transfer has come, in words; "" where there is none."""
+        """Describe the progress of the slot's latest transfer; "" if there is none."""
         with self._lock:
             return str(self._moving[slot][0]) if slot in self._moving else ""
 
     def close(self, slot: int) -> tuple[int, int]:
-        """Bytes (sent, received)."""
+        """Stop tracking the slot and return its bytes (sent, received)."""
         with self._lock:
             self._moving.pop(slot, None)
             sent, received = self._open.pop(slot)

@@ -1,4 +1,4 @@
-"""What a transport offers to a method, and the registry of transports.
+"""The transport interface that methods use, and the registry of transports.
 
 Method and transport are orthogonal: any method runs over any transport. Only the gateway of an island holds one.
 """
@@ -20,10 +20,10 @@ from torchtitan_diloco.outer.state import OuterState, OuterStep, OuterStepResult
 
 
 class Merge(Protocol):
-    """How payloads become the merged delta. All but the call is asked for beyond ``slices.FEW`` members only."""
+    """Merges payloads into one delta. Methods other than ``__call__`` are used only beyond ``slices.FEW`` members."""
 
     def __call__(self, fragment: int, contributions: Sequence[Contribution]) -> tuple[Merged, list[float]]:
-        """Of whole payloads: (merged delta, weights)."""
+        """Merge whole payloads and return (merged delta, weights)."""
 
     def sizes(self, fragment: int) -> tuple[int, ...]:
         """Bytes of each slice of a payload; a single one where fragments are not cut."""
@@ -31,7 +31,7 @@ class Merge(Protocol):
     def own(
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
     ) -> tuple[torch.Tensor, list[float]]:
-        """Of the slices that this island owns: (encoded merged slices, weights)."""
+        """Merge the slices that this island owns and return (encoded merged slices, weights)."""
 
     def decode(self, fragment: int, payload: torch.Tensor) -> Merged:
         """The merged delta from the encoded merged slices of all owners."""
@@ -39,11 +39,11 @@ class Merge(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Outcome(SlotResult):
-    """How a slot ended for this island.
+    """Result of a slot for this island.
 
-    committed: ``advance`` is in force. failed: nothing changed, try at the next slot. behind: others
-    hold a history this island lacks; heal before going on. withdrawn: given up on this island's own wish. open: it has not,
-    and for now nobody can tell when it will; training may go on.
+    committed: ``advance`` applies. failed: nothing changed; retry at the next slot. behind: peers have commits that this
+    island lacks; heal before continuing. withdrawn: aborted at this island's request. open: unresolved for an unknown
+    time; training may continue.
     """
 
     status: Literal["committed", "failed", "behind", "withdrawn", "open"]
@@ -53,7 +53,7 @@ class Outcome(SlotResult):
     bytes_received: int = 0
 
     def apply(self, state: OuterState, fragment: int) -> None:
-        """Take ``state`` past the slot, if it committed or failed, from where its ``fragment`` stood."""
+        """Advance ``fragment`` of ``state`` past the slot, if the slot committed or failed."""
         if self.status == "committed":
             assert self.advance is not None
             state.commit(
@@ -71,7 +71,7 @@ class Outcome(SlotResult):
 
 
 class LineageSuperseded(Exception):
-    """While this island was cut off the others have gone on from another history, which has fewer slots but more tokens."""
+    """While this island was partitioned, its peers continued from a lineage with fewer slots but more tokens."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +86,14 @@ class Heal:
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """The island is a member.
+    """Result of joining a run.
 
-    step: where in run progress it goes on. heals: what it had to take to get there. present: the islands there. anew:
-    it was none before, and goes on at the run's next slot, whichever it had come to. late: the others train meanwhile.
+    Attributes:
+        step: Run progress from which the island continues.
+        heals: State downloads needed to get there.
+        present: The islands present.
+        anew: The island was not a member before and continues at the run's next slot, regardless of its own.
+        late: The other islands are already training.
     """
 
     step: int
@@ -99,17 +103,19 @@ class Joined:
     late: bool = False
 
     def as_one_heal(self) -> Heal:
-        """Where the run moved on meanwhile, the state was taken more than once; to the island it is one heal."""
+        """Combine repeated catch-up downloads into a single heal."""
         size, seconds = sum(heal.bytes for heal in self.heals), sum(heal.seconds for heal in self.heals)
         return Heal(self.heals[-1].source, size, seconds, self.heals[-1].version)
 
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """For whom or what the transport waits, and since when (epoch seconds).
+    """A wait in the transport, with its start time in epoch seconds.
 
-    target: numbers of islands, or what it is in words. why: what is to come, from which addresses, and how much of it has.
-    slot: the one that it is about, if any.
+    Attributes:
+        target: Island ids, or a description.
+        why: The expected data, its source addresses and its progress.
+        slot: The slot concerned, if any.
     """
 
     target: str | tuple[int, ...]
@@ -118,7 +124,7 @@ class Waiting:
     slot: int | None = None
 
     def more(self, words: str) -> "Waiting":
-        """With this added to the reason."""
+        """Return a copy with text appended to the reason."""
         return replace(self, why=f"{self.why}; {words}") if words else self
 
     def __str__(self) -> str:
@@ -129,12 +135,16 @@ class Waiting:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """What an island brings to the run.
+    """An island's join request.
 
-    started: epoch seconds at which this incarnation began; the newest of an island counts. num_islands: how many found
-    the run. settings: what must agree between islands. step: where in run progress its own state stands. finished: that is
-    the end of the run, and the island is here only for those that have not got there. found: how many may found it once
-    patience is over, see ``outer.founding``. clock: of the run's slots.
+    Attributes:
+        started: Start of this incarnation in epoch seconds; an island's newest incarnation wins.
+        num_islands: Number of islands that bootstrap the run.
+        settings: Settings that must match between islands.
+        step: Run progress of the island's own state.
+        finished: The island has finished and only serves its state to those that have not.
+        found: How many islands may bootstrap after the timeout; see ``outer.quorum``.
+        clock: The run's slot clock.
     """
 
     island: int
@@ -154,15 +164,15 @@ class Hello:
 
 
 class Transport(ABC):
-    """Carries slots between islands. Methods are called from the training thread and block only where they say so."""
+    """Carries slots between islands. Methods are called from the training thread and block only where documented."""
 
     @abstractmethod
     def join(self, hello: Hello, state: OuterState) -> Joined:
-        """Found the run or enter it. Blocks until this island is a member; ``state`` then holds the run's outer state.
+        """Bootstrap or join the run. Blocks until this island is a member; ``state`` then holds the run's outer state.
 
         A finished island gives its state to those that lack it, and blocks until no other island is behind.
 
-        Raises UserError when the islands' settings disagree, Resumable when patience runs out or ``stop`` was called.
+        Raises UserError when the islands' settings disagree, Resumable on timeout or after ``stop``.
         """
 
     @abstractmethod
@@ -171,17 +181,20 @@ class Transport(ABC):
 
     @abstractmethod
     def progress(self, step: int) -> None:
-        """Where in run progress this island stands; a joiner goes on from there."""
+        """Report this island's run progress, from which joining islands continue."""
 
     def reached(self) -> int:
-        """Where in run progress the furthest of the others stands; 0 where that is not known. Blocks for a moment."""
+        """Return the run progress of the most advanced peer, or 0 if unknown. Blocks briefly."""
         return 0
 
     @abstractmethod
     def offer(self, header: Header, payload: torch.Tensor, outer_step: OuterStep) -> None:
-        """Start on a slot without blocking; others may be open. payload: 1-D uint8 on the CPU, left alone from now on.
+        """Start a slot without blocking. Other slots may be open.
 
-        outer_step: from the state that the header names. It is taken beside training, before the slot is known to commit.
+        Args:
+            payload: 1-D uint8 CPU tensor that must not be modified afterwards.
+            outer_step: Steps from the state that the header names. Runs alongside training, before the slot is known to
+                commit.
         """
 
     @abstractmethod
@@ -190,33 +203,33 @@ class Transport(ABC):
 
     @abstractmethod
     def withdraw(self) -> None:
-        """Give up the open slots that this island has not confirmed yet; ``result`` says how each ended."""
+        """Abort the open slots that this island has not confirmed yet; ``result`` reports how each ended."""
 
     @abstractmethod
     def heal(self, state: OuterState) -> Joined:
         """Replace ``state`` by the newest that another member holds. Blocks.
 
-        Raises Resumable when there is none, Outranked where this island has to leave and join again, as another incarnation.
+        Raises Resumable when there is none, LineageSuperseded if this island must leave and rejoin as a new incarnation.
         """
 
     @abstractmethod
     def waiting(self) -> Waiting | None:
-        """Whom this island waits for at the moment."""
+        """Describe the current wait, if any."""
 
     awake: Callable[[], bool] = staticmethod(lambda: True)
-    """Set before ``join``: whether all ranks of the island run.
+    """Reports whether all ranks of the island are running. Set before ``join``.
 
-    While one stands still the others hear nothing of the island, as if its gateway stood still too, and do not wait for it.
+    While a rank is stalled the gateway sends nothing, so that peers do not wait for the island.
     """
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether outcomes may take long: who decides them is away, or back and waits for islands. Takes no lock."""
+        """Whether outcomes may be delayed because the coordinator is unreachable or awaiting islands. Takes no lock."""
         return False
 
     @property
     def confirming(self) -> bool:
-        """Whether the oldest open slot has only the members' last word to come. Takes no lock: signal handlers ask."""
+        """Whether the oldest open slot awaits only confirmations. Takes no lock, because signal handlers call it."""
         return False
 
     @abstractmethod
@@ -225,10 +238,10 @@ class Transport(ABC):
 
     @abstractmethod
     def leave(self, reason: str) -> str:
-        """Say goodbye, so that nobody waits for this island, and release everything. Idempotent.
+        """Announce the departure, so that no peer waits for this island, and release all resources. Idempotent.
 
-        Returns what there is to tell where it is "done" and meets an island that holds another history of the run
-        (``outer.history.several_ends``), else "".
+        Returns a warning if the island is "done" and a peer holds a different lineage (``outer.lineage.several_ends``),
+        else "".
         """
 
 

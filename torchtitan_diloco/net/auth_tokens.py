@@ -1,4 +1,4 @@
-"""Secrets in files: who may do what at a hub, and the one token that an island has."""
+"""Read secret files: the hub's token table, an island's token and the worker secret."""
 
 import hashlib
 import hmac
@@ -22,23 +22,23 @@ _LIMIT = 1 << 20  # bytes
 
 
 def digest(token: str) -> bytes:
-    """Tokens are kept and compared as digests: of one length, and nothing that is printed by mistake gives one away."""
+    """Hash a token for storage and comparison. Digests have a fixed length and do not reveal the token if printed."""
     return hashlib.sha256(token.encode("utf-8", "replace")).digest()
 
 
 def proof_of(key: bytes, said: bytes) -> str:
-    """That who has said it knows the token of which ``key`` is the digest."""
+    """Return proof that a message's author knows the token whose digest is ``key``."""
     return hmac.new(key, said, "sha256").hexdigest()
 
 
 def read_tokens(path: str) -> dict[str, bytes]:
-    """Name -> digest of its token: of ``syncer.tokens``. Raises UserError, in which no token is quoted."""
+    """Read ``syncer.tokens`` as name -> token digest. Raises UserError, which never quotes a token."""
     try:
         entries = tomllib.loads(_read(path, "syncer.tokens"))
     except tomllib.TOMLDecodeError as error:
         where = re.search(r"at (line \d+)|at end", str(error))
         raise UserError(
-            f"syncer.tokens: {path} is no TOML ({where[0] if where else 'malformed'}); write lines such as "
+            f"syncer.tokens: {path} is not valid TOML ({where[0] if where else 'malformed'}); write lines such as "
             'island-0 = "TOKEN"'
         ) from None
     return _checked(path, entries)
@@ -55,28 +55,28 @@ def _checked(path: str, entries: Mapping[str, Any]) -> dict[str, bytes]:
             raise UserError(f"syncer.tokens: {path}: {name} needs {_rule()}; {_MAKE}")
         hashed = digest(token)
         if hashed in found.values():
-            raise UserError(f"syncer.tokens: {path}: {name} has the token of another; {_MAKE}")
+            raise UserError(f"syncer.tokens: {path}: {name} has a duplicate token; {_MAKE}")
         found[name] = hashed
     if not found:
-        raise UserError(f'syncer.tokens: {path} names nobody; write lines such as island-0 = "TOKEN"')
+        raise UserError(f'syncer.tokens: {path} has no entries; write lines such as island-0 = "TOKEN"')
     return found
 
 
 def read_token(path: str) -> str:
-    """An island's own: of ``transport.token_file``. Raises UserError, in which the token is not quoted."""
+    """Read the island's token from ``transport.token_file``. Raises UserError, which never quotes it."""
     return _read_one(path, "transport.token_file", "ask for it where the hub runs")
 
 
 def require_files(transport: TransportConfig) -> None:
-    """Raises UserError where an island could not read its token, or the authority that it checks an https hub against."""
+    """Raise UserError if the island's token file or the CA file for an https hub is unreadable."""
     if transport.token_file:
         read_token(transport.token_file)
-    if transport.ca_file and transport.traits.hub_http:  # a spool dials nobody
+    if transport.ca_file and transport.traits.hub_http:  # a spool opens no connections
         client_context(transport.ca_file)
 
 
 def read_secret(path: str) -> str:
-    """That of a hub and its workers: of ``syncer.worker_secret``. Raises UserError, in which it is not quoted."""
+    """Read ``syncer.worker_secret``, shared by a hub and its workers. Raises UserError, which never quotes it."""
     return _read_one(path, "syncer.worker_secret", f"{_MAKE} and copy it to each worker")
 
 
@@ -96,12 +96,12 @@ def _read(path: str, setting: str) -> str:
         with open(path, "rb") as file:
             if os.fstat(file.fileno()).st_mode & 0o066:
                 raise UserError(
-                    f"{setting}: others than its owner may read or write {path}; run `chmod 600 {shlex.quote(path)}`"
+                    f"{setting}: users other than its owner may read or write {path}; run `chmod 600 {shlex.quote(path)}`"
                 )
             return file.read(_LIMIT).decode()
     except OSError as error:
         raise UserError(
-            f"{setting}: {path} cannot be read ({error.strerror}); correct the path or its rights"
+            f"{setting}: {path} cannot be read ({error.strerror}); correct the path or its permissions"
         ) from None
     except UnicodeDecodeError:
-        raise UserError(f"{setting}: {path} is no text; give the file with the tokens") from None
+        raise UserError(f"{setting}: {path} is not a text file; give the file with the tokens") from None

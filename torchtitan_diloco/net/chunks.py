@@ -1,4 +1,4 @@
-"""Bulk over HTTP: chunk by chunk over several connections, each a short request that may be made again."""
+"""Transfer payloads over several HTTP connections in chunks, each a short retryable request."""
 
 import threading
 from collections import deque
@@ -9,14 +9,14 @@ from contextlib import suppress
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 
-CHUNK = 4 << 20  # bytes of bulk in one request
+CHUNK = 4 << 20  # payload bytes per request
 SMALLEST_CHUNK = 256 << 10
 GROW_AFTER = 16  # chunks without a failure before the size doubles
 MAX_GROW_AFTER = 1024
 
 
 class Unreachable(Exception):
-    """The other side, or something on the way to it, did not answer as it should; to be tried again."""
+    """Retryable failure: the server or an intermediary did not respond correctly."""
 
 
 Request = Callable[[int, memoryview], str | None]
@@ -24,7 +24,7 @@ Request = Callable[[int, memoryview], str | None]
 
 
 class Chunks:
-    """The connections, and how much goes over one of them at a time.
+    """Parallel transfer streams with an adaptive chunk size.
 
     A failure halves the chunk size and a series of successes doubles it. Each failed increase doubles the length of that
     series, so a link with a fixed limit, such as a proxy's maximum body size, is probed rarely.
@@ -45,16 +45,17 @@ class Chunks:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def fetch(self, what: str, into: Upload, request: Request, moved: Callable[[int], None]) -> None:
-        """Fetch what is missing of it; what has come stays, whatever happens. Raises what ``request`` does.
+        """Download the missing ranges. Errors from ``request`` propagate; received ranges are kept.
 
-        moved: is told how many bytes have come. It may raise to cancel the remaining chunks.
+        Args:
+            moved: Called with the number of bytes received. It may raise to cancel the remaining chunks.
         """
         lock = threading.Lock()
 
         def fetch(start: int, stop: int) -> None:
-            # To where it belongs; it counts once it is right.
+            # Receive in place; the range counts only once verified.
             if request(start, into.room(start, stop)) != into.checksum(start, stop):
-                raise Unreachable(f"{stop - start} bytes of {what} have come damaged")
+                raise Unreachable(f"{stop - start} bytes of {what} arrived damaged")
             with lock:
                 into.add(start, stop)
             moved(stop - start)
@@ -62,7 +63,7 @@ class Chunks:
         self.each(fetch, into.missing())
 
     def each(self, act: Callable[[int, int], None], ranges: Iterable[tuple[int, int]]) -> None:
-        """All of the ranges. What was cut is tried again in smaller chunks, as long as some of it arrives."""
+        """Transfer all ranges. Retry failed ones in smaller chunks as long as there is progress."""
         left = deque((start, stop) for start, stop in ranges if start < stop)
         errors: list[Exception] = []
         try:

@@ -1,19 +1,22 @@
-"""Why the hub does not do what it is asked. None of it changes the hub's state."""
+"""Errors for rejected hub requests. A rejected request never changes the hub's state."""
 
 from typing import Literal
 
 Kind = Literal["malformed", "refused", "stranger", "gone", "forbidden", "unseated", "untrusted", "busy"]
-"""malformed: no message of ours. refused: for good, the user has to put something right. stranger: who asks is no member
-(any more) and has to join. gone: what is asked for is no longer held. forbidden: the token is missing, wrong, or another's.
-unseated: this start of the island has lost its seat for good. untrusted: its certificate does not convince the island, which
-has not asked then. busy: later, perhaps."""
+"""Error kinds.
+
+malformed: invalid message. refused: permanent; the user must correct something. stranger: the sender is not a member and
+must join. gone: the resource is no longer held. forbidden: the token is missing, wrong or another client's. unseated: this
+incarnation was permanently evicted or replaced. untrusted: certificate verification failed, so no request was sent. busy:
+retry later.
+"""
 
 OTHER_RUN = "this hub serves run"
-"""So begins the reason where the island is of another one."""
+"""Prefix of the reason given to an island that belongs to another run."""
 
 
 class RequestError(Exception):
-    """The reason, in words for the island's user."""
+    """A rejected request, with a user-facing reason."""
 
     def __init__(self, kind: Kind, reason: str) -> None:
         super().__init__(reason)
@@ -21,7 +24,7 @@ class RequestError(Exception):
 
 
 class Busy(RequestError):
-    """To be asked again after some seconds."""
+    """The request should be retried after a few seconds."""
 
     def __init__(self, reason: str, retry_s: float) -> None:
         super().__init__("busy", reason)

@@ -1,4 +1,4 @@
-"""Short questions that must not wait for a packet: said again over another connection while the first has no answer."""
+"""Repeat short, latency-sensitive requests on another connection while the first has no response."""
 
 import contextlib
 import queue
@@ -19,9 +19,12 @@ Answer = TypeVar("Answer")
 class Hedge(Generic[Line]):
     """Hedged requests (Dean and Barroso, The Tail at Scale, 2013).
 
-    Where bulk fills a link, packets are lost, and each that is lost again doubles TCP's wait: seconds after a few. Another
-    connection has its own clock. lines: one connection each; they take turns, so that all of them stay open. after_s: how
-    long an answer may take until the question is asked again.
+    A saturated link loses packets, and each repeated loss doubles TCP's retransmission timeout, soon to seconds. Another
+    connection has its own timer.
+
+    Args:
+        lines: One connection each, used in turn so that all stay open.
+        after_s: Delay before the request is repeated.
     """
 
     def __init__(self, lines: Iterable[Line], after_s: float = AFTER_S) -> None:
@@ -31,9 +34,9 @@ class Hedge(Generic[Line]):
             self._idle.put(line)
 
     def ask(self, question: Callable[[Line], Answer]) -> Answer:
-        """The first answer. question: may be asked several times, and ends by itself; Unreachable counts as no answer.
+        """Return the first response. ``question`` must be idempotent and have its own timeout.
 
-        Raises Unreachable when no line has brought one, and whatever else ``question`` raises.
+        Raises Unreachable if all connections do. Other errors from ``question`` propagate.
         """
         answers: queue.SimpleQueue[Future[Answer]] = queue.SimpleQueue()
         line: Line | None = self._idle.get()
@@ -60,7 +63,7 @@ class Hedge(Generic[Line]):
         answer: Future[Answer] = Future()
         try:
             answer.set_result(question(line))
-        except Exception as error:  # noqa: BLE001 - raised where it is waited for
+        except Exception as error:  # noqa: BLE001 - raised in the caller
             answer.set_exception(error)
         self._idle.put(line)
         answers.put(answer)

@@ -1,4 +1,4 @@
-"""Bodies of requests and answers: read whole or not at all, bulk as chunks with a checksum."""
+"""HTTP bodies: messages are read completely or rejected, and payloads travel as checksummed chunks."""
 
 from collections.abc import AsyncIterator, Callable
 
@@ -12,36 +12,33 @@ from torchtitan_diloco.net.http_client import CHECKSUM
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import whole
 
-CHUNK_LIMIT = 16 << 20  # bytes of bulk in one request
+CHUNK_LIMIT = 16 << 20  # payload bytes per request
 PIECE = 256 << 10  # bytes that are handed to a connection at once
 REASON_LIMIT = 2000  # characters
 
 
 def length_of(request: Request, limit: int) -> int:
-    """Of the body, which is not read yet. Raises RequestError."""
+    """Return the declared body length without reading the body. Raises RequestError."""
     length = whole(request.headers.get("content-length", ""), "the length of the body")
     if length > limit:
-        raise RequestError("malformed", f"a body of this request has at most {limit} bytes, not {length}")
+        raise RequestError("malformed", f"request body must be at most {limit} bytes, not {length}")
     return length
 
 
 async def body_of(request: Request, limit: int) -> bytes:
-    """All of it, or nothing: a body that was cut off is none. Raises RequestError."""
+    """Read the whole body. Raises RequestError if it is invalid or truncated."""
     length, body = length_of(request, limit), bytearray()
     async for chunk in request.stream():
         body += chunk
         if len(body) > length:
             break
     if len(body) != length:
-        raise RequestError("malformed", f"the body has not the {length} bytes that it says, but {len(body)}")
+        raise RequestError("malformed", f"request body is {len(body)} bytes, but Content-Length is {length}")
     return bytes(body)
 
 
 async def take_chunk(request: Request, where: Callable[[], Upload]) -> None:
-    """A chunk of bulk. It goes where it belongs piece by piece, and counts once all of it is here and right.
-
-    Raises RequestError.
-    """
+    """Stream a payload chunk into place and mark it received once complete and verified. Raises RequestError."""
     offset, size = query(request, "offset"), length_of(request, CHUNK_LIMIT)
     at = offset
     try:
@@ -50,13 +47,13 @@ async def take_chunk(request: Request, where: Callable[[], Upload]) -> None:
             at += len(piece)
             if at > offset + size:
                 break
-            # Asked again with every piece: the same chunk may have come another way, and be in use.
+            # Check for every piece: the same chunk may have arrived on another connection and be in use.
             where().put(at - len(piece), piece)
         if at != offset + size:
             raise RequestError(
-                "malformed", f"the body has not the {size} bytes that it says, but {at - offset}"
+                "malformed", f"request body is {at - offset} bytes, but Content-Length is {size}"
             )
-        # Of what lies there: a damaged copy of this chunk may have come over another connection meanwhile.
+        # Checksum the buffer itself: another connection may have written a corrupt copy of this chunk meanwhile.
         if where().checksum(offset, at) != request.headers.get(CHECKSUM):
             raise RequestError("malformed", f"the chunk at {offset} does not match its checksum")
         where().add(offset, at)
@@ -68,24 +65,26 @@ def chunk_of(request: Request, data: torch.Tensor) -> Response:
     """The bytes ``offset`` to ``offset + size``, with their checksum. Raises RequestError."""
     offset, size = query(request, "offset"), query(request, "size")
     if not 0 < size <= CHUNK_LIMIT or offset + size > data.numel():
-        raise RequestError("malformed", f"{size} bytes from {offset} of {data.numel()} are none, or too many")
+        raise RequestError(
+            "malformed", f"range of {size} bytes at offset {offset} of {data.numel()} is empty or too large"
+        )
     chunk = data.numpy().data[offset : offset + size]
     headers = {CHECKSUM: xxhash.xxh3_64_hexdigest(chunk), "content-length": str(size)}
     return StreamingResponse(in_pieces(chunk), media_type="application/octet-stream", headers=headers)
 
 
 async def in_pieces(chunk: memoryview) -> AsyncIterator[memoryview]:
-    """So that no more of it is copied at a time than the connection takes."""
+    """Yield the data in pieces, to copy no more at a time than the connection accepts."""
     for start in range(0, len(chunk), PIECE):
         yield chunk[start : start + PIECE]
 
 
 def query(request: Request, name: str) -> int:
-    """Raises RequestError unless it is a natural number."""
+    """Parse a query parameter as a natural number. Raises RequestError."""
     return whole(request.query_params.get(name, ""), name)
 
 
 def problem(reason: str, kind: str, status: int, headers: dict[str, str] | None = None) -> Response:
-    # Whatever may stand in a reason, it has to arrive.
+    # The reason must be deliverable regardless of its content.
     shown = reason[:REASON_LIMIT].encode(errors="replace").decode()
     return JSONResponse({"error": shown, "kind": kind}, status_code=status, headers=headers)

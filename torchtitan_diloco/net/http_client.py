@@ -1,4 +1,4 @@
-"""How an island asks the hub: what every request says, and the way it takes. Imports nothing slow."""
+"""Common headers and proxy routing for hub clients. Imports nothing slow."""
 
 import string
 from collections.abc import Mapping, Sequence
@@ -16,7 +16,7 @@ from torchtitan_diloco.listening import is_loopback
 RUN, ISLAND, INCARNATION = "x-diloco-run", "x-diloco-island", "x-diloco-incarnation"
 EPOCH, CHECKSUM = "x-diloco-epoch", "x-diloco-xxh3"
 KEPT_S = 60.0
-"""How long an unused connection is kept: where bulk fills a link, opening another may cost a second."""
+"""Keep-alive time of idle connections. Reconnecting over a saturated link may take a second."""
 
 READ = 120 << 10
 """Bytes taken from a connection at a time; from 128 KB on the C library would get fresh memory for each."""
@@ -51,9 +51,9 @@ def make_client(
     timeout: httpx.Timeout,
     transport: httpx.BaseTransport | None = None,
 ) -> httpx.Client:
-    """Through the site's proxy (HTTPS_PROXY and so on), except to this very machine. transport: httpx's own unless given.
+    """Create a client that uses the site's proxy (HTTPS_PROXY etc.), except for the local machine.
 
-    Raises UserError where the environment names a proxy that cannot be used.
+    ``transport`` defaults to httpx's own. Raises UserError if the environment names an unusable proxy.
     """
     limits = httpx.Limits(
         max_connections=connections, max_keepalive_connections=connections, keepalive_expiry=KEPT_S
@@ -76,7 +76,7 @@ def make_client(
 
 
 def route_to(url: str) -> str:
-    """The address for people, with the proxy that the environment names for it."""
+    """Format the address for display, with the proxy that the environment names for it."""
     parts, named = urlsplit(url), getproxies()
     host = parts.hostname or ""
     proxy = named.get(parts.scheme) or named.get("all")
@@ -86,7 +86,7 @@ def route_to(url: str) -> str:
 
 
 def as_header(run_id: str) -> str:
-    """What a request says under ``RUN``: headers take neither other letters than ASCII's nor blanks at the ends."""
+    """Encode the ``RUN`` header value. Headers allow neither non-ASCII characters nor surrounding whitespace."""
     return quote(run_id, safe=string.punctuation.replace("%", ""))
 
 

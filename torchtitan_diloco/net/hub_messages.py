@@ -1,4 +1,4 @@
-"""What the hub has to know of a run to merge for it. It comes from the islands, so the hub needs neither model nor TOML."""
+"""Run spec, join request and slot record. Islands supply the spec, so the hub needs neither model nor TOML."""
 
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, replace
@@ -26,15 +26,17 @@ RETRY_S = 1.0
 MOST_FRAGMENTS, MOST_VALUES = 10_000, 1 << 40
 
 HUB = -1
-"""In the place of an island's number, where the hub encodes."""
+"""Island id used when the hub encodes."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunSpec:
-    """What all islands of a run have agreed on.
+    """Specification shared by all islands of a run.
 
-    settings: dotted key -> JSON value, as islands compare them. sizes: values of each fragment. hand_over: see
-    ``OuterState``.
+    Attributes:
+        settings: Dotted key -> JSON value, as islands compare them.
+        sizes: Number of values in each fragment.
+        hand_over: See ``OuterState``.
     """
 
     run_id: str
@@ -44,12 +46,12 @@ class RunSpec:
 
     @property
     def islands(self) -> int:
-        """How many found the run."""
+        """Number of islands that bootstrap the run."""
         return int(self.settings["semi_sync.num_islands"])
 
     @property
     def found(self) -> str:
-        """Which of them may do so once patience is over; islands of earlier versions do not say."""
+        """Rule for bootstrapping after the timeout. Islands of earlier versions omit it."""
         return str(self.settings.get("semi_sync.found", "wait_all"))
 
     @property
@@ -58,7 +60,7 @@ class RunSpec:
         return make_codec(get("wire"), block=get("block"), density=get("density"), rounding=get("rounding"))
 
     def fragments(self) -> tuple[Fragment, ...]:
-        """As flat tensors without names: what is in them matters to islands only."""
+        """The fragments as flat, unnamed tensors; only islands need their structure."""
         specs = [TensorSpec(f"fragment {i}", (size,), torch.float32) for i, size in enumerate(self.sizes)]
         return tuple(
             Fragment(i, (Piece(spec, 0, 0, size),))
@@ -90,7 +92,7 @@ class RunSpec:
         )
 
     def blank(self) -> OuterState:
-        """A state that holds nothing yet."""
+        """Create an empty state."""
         states = [FragmentState(torch.empty(0), None, 0, "") for _ in self.sizes]
         members = dict.fromkeys(range(self.islands))
         return OuterState(
@@ -98,12 +100,12 @@ class RunSpec:
         )
 
     def prolong(self, other: "RunSpec") -> bool:
-        """Whether these are the other terms with more steps."""
+        """Whether this spec differs from the other only by having more steps."""
         only_steps = self.differences(other) == ["training.steps"]
         return only_steps and self.clock().steps > other.clock().steps
 
     def carry(self, state: OuterState) -> OuterState | None:
-        """A state of other terms under these; None where it does not fit them."""
+        """Convert a state from another spec to this one. Return None if it is incompatible."""
         new, old = self.blank(), state
         sizes = tuple(fragment.numel for fragment in old.fragments)
         momentum = new.optimizer.keeps_momentum == old.optimizer.keeps_momentum
@@ -127,7 +129,7 @@ class RunSpec:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "RunSpec":
-        """Raises ValueError when something is missing, or no hub could merge by it."""
+        """Parse a spec. Raises ValueError if it is incomplete or unusable for merging."""
         try:
             terms = cls(
                 str(data["run_id"]),
@@ -158,7 +160,7 @@ class RunSpec:
         return terms
 
     def disagreement(self, other: "RunSpec", but: Collection[str] = ()) -> str:
-        """Why an island with the other terms cannot be in this run; empty when it can. but: settings that do not matter."""
+        """Explain why the other spec is incompatible, ignoring the settings in ``but``. Return "" if it is compatible."""
         if other.run_id != self.run_id:
             return f"{OTHER_RUN} {self.run_id}, not {other.run_id}"
         mine, theirs = self.settings, other.settings
@@ -168,7 +170,7 @@ class RunSpec:
         return f"the islands of a run must agree on {'; '.join(shown)}" if shown else ""
 
     def differences(self, other: "RunSpec", but: Collection[str] = ()) -> list[str]:
-        """Keys in which islands of this and of the other terms cannot be in one run."""
+        """Return the keys that make the two specs incompatible."""
         return differences(self.settings, other.settings, but) or (
             [] if (self.sizes, self.hand_over) == (other.sizes, other.hand_over) else ["fragments"]
         )
@@ -176,9 +178,11 @@ class RunSpec:
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """What an island brings; as ``exchange.transport.Hello``, with its outer state described and the terms it knows.
+    """Join request: like ``exchange.transport.Hello``, plus a description of the outer state and the run spec.
 
-    overdue: it has waited for others for as long as it has patience. amend: a stopped run is to go on by these terms.
+    Attributes:
+        overdue: The island has timed out waiting for others.
+        amend: Resume a stopped run under this spec.
     """
 
     member: Member
@@ -189,15 +193,21 @@ class Hello:
     amend: bool = False
 
     def taken_over(self, old: RunSpec, state: OuterState, returning: Collection[int], why: str) -> OuterState:
-        """The state of a stopped run under this island's terms. returning: islands that may still be in the run; why: the
-        terms disagree. Raises RequestError where the run is not to be changed; more steps it may have at any time."""
+        """Return a stopped run's state under this island's spec.
+
+        Raises RequestError if the run may not be amended. Adding steps is always allowed.
+
+        Args:
+            returning: Islands that may still be in the run.
+            why: How the specs differ.
+        """
         if not self.terms.prolong(old):
             if others := sorted({*returning} - {self.member.island}):
                 why = f"{why}; only a stopped run can be changed, and islands {others} were in it when the hub went down"
                 # They may be gone in a moment.
                 raise Busy(why, RETRY_S) if self.amend else RequestError("refused", why)
             if not self.amend:
-                how = "to go on with other settings, start an island with island.amend = true"
+                how = "to continue with other settings, start an island with island.amend = true"
                 raise RequestError("refused", f"{why}; {how}")
         carried = self.terms.carry(state)
         if carried is None:
@@ -207,10 +217,12 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class SlotRecord(SlotResult):
-    """How a slot ended, for those who took part in it; to all others it is "behind".
+    """Outcome of a slot for its participants; for all other islands it is "behind".
 
-    takers: the islands that can apply it. digest: of the new anchor, and the checksum of the merged delta. nbytes: of the
-    encoded result.
+    Attributes:
+        takers: Islands that can apply the result.
+        digest: Digest of the new anchor and checksum of the merged delta.
+        nbytes: Size of the encoded result.
     """
 
     status: Literal["committed", "failed"]

@@ -1,4 +1,4 @@
-"""A file that tells which port a server has taken."""
+"""Publish a server's port in a file."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from torchtitan_diloco.errors import UserError
 
 
 def write_port(path: Path, port: int | str) -> None:
-    """Whole or not at all. Raises UserError when it cannot be written."""
+    """Write the port file atomically. Raises UserError when it cannot be written."""
     try:
         write_whole(path, [f"{port}\n".encode()])
     except OSError as error:

@@ -1,4 +1,4 @@
-"""A token bucket: keeps bulk traffic below a rate, so that it leaves room on a shared link and on the CPU."""
+"""Token bucket that rate-limits payload traffic, to spare a shared link and the CPU."""
 
 import threading
 import time
@@ -27,7 +27,7 @@ class TokenBucket:
         self._at = clock()
 
     def take(self, size: int) -> None:
-        """Wait until ``size`` bytes may go. More than a burst is let through in debt, which the next one waits for."""
+        """Block until ``size`` bytes may be sent. Any excess over the burst size delays the next call."""
         if self._rate <= 0:
             return
         with self._lock:

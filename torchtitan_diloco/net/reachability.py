@@ -1,4 +1,4 @@
-"""Whether something listens at lighthouse.address: asked before anything that takes seconds to import."""
+"""Check that lighthouse.address is reachable, before any slow imports."""
 
 import socket
 import time
@@ -19,7 +19,7 @@ RETRY_S = 0.5
 
 
 def host_and_port(address: str) -> tuple[str, int] | None:
-    """Of http://HOST:PORT or HOST:PORT; None for anything else."""
+    """Parse http://HOST:PORT or HOST:PORT; None for anything else."""
     try:
         parts = urlsplit(address if "//" in address else f"http://{address}")
         return (parts.hostname, parts.port) if parts.hostname and parts.port else None
@@ -28,7 +28,7 @@ def host_and_port(address: str) -> tuple[str, int] | None:
 
 
 def why_unreachable(address: str, timeout_s: float = TRY_S) -> str:
-    """One try of a connection: "" where something accepts it, else the reason."""
+    """Try to connect once. Return "" on success, otherwise the reason."""
     place = host_and_port(address)
     if place is None:
         return "not an address"
@@ -45,11 +45,11 @@ def no_spool_folder(config: RunConfig) -> bool:
 
 
 def missing_rendezvous(config: RunConfig) -> str:
-    """What an island of this configuration lacks to look for the others, in a sentence; "" where nothing is missing."""
+    """Return an error message if a setting needed to find the other islands is missing, otherwise ""."""
     if no_spool_folder(config):
         return NO_SPOOL_FOLDER
     if config.transport.traits.hub_http and needs_hub(config) and not config.transport.urls:
-        # Whether it answers is seen when the island joins: a site's proxy may be the only way to it.
+        # Reachability is checked on join, because the hub may be accessible only through a proxy.
         return (
             "transport.urls is empty: start a hub with `torchtitan-diloco syncer FILE.toml` and give its address "
             '(["http://HOST:PORT"])'
@@ -96,7 +96,7 @@ def await_lighthouse(
 
 
 def needs_lighthouse(config: RunConfig) -> bool:
-    """Only of methods and transports of our own is it known."""
+    """Whether the run needs a Lighthouse. Known only for built-in methods and transports."""
     method = config.semi_sync.method
     return method_traits(method).per_step or (
         method_traits(method).outer_loop and config.transport.traits.peer_to_peer

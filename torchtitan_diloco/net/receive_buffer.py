@@ -1,4 +1,4 @@
-"""Bytes that arrive in chunks: in any order, some of them twice, over several connections."""
+"""Reassemble chunks that arrive out of order, possibly duplicated, over several connections."""
 
 import torch
 import xxhash
@@ -8,7 +8,7 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 
 
 class Upload:
-    """A payload or tensor in the making. One thread at a time may use it."""
+    """Receive buffer for a payload or tensor. Not thread-safe."""
 
     def __init__(self, nbytes: int) -> None:
         """Raises RequestError when there is no memory for it."""
@@ -17,17 +17,17 @@ class Upload:
             self.data = buffer_pool.empty(nbytes, torch.uint8)
         except (OSError, MemoryError, RuntimeError) as error:
             raise RequestError("refused", f"the hub has no memory for {nbytes} bytes: {error}") from None
-        self._here: list[tuple[int, int]] = []  # ranges that have arrived: sorted, apart from one another
+        self._here: list[tuple[int, int]] = []  # received ranges, sorted and disjoint
 
     def check(self, offset: int, size: int) -> None:
-        """Raises ValueError when so many bytes from there lie outside."""
+        """Raise ValueError if the range is out of bounds."""
         if not 0 <= offset < offset + size <= self.nbytes:
             raise ValueError(f"bytes {offset} to {offset + size} lie outside of {self.nbytes}")
 
     def put(self, offset: int, piece: bytes | memoryview) -> None:
-        """A piece of a chunk; it counts from ``add`` on. What counts already stays as it is.
+        """Write part of a chunk without overwriting received ranges. It counts as received after ``add``.
 
-        Raises ValueError when it lies outside.
+        Raises ValueError if it is out of bounds.
         """
         stop = offset + len(piece)
         if not 0 <= offset <= stop <= self.nbytes:
@@ -40,23 +40,23 @@ class Upload:
 
     @property
     def place(self) -> str:
-        """Where else islands send it; empty: to the hub."""
+        """Alternative upload address; empty for the hub itself."""
         return ""
 
     def values(self) -> torch.Tensor:
-        """What has come, as a tensor of a state."""
+        """Return the received data as a state tensor."""
         return self.data.view(torch.float32)
 
     def room(self, start: int, stop: int) -> memoryview:
-        """The memory of these bytes."""
+        """Return a view of a byte range."""
         return self.data.numpy().data[start:stop]
 
     def checksum(self, start: int, stop: int) -> str:
-        """XXH3-64 (hex) of what lies there now."""
+        """Return the XXH3-64 (hex) of the range's current content."""
         return xxhash.xxh3_64_hexdigest(self.room(start, stop))
 
     def add(self, start: int, stop: int) -> None:
-        """These bytes are here, and right."""
+        """Mark a range as received and verified."""
         apart = [(a, b) for a, b in self._here if b < start or a > stop]
         touching = [(a, b) for a, b in self._here if b >= start and a <= stop]
         merged = (min([start, *(a for a, _ in touching)]), max([stop, *(b for _, b in touching)]))

@@ -1,14 +1,14 @@
-"""Messages as files in a folder that something outside mirrors: written once, verified before use, deleted when read.
+"""Messages as files in an externally mirrored folder: written once, verified before use, deleted when read.
 
     up/RUN/          from islands to the hub; each file is written, and deleted, by its island
     down/RUN/        from the hub to islands; by the hub
-    refused/         what could not be used, and why; it is not mirrored
+    refused/         rejected files and the reasons; not mirrored
 
 A folder that is deleted meanwhile, by a site or by the mirror, is made again.
 
 A message is a manifest, ``KIND.ISLAND.INCARNATION.SEQUENCE.SHA256.json``, and the parts that it names: files of raw bytes,
 ``.bin``, that are there before it. No file is ever changed, and no two have the same name. Files that begin with a dot are
-in the making. Where an island has a token, its manifests prove that it knows it: else a site could speak for another's.
+incomplete. If an island has a token, it authenticates its manifests, so that no site can impersonate another.
 """
 
 import contextlib
@@ -33,11 +33,11 @@ logger = logging.getLogger(__name__)
 
 FORMAT = 1
 NOTE = "note"
-"""The kind of a message that says all its predecessors have said; its writer keeps the newest only."""
+"""Kind of message that supersedes its predecessors; the writer keeps only the newest."""
 MANIFEST_LIMIT = 16 << 20  # bytes
 PIECE = 4 << 20
 PROOF = "proof"
-REFUSED_LIMIT = 100  # files that are set aside for people to look at
+REFUSED_LIMIT = 100  # rejected files kept for inspection
 
 _LABEL = re.compile(r"[a-z]+(?:\.[0-9]{1,9})?")  # of a part
 _NAME = re.compile(
@@ -47,7 +47,7 @@ _NAME = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Name:
-    """What a file's name says. member: the island's, whoever writes. sha256: of the content."""
+    """Parsed file name. ``member`` is the island in both directions; ``sha256`` is the content digest."""
 
     kind: str
     member: Member
@@ -66,14 +66,17 @@ class Name:
             return None
         kind, island, incarnation, sequence, sha256, suffix = match.groups()
         name = cls(kind, Member(int(island), incarnation), int(sequence), sha256, suffix)
-        return name if str(name) == text else None  # one way to write each
+        return name if str(name) == text else None  # accept only the canonical form
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """One that is here whole and undamaged.
+    """A complete, verified message.
 
-    started: epoch seconds of the island's incarnation. parts: label -> file. proven: it is from who it says.
+    Attributes:
+        started: Start of the island's incarnation, in epoch seconds.
+        parts: Label -> file.
+        proven: Whether the sender is authenticated.
     """
 
     name: Name
@@ -88,7 +91,7 @@ class Message:
 
 
 class Damaged(Exception):
-    """A file is not what its name, or the manifest, says."""
+    """A file does not match its name or manifest."""
 
 
 class Outbox:
@@ -100,7 +103,7 @@ class Outbox:
         folder.mkdir(parents=True, exist_ok=True)
 
     def part(self, kind: str, member: Member, sequence: int, data: memoryview) -> dict[str, Any]:
-        """Write a part of the message to come; what the manifest says of it. data: of bytes. Raises OSError."""
+        """Write the bytes of one part of the next message and return its manifest entry. Raises OSError."""
         digest = hashlib.sha256(data).hexdigest()
         name = str(Name(kind, member, sequence, digest, "bin"))
         self._write(name, data)
@@ -110,7 +113,7 @@ class Outbox:
         self, kind: str, member: Member, sequence: int, started: float, body: Mapping[str, Any],
         parts: Mapping[str, dict[str, Any]] | None = None,
     ) -> str:  # fmt: skip
-        """Write the manifest, with which the message is complete; its name. Raises OSError."""
+        """Complete the message by writing its manifest, and return the file name. Raises OSError."""
         content = {"format": FORMAT, "started": started, "body": body, "parts": dict(parts or {})}
         if self._key:
             content[PROOF] = proof_of(self._key, said(self._folder, kind, member, sequence, content))
@@ -122,11 +125,11 @@ class Outbox:
     def _write(self, name: str, data: memoryview) -> None:
         path = self._folder / name
         self._folder.mkdir(parents=True, exist_ok=True)
-        if not path.exists():  # a name stands for one content
+        if not path.exists():  # names are content-addressed
             write_whole(path, (data[at : at + PIECE] for at in range(0, len(data), PIECE)))
 
     def intact(self, name: str) -> bool:
-        """Whether one's own copy of a file is what its name says."""
+        """Whether the local copy of a file matches the digest in its name."""
         parsed = Name.parse(name)
         try:
             return parsed is not None and sha256_of(self._folder / name) == parsed.sha256
@@ -138,7 +141,7 @@ class Outbox:
         return [name for name in found if name is not None and chosen(name)]
 
     def remove(self, chosen: Callable[[Name], bool]) -> None:
-        """Delete whole messages: manifests before their parts, so that nobody takes one for complete."""
+        """Delete messages, manifests first, so that a partly deleted message never looks complete."""
         for name in sorted(self.names(chosen), key=lambda n: n.suffix != "json"):
             (self._folder / str(name)).unlink(missing_ok=True)
 
@@ -152,7 +155,7 @@ class Outbox:
         self.remove(lambda n: (n.member, n.sequence) in over)
 
     def sweep(self, chosen: Callable[[Name], bool]) -> None:
-        """Delete what a process that was killed has left: files in the making, and parts that no manifest names."""
+        """Delete the temporary files and orphaned parts left by a killed process."""
         for path in self._folder.iterdir():
             base = Name.parse(path.name[1:].rpartition(".")[0]) if path.name.startswith(".") else None
             if base is not None and chosen(base):
@@ -173,7 +176,7 @@ class Inbox:
         self, folder: Path, refused: Path, mine: Callable[[Name], bool] = lambda name: True,
         proves: Callable[[int, bytes, str], bool] = lambda island, said, proof: True,
     ) -> None:  # fmt: skip
-        """mine: of the messages of other readers nothing is looked at. proves: see ``Access.proves``. Raises OSError."""
+        """``mine`` selects this reader's messages; for ``proves`` see ``hub.http.auth``. Raises OSError."""
         self._folder, self._refused, self._mine, self._proves = folder, refused, mine, proves
         folder.mkdir(parents=True, exist_ok=True)
         refused.mkdir(parents=True, exist_ok=True)
@@ -183,7 +186,7 @@ class Inbox:
         self.refused: list[str] = []
 
     def scan(self) -> list[Message]:
-        """The messages that have become complete since, in their writers' order. Raises OSError."""
+        """Return newly completed messages in their writers' order. Raises OSError."""
         self.listed = {name for name in listed(self._folder) if not name.startswith(".")}
         self._taken &= self.listed
         self._verified &= self.listed
@@ -191,7 +194,7 @@ class Inbox:
         for text in sorted(self.listed - self._taken):
             name = Name.parse(text)
             if name is None:
-                self._set_aside(text, "it is no file of ours")
+                self._set_aside(text, "it is not a spool file")
             elif name.suffix == "json" and self._mine(name):
                 try:
                     message = self._read(name)
@@ -206,17 +209,17 @@ class Inbox:
         return sorted(found, key=lambda m: (m.started, m.name.sequence))
 
     def again(self, member: Member, sequence: int) -> None:
-        """Give this message out once more."""
+        """Deliver this message again."""
         for text in list(self._taken):
             name = Name.parse(text)
             if name is not None and (name.member, name.sequence) == (member, sequence):
                 self._taken.discard(text)
 
     def _read(self, name: Name) -> Message | None:
-        """None while some part is not here. Raises Damaged."""
+        """Read a message, or return None while a part is missing. Raises Damaged."""
         data = read_file(self._folder / str(name), MANIFEST_LIMIT)
         if hashlib.sha256(data).hexdigest() != name.sha256:
-            raise Damaged("its content is not what its name says")
+            raise Damaged("its content does not match the digest in its name")
         try:
             content = json.loads(data)
             proof = str(content.pop(PROOF, ""))
@@ -227,17 +230,17 @@ class Inbox:
             started, body = float(content["started"]), content["body"]
             parts = {str(label): (str(p["file"]), int(p["bytes"])) for label, p in content["parts"].items()}
             if not isinstance(body, dict) or not math.isfinite(started):
-                raise ValueError("its body is no object, or its start no time")
+                raise ValueError("its body is not an object, or its start time is invalid")
             for label, (file, _) in parts.items():
                 part = Name.parse(file)
                 if not _LABEL.fullmatch(label):
-                    raise ValueError(f"{label!r} is no part")
+                    raise ValueError(f"{label!r} is not a valid part label")
                 if (
                     part is None
                     or part.suffix != "bin"
                     or (part.member, part.sequence) != (name.member, name.sequence)
                 ):
-                    raise ValueError(f"{file!r} is no part of it")  # fmt: skip
+                    raise ValueError(f"{file!r} is not part of this message")  # fmt: skip
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError) as error:
             raise Damaged(f"not a manifest: {error!r}") from None
         here = [self._part_is_here(file, nbytes) for file, nbytes in parts.values()]
@@ -258,7 +261,7 @@ class Inbox:
             if size != nbytes:
                 raise Damaged(f"it has {size} bytes, not {nbytes}")
             if sha256_of(path) != name.sha256:
-                raise Damaged("its content is not what its name says")
+                raise Damaged("its content does not match the digest in its name")
         except FileNotFoundError:
             return False
         except Damaged as damaged:
@@ -270,12 +273,12 @@ class Inbox:
         return True
 
     def _set_aside(self, text: str, why: str) -> None:
-        """Out of the way, for people to look at; the mirror brings an undamaged copy, if there is one."""
+        """Quarantine a file for inspection. The mirror restores an intact copy if one exists."""
         logger.warning("%s is set aside in %s: %s", self._folder / text, self._refused, why)
         self.refused = [*(name for name in self.refused if name != text), text][-REFUSED_LIMIT:]
         self.listed.discard(text)
         source, target = self._folder / text, self._refused / text
-        self._taken.add(text)  # where it cannot be moved, it is at least not looked at again
+        self._taken.add(text)  # skip the file from now on if it cannot be moved
         with contextlib.suppress(OSError):
             if target.exists() or len(listed(self._refused)) >= 2 * REFUSED_LIMIT:
                 source.unlink()
@@ -287,12 +290,12 @@ class Inbox:
 
 
 def said(folder: Path, kind: str, member: Member, sequence: int, content: Mapping[str, Any]) -> bytes:
-    """What a proof is of: everything that a manifest and its name say, and of which run."""
+    """Return the data that a proof covers: the manifest's content, its name and the run."""
     return json.dumps([folder.name, kind, member.island, member.incarnation, sequence, content]).encode()
 
 
 def listed(folder: Path) -> list[str]:
-    """The names in it. Raises OSError."""
+    """List the file names in a folder. Raises OSError."""
     try:
         return os.listdir(folder)
     except FileNotFoundError:
@@ -313,17 +316,17 @@ def read_into(path: Path, into: memoryview) -> None:
     """Fill ``into`` with the bytes of a part. Raises Damaged or OSError."""
     with _open(path) as file:
         if file.readinto(into) != len(into) or file.read(1):
-            raise Damaged(f"{path} has not {len(into)} bytes")
+            raise Damaged(f"{path} is not {len(into)} bytes long")
 
 
 def sha256_of(path: Path) -> str:
-    """Raises Damaged or OSError."""
+    """Return a file's SHA-256 digest. Raises Damaged or OSError."""
     with _open(path) as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _open(path: Path) -> Any:
-    """Nothing but a regular file: a link could lead anywhere, and a pipe would block."""
+    """Open only a regular file: a link could lead anywhere, and a pipe would block."""
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     except FileNotFoundError:
@@ -332,11 +335,11 @@ def _open(path: Path) -> Any:
         raise Damaged(f"it cannot be read: {error.strerror}") from None
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
-        raise Damaged("it is no regular file")
+        raise Damaged("it is not a regular file")
     return open(descriptor, "rb")
 
 
 def folders(spool: Path, run_id: str) -> tuple[Path, Path, Path]:
-    """Of a run: what goes up, what comes down, and what is set aside."""
+    """Return a run's folders for uploads, downloads and rejected files."""
     run = quote(run_id, safe="").replace(".", "%2E")
     return spool / "up" / run, spool / "down" / run, spool / "refused"

@@ -1,4 +1,4 @@
-"""Certificates: the hub's own, and how islands check it. Nothing is ever accepted unchecked."""
+"""Validate the hub's TLS certificate and configure clients. Verification is never skipped."""
 
 import ssl
 from pathlib import Path
@@ -29,7 +29,7 @@ def check_certificate(cert: str, key: str) -> None:
     except ssl.SSLError as error:
         named = f"syncer.key: {key}" if key else f"syncer.cert: {cert}"
         if encrypted:
-            message = f"{named} has a passphrase, which nobody could type; take it off with `openssl pkey`"
+            message = f"{named} has a passphrase, which is not supported; remove it with `openssl pkey`"
         elif error.reason == "KEY_VALUES_MISMATCH":
             message = (
                 f"{named} holds the key of another certificate than {cert}; give the one that belongs to it"
@@ -37,12 +37,12 @@ def check_certificate(cert: str, key: str) -> None:
         elif not key and "PRIVATE KEY" not in Path(cert).read_text(errors="replace"):
             message = f"syncer.key is empty, and {cert} (syncer.cert) holds no key; give the file of its key"
         else:
-            message = f"syncer.cert: {cert} and {named} are no certificate and key ({_reason(error)}); give PEM files"
+            message = f"syncer.cert: {cert} and {named} are not a certificate and key ({_reason(error)}); give PEM files"
         raise UserError(message) from None
 
 
 def client_context(ca_file: str) -> ssl.SSLContext:
-    """How an island checks the hub. Raises UserError naming transport.ca_file."""
+    """Create the TLS context that verifies the hub. Raises UserError naming transport.ca_file."""
     if not ca_file:
         return ssl.create_default_context()
     _require_readable("transport.ca_file", ca_file)
@@ -55,12 +55,12 @@ def client_context(ca_file: str) -> ssl.SSLContext:
 
 
 def distrust(error: BaseException | None, url: str, ca_file: str) -> UserError | None:
-    """What to tell the user where a request has failed because the certificate does not convince; waiting does not help."""
+    """Return a user-facing message if a request failed certificate verification, which retrying cannot fix."""
     while error is not None:
         if isinstance(error, ssl.SSLCertVerificationError):
             checked = ca_file or "the system's authorities"
             return UserError(
-                f"transport.ca_file: the certificate of {url} does not hold against {checked} ({error.verify_message}); give "
+                f"transport.ca_file: the certificate of {url} failed verification against {checked} ({error.verify_message}); give "
                 "the file of the authority that signed the hub's certificate, and an address that is named in it"
             )
         error = error.__cause__ or error.__context__
@@ -73,7 +73,7 @@ def _require_readable(setting: str, path: str) -> None:
             file.read(1)
     except OSError as error:
         raise UserError(
-            f"{setting}: {path} cannot be read ({error.strerror}); correct the path or its rights"
+            f"{setting}: {path} cannot be read ({error.strerror}); correct the path or its permissions"
         ) from None
 
 

@@ -1,7 +1,7 @@
-"""Bulk to and from the hub where no proxy is between them: urllib3 under httpx.
+"""An httpx transport backed by urllib3, for payload transfers to and from the hub without a proxy.
 
-httpcore, which httpx uses otherwise, hands what comes through five layers of Python and copies it as often: over TLS it takes
-9.5 ms of a core's time for each MB (httpcore 1.0), and this 5.
+httpcore 1.0, the default, copies received data through five layers of Python. Over TLS it uses 9.5 ms of CPU time per MB;
+this transport uses 5 ms.
 """
 
 import time
@@ -14,10 +14,10 @@ import urllib3
 from torchtitan_diloco.net.http_client import KEPT_S, READ
 
 SENT = 64 << 10
-"""Bytes sent at a time: urllib3 (2.8) has no time-out for sending, and gives each of them that for connecting."""
+"""Bytes per send. urllib3 (2.8) has no write timeout and applies the connect timeout to each send."""
 
 ROOM, FILLED = "diloco.room", "diloco.filled"
-"""Extensions: of a request, memory for the whole body of its answer; of the answer, that its body lies there."""
+"""httpx extensions: a request's target buffer for the response body, and the response's flag that it was filled."""
 
 
 def is_direct() -> bool:
@@ -26,7 +26,7 @@ def is_direct() -> bool:
 
 
 class DirectTransport(httpx.BaseTransport):
-    """trusted: used by nobody else, since urllib3 changes it: where OpenSSL is old, names are compared by urllib3 itself."""
+    """urllib3 transport. Do not share ``trusted``: with old OpenSSL, urllib3 modifies it to check host names itself."""
 
     def __init__(self, trusted: SSLContext, connections: int) -> None:
         self._pools = urllib3.PoolManager(maxsize=connections, ssl_context=trusted)
@@ -37,7 +37,7 @@ class DirectTransport(httpx.BaseTransport):
         body = memoryview(request.read())
         idle_s, self._used = time.monotonic() - self._used, time.monotonic()
         if idle_s > KEPT_S:
-            self._pools.clear()  # which the hub, or something on the way, may have forgotten
+            self._pools.clear()  # the hub or a middlebox may have dropped idle connections
         try:
             answer = self._pools.urlopen(
                 request.method,
@@ -62,7 +62,7 @@ class DirectTransport(httpx.BaseTransport):
         except (urllib3.exceptions.HTTPError, OSError) as error:
             cause: BaseException = error
             while deeper := cause.__cause__ or cause.__context__:
-                cause = deeper  # urllib3's own words are for programmers
+                cause = deeper  # urllib3's own messages are not user-facing
             raise httpx.TransportError(str(cause) or type(cause).__name__) from error
 
     def close(self) -> None:

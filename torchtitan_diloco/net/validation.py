@@ -1,4 +1,4 @@
-"""What has the form of a message; everything else is refused before the hub sees it."""
+"""Validate the structure of messages before they reach the hub."""
 
 import json
 from collections.abc import Mapping
@@ -7,24 +7,24 @@ from typing import Any
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.outer.state import FORMAT, amendments_of
 
-DEEPEST = 16  # levels of a message
-LARGEST = 1 << 53  # of a number; all programs agree on those below
+DEEPEST = 16  # maximum nesting depth
+LARGEST = 1 << 53  # largest number; all JSON parsers agree on smaller ones
 
 
 def message(body: bytes) -> dict[str, Any]:
-    """A JSON object of values that can be said again. Raises RequestError."""
+    """Parse a JSON object whose values can be serialized again. Raises RequestError."""
 
     def refuse(constant: str) -> None:
-        raise ValueError(f"{constant} is no JSON")
+        raise ValueError(f"{constant} is not valid JSON")
 
     try:
         data = json.loads(body.decode(), parse_constant=refuse)
         if b"\\u" in body:
-            json.dumps(data, ensure_ascii=False).encode()  # half a character is none
+            json.dumps(data, ensure_ascii=False).encode()  # rejects lone surrogates
     except (ValueError, RecursionError) as error:
-        raise RequestError("malformed", f"the body is no JSON: {error}") from None
+        raise RequestError("malformed", f"the body is not valid JSON: {error}") from None
     if not isinstance(data, dict):
-        raise RequestError("malformed", "the body is no JSON object")
+        raise RequestError("malformed", "the body is not a JSON object")
     level: list[Any] = [data]
     for _ in range(DEEPEST):
         level = [child for value in level for child in children(value)]
@@ -48,7 +48,7 @@ def natural(data: Mapping[str, Any], name: str) -> int:
 
 
 def whole(text: str, name: str) -> int:
-    """A natural number in digits. Raises RequestError."""
+    """Parse a natural number from digits. Raises RequestError."""
     if not text.isascii() or not text.isdigit() or len(text) > 15:
         raise RequestError("malformed", f"{name} is {text!r}, not a number")
     return int(text)
@@ -66,9 +66,9 @@ def described(state: Any, fragments: int) -> dict[str, Any]:
         natural(entry, "version")
         natural(entry, "tokens")
         if not (isinstance(entry["lineage"], str) and isinstance(entry["digest"], str)):
-            raise ValueError("lineage or digest of the state is no text")
+            raise ValueError("lineage or digest of the state is not a string")
         if not isinstance(entry.get("trail", ""), str):
-            raise ValueError("the trail of the state is no text")
+            raise ValueError("the trail of the state is not a string")
         amendments_of(entry)
     for name in state["positions"]:
         natural(state["positions"], name)

@@ -1,7 +1,7 @@
-"""The control path between gateways: small JSON messages and versioned state over short HTTP requests.
+"""Control plane between gateways: small JSON messages and versioned state over short HTTP requests.
 
-Separate sockets from the bulk, so a header never queues behind parameters. Served by a thread of its own; reads only
-copies, so the training thread never waits for a reader.
+It shares no sockets with the data plane, so a header never queues behind parameters. The server has its own thread and
+reads only copies, so readers never block training.
 """
 
 import asyncio
@@ -40,23 +40,23 @@ from torchtitan_diloco.outer.state import OuterState
 
 logger = logging.getLogger(__name__)
 
-SHELVED = 2  # published states kept at most: the last, and the one before while somebody reads it
+SHELVED = 2  # maximum snapshots kept: the latest, and the previous one while a peer reads it
 MESSAGE_LIMIT = 1 << 20  # bytes; a header names every stream the island has read, some 20 bytes each
 PEER_TIMEOUT_S = 10.0  # one request to a peer
-BUSY_S = 5.0  # how long the exchange may take over a question
+BUSY_S = 5.0  # timeout for a query to the exchange thread
 IDLE_S = 60.0
 """How long an unused connection to a peer is kept: a new one costs a slot a round trip, but firewalls forget old ones."""
-STREAMS = 4  # connections to the island whose state is taken
+STREAMS = 4  # connections for a state download
 RUN_HEADER = "x-diloco-run"
 AMENDED = "amended"
-"""Beside the settings: those that the run has changed, whatever the island's own file says."""
+"""Response key for the run's amended settings, which override an island's own configuration."""
 
 
 class ControlServer:
     """Serves this island's messages, settings and outer state to its peers.
 
-    first_with: asks the exchange for the first slot that a member may take part in, which may take it a while; None: it has
-    yet to take that member in.
+    Args:
+        first_with: Returns the first slot that a member may join, or None if the exchange does not know it yet. May block.
     """
 
     def __init__(
@@ -74,9 +74,9 @@ class ControlServer:
         self._first_with = first_with
         self._lock = threading.Lock()
         self._shelf: dict[str, OuterState] = {}
-        # When a state on the shelf was last asked for, or a piece of it sent.
+        # Time of the latest request or send for each pinned snapshot.
         self._read: dict[str, float] = {}
-        self.step = 0  # of run progress
+        self.step = 0  # run progress
         self.last_served = float(
             "-inf"
         )  # time.monotonic() of the latest chunk of state that a peer requested
@@ -115,7 +115,7 @@ class ControlServer:
             self._shelf.pop(str(state.slot), None)
             self._shelf[str(state.slot)] = state.copy()
             *earlier, last = self._shelf
-            # Without it, whoever reads it has to begin its heal again; of several, the one that was begun first goes on.
+            # Dropping a snapshot restarts its reader's heal. Of several heals, the oldest continues.
             now = time.monotonic()
             read = [key for key in earlier if now - self._read.get(key, float("-inf")) <= PEER_TIMEOUT_S]
             kept = read[: SHELVED - 1]
@@ -157,7 +157,7 @@ class ControlServer:
         )
 
     async def _first(self, request: Request) -> Response:
-        """The first slot that is not decided without who asks; null until they are taken in, 503 while it is busy."""
+        """Return the first slot that the requester can join: null until it is admitted, 503 while the exchange is busy."""
         if refused := self._refused(request):
             return refused
         try:
@@ -187,7 +187,7 @@ class ControlServer:
         )
 
     async def _done(self, request: Request) -> Response:
-        """Who has read this state has what it wanted; it keeps memory of versions that are past."""
+        """Release a snapshot that a peer has finished reading, since it pins the memory of old versions."""
         if refused := self._refused(request):
             return refused
         with self._lock:
@@ -212,10 +212,10 @@ class ControlServer:
 
 
 class Outbox:
-    """Sends control messages to peers without blocking: over a few connections to each, in about the order they come.
+    """Sends control messages without blocking, roughly in order, over a few connections per peer.
 
-    Where bulk fills the link a packet may be lost, and what waited behind it on that connection would come late with it.
-    A message that cannot be delivered is dropped; the protocol says everything again until it is answered.
+    Several connections avoid head-of-line blocking when payloads saturate the link and packets are lost. Undeliverable
+    messages are dropped; the protocol retransmits until it gets a reply.
     """
 
     def __init__(self, me: Member, run_id: str, timeout_s: float) -> None:
@@ -267,9 +267,9 @@ class Outbox:
 
 
 def peer_client(run_id: str, timeout_s: float, **options: Any) -> httpx.Client:
-    """Peers of this transport are reached directly, never through a site's web proxy, and by plain HTTP.
+    """Create a plain HTTP client that connects to peers directly, ignoring proxies.
 
-    So nobody looks at the authorities that httpx would load else, 30 ms for each client.
+    It skips loading CA certificates, which costs httpx 30 ms per client.
     """
     return AcyclicClient(
         timeout=timeout_s, trust_env=False, verify=False, headers={RUN_HEADER: as_header(run_id)}, **options
@@ -280,10 +280,10 @@ class PeerClient:
     """Reads settings and outer state of a peer. Raises httpx.HTTPError when it cannot, ValueError when it is malformed."""
 
     def __init__(self, url: str, run_id: str, timeout_s: float) -> None:
-        """timeout_s: without a byte of an answer."""
+        """Create a client that fails after ``timeout_s`` without receiving a byte."""
         self._client = peer_client(run_id, timeout_s, base_url=url)
         self._chunks = Chunks(STREAMS, "heal")
-        # httpx would copy bulk several times: seven times the processor's time, which the islands on a machine train with.
+        # httpx would copy the payload several times, using seven times the CPU time at the expense of training.
         place = urlsplit(url)
         self._lines: queue.SimpleQueue[HTTPConnection] = queue.SimpleQueue()
         for _ in range(STREAMS):
@@ -295,7 +295,7 @@ class PeerClient:
         return self
 
     def __exit__(self, kind: object, *exc: object) -> None:
-        if self._key and kind is None:  # else it may be gone on with
+        if self._key and kind is None:  # otherwise the download may resume
             with suppress(httpx.HTTPError):
                 self._client.post(f"/state/{self._key}/done")
         self._chunks.close()
@@ -309,7 +309,7 @@ class PeerClient:
         return response
 
     def settings(self) -> tuple[dict[str, Any], list[str]]:
-        """The peer's, and those that the run has changed meanwhile."""
+        """Return the peer's settings and the run's amended settings."""
         found = dict(self._get("/settings").json())
         return found, list(found.pop(AMENDED, []))
 
@@ -330,15 +330,16 @@ class PeerClient:
         return None if slot is None else int(slot)
 
     def step(self) -> int:
-        """Where in run progress the peer stands."""
+        """Return the peer's run progress."""
         return int(self._get("/step").json()["step"])
 
     def fetch(
         self, key: str, name: str, into: Upload, moved: Callable[[int], None] = lambda size: None
     ) -> None:
-        """What is missing of a tensor of a published state. Raises Unreachable; what has come stays.
+        """Download the missing ranges of a published tensor. Raises Unreachable; received ranges are kept.
 
-        moved: see ``Chunks.fetch``.
+        Args:
+            moved: See ``Chunks.fetch``.
         """
         path = f"/state/{key}/{name}"
 
@@ -348,7 +349,7 @@ class PeerClient:
                 line.request("GET", f"{path}?offset={start}&size={len(room)}", headers=self._headers)
                 response = line.getresponse()
                 if response.status != HTTPStatus.OK or response.readinto(room) != len(room):
-                    raise HTTPException(f"{path} answers {response.status}, or is cut off")
+                    raise HTTPException(f"{path} returned status {response.status} or a truncated body")
                 return response.headers.get(CHECKSUM)
             except (HTTPException, OSError) as error:
                 line.close()  # the next request opens it again

@@ -1,4 +1,4 @@
-"""Bulk over gloo: what the members of one attempt send one another, through TorchFT's reconfigurable process group."""
+"""Data plane: exchange the payloads of an attempt over TorchFT's reconfigurable gloo process group."""
 
 import threading
 from collections import deque
@@ -21,17 +21,17 @@ from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.quorum import Member
 
-CHUNK = 1 << 20  # bytes in one message: small enough to be paced, large enough to cost no time by itself
+CHUNK = 1 << 20  # bytes per message: small enough to rate-limit, large enough for negligible overhead
 SMALL = 16 << 10  # bytes; a part is not cut into smaller messages so that every stream gets ``MESSAGES``
 MESSAGES = 32  # whose requests, of 48 bytes each, fill a packet of 1,500 bytes
 AHEAD = 4  # messages handed to gloo for each connection, so that it never runs dry
-CUT_S = 1.0  # from an abandoned attempt to the end of its connections: who is alive has left it by then
-LOOK_S = 1.0  # between two looks at whether a connection has ended under an attempt
+CUT_S = 1.0  # delay before closing an abandoned attempt's connections; live members have left by then
+LOOK_S = 1.0  # polling interval for lost connections during an attempt
 AT_ONCE = timedelta(milliseconds=1)  # the shortest wait: 0 means the time-out of the group
 
 
 def serve_store(host: str, port: int, timeout: timedelta) -> tuple[dist.TCPStore, str]:
-    """A store that listens on ``host`` alone, for as long as it is held, and its address. port: 0 for a free one."""
+    """Return a store that listens only on ``host`` while referenced, and its address. Port 0 selects a free port."""
     # A socket of our own, which the store takes over: TCPStore by itself listens on every interface.
     listener = bind(host, port)
     port = listener.getsockname()[1]
@@ -48,7 +48,7 @@ def serve_store(host: str, port: int, timeout: timedelta) -> tuple[dist.TCPStore
 
 
 def _arrived(receives: Iterable[tuple[tuple[int, int], Any, int]]) -> int:
-    """Bytes of the complete ones, of (sender and stream, work, bytes) in broken groups; of each, they are so in order."""
+    """Count the bytes of completed (sender and stream, work, bytes) receives in broken groups. Streams complete in order."""
     total, over = 0, set()
     for connection, work, size in receives:
         if connection in over:
@@ -69,7 +69,7 @@ def _end(groups: list[Any]) -> None:
 def _watched(move: Callable[[], None], groups: list[Any]) -> None:
     """Call ``move``, which waits for messages of the groups, and raise RuntimeError soon after one of their connections ends.
 
-    Gloo (torch 2.14.1) forgets who waits for a message that it was about to send just then. That thread is left to its
+    Gloo (torch 2.14.1) never wakes the waiter of a message that it was about to send. That thread runs until its
     time-out.
     """
     moved: Future[None] = Future()
@@ -88,20 +88,20 @@ def _watched(move: Callable[[], None], groups: list[Any]) -> None:
     while not wait([moved], LOOK_S).done:
         if lost:
             raise RuntimeError("the connection to another island has ended")
-        lost = any(group.links.lost() for group in groups)  # the thread may be about to say more
+        lost = any(group.links.lost() for group in groups)  # the thread may still report details
     moved.result()
 
 
 class GlooDataPlane:
-    """Lets the members of an attempt send each of the others a part: of an all-gather, or slices and what becomes of them.
+    """Exchanges parts between the members of an attempt: whole payloads, slices or merged slices.
 
-    By messages from each to each: gloo's own all-gather sends as much, but copies everything twice more.
+    Uses point-to-point messages, because gloo's all-gather sends the same volume with two extra copies.
 
-    Each fragment has a lane of its own, so that several slots move at once. A lane is ``streams`` groups, to which messages
-    are dealt in turn. It keeps them for as long as the epoch lasts, all its members take part and no slot on it has
-    ``failed``; a slot from which some are left out gets groups for itself. The stages of an attempt share them. All members
-    apply these rules alike. The store is served by the lowest member; no prefix is ever used twice (a race in gloo's
-    rendezvous, and what a broken group has left there).
+    Each fragment has its own lane, so slots can transfer concurrently. A lane is ``streams`` groups that carry messages
+    round-robin. The groups are reused while the epoch lasts, all its members participate and no slot on the lane has
+    ``failed``; a slot that excludes members gets its own groups. The stages of an attempt share groups. All members apply
+    the same rules. The lowest member serves the store. Prefixes are never reused, because of a race in gloo's rendezvous
+    and stale keys from broken groups.
     """
 
     def __init__(
@@ -113,7 +113,7 @@ class GlooDataPlane:
         streams: int = 1,
         stood_still: Callable[[], bool] = lambda: False,
     ) -> None:
-        """stood_still: whether this process was frozen until now for so long that the others have gone on without it."""
+        """``stood_still`` reports whether this process just stalled for so long that its peers continued without it."""
         self._group_class = make_group_class(host)
         self._timeout = timedelta(seconds=timeout_s)
         self._bucket = TokenBucket(max_rate)
@@ -124,16 +124,17 @@ class GlooDataPlane:
         self._kept: dict[int, tuple[int, str, list[Any]]] = {}
         self._between: dict[int, tuple[tuple[int, str], list[Any]]] = {}
         self._latest: dict[int, tuple[int, str]] = {}
-        # By lane: slot, groups. Who is through with its bulk keeps them until the slot is settled: none end under the others.
+        # By lane: slot, groups. Kept until the slot is finalized, so that no group closes while peers still use it.
         self._through: dict[int, tuple[int, list[Any]]] = {}
         self._abandoned: set[tuple[int, str]] = set()
-        self._under_way: dict[tuple[int, str], list[Any]] = {}  # the groups of attempts that a thread is in
+        self._under_way: dict[tuple[int, str], list[Any]] = {}  # groups in use by a thread
         self._store, self.address = serve_store(host, 0, self._timeout)
 
     def exchange(self, me: Member, bulk: Transfer, store: str) -> dict[int, torch.Tensor]:
-        """What every member sends this island, by island.
+        """Send this island's parts and return the received parts by island. Blocks; raises RuntimeError on failure.
 
-        store: where the lowest member serves it. Blocks; raises RuntimeError when it fails.
+        Args:
+            store: Address of the lowest member's store.
         """
         if bulk.members == (me,):
             return {me.island: bulk.sends[0]}
@@ -144,14 +145,14 @@ class GlooDataPlane:
             parts = self._send(groups, me, bulk)
         except RuntimeError as error:
             drop_tracebacks(error)
-            # Who sends to this island on a stream that is whole is not to wait for it.
+            # Unblock peers that are sending to this island on an intact stream.
             _end(self._under_way[bulk.attempt])
             raise
         finally:
             del self._under_way[bulk.attempt]
             self._abandoned.discard(bulk.attempt)
         self._through[bulk.fragment] = (bulk.attempt[0], groups)
-        if self._latest[bulk.fragment] == bulk.attempt:  # else given up long ago, and another has the lane
+        if self._latest[bulk.fragment] == bulk.attempt:  # otherwise a later attempt owns the lane
             if bulk.stage == "slices":
                 self._between[bulk.fragment] = (bulk.attempt, groups)
             elif bulk.whole:
@@ -174,7 +175,7 @@ class GlooDataPlane:
         return self._configured(f"{store}/{epoch}/slot-{slot}", me, bulk)
 
     def _configured(self, prefix: str, me: Member, bulk: Transfer) -> list[Any]:
-        """New groups, made side by side: one after another, each would cost a long link ten round trips more."""
+        """Create groups concurrently; in sequence, each would add ten round trips."""
         groups = [self._group_class(timeout=self._timeout) for _ in range(self._streams)]
         self._under_way[bulk.attempt] = groups
         errors: list[RuntimeError] = []
@@ -201,12 +202,12 @@ class GlooDataPlane:
         return groups
 
     def _cut(self, part: torch.Tensor) -> list[torch.Tensor]:
-        """A part as messages; both ends know its size, so they cut it alike."""
+        """Split a part into messages. Both ends know its size and split it identically."""
         size = min(CHUNK, max(SMALL, -(-part.numel() // (MESSAGES * self._streams))))
         return [part[start : start + size] for start in range(0, part.numel(), size)]
 
     def _send(self, groups: list[Any], me: Member, bulk: Transfer) -> list[torch.Tensor]:
-        """To each member its part, for the part that it sends this island; in their order, of any lengths."""
+        """Send each member its part and receive one from it. Parts are in member order and may differ in length."""
         mine = bulk.members.index(me)
         others = [rank for rank in range(len(bulk.members)) if rank != mine]
         sends = list(bulk.sends)
@@ -215,8 +216,8 @@ class GlooDataPlane:
             for rank, size in enumerate(bulk.sizes)
         ]
         slot = bulk.attempt[0]
-        # All of them before the first byte leaves: gloo sends nothing that it has not been asked for, and asks on the same
-        # connection. Asked for later, a chunk waits until what is queued there has crossed the link the other way.
+        # Post all receives before sending: gloo sends only on request, and requests share the connection with data. A
+        # later request would wait behind the queued outgoing data.
         with ExitStack() as stack:
             for group in groups:
                 stack.enter_context(group.links.in_full_packets())
@@ -235,7 +236,7 @@ class GlooDataPlane:
             for number, pieces in enumerate(zip_longest(*(self._cut(sends[rank]) for rank in others))):
                 going = [(rank, p) for rank, p in zip(others, pieces, strict=True) if p is not None]
                 size = sum(piece.nbytes for _, piece in going)
-                self._bucket.take(size)  # which may take seconds, so what has happened meanwhile counts
+                self._bucket.take(size)  # may block for seconds, so check the state afterwards
                 if bulk.attempt in self._abandoned or self._stood_still():
                     raise RuntimeError("given up")
                 self._traffic.add(slot, sent=size)
@@ -257,10 +258,10 @@ class GlooDataPlane:
         return parts
 
     def abandon(self, attempt: tuple[int, str]) -> None:
-        """Send nothing more of it: its successor needs the link. A little later nobody can: its connections are cut.
+        """Stop sending for an attempt to free the link for its successor, and close its connections shortly after.
 
-        A member that is frozen, or cut off, would keep this island's thread and buffers for the whole time-out otherwise,
-        and go on sending when it is back.
+        Otherwise a stalled or partitioned member would hold this island's thread and buffers for the whole timeout, and
+        resume sending when it returns.
         """
         self._abandoned.add(attempt)
         if attempt in self._under_way:
@@ -269,18 +270,18 @@ class GlooDataPlane:
             timer.start()
 
     def interrupt(self) -> None:
-        """End all that is under way, at once."""
+        """Abort all transfers immediately."""
         for attempt, groups in list(self._under_way.items()):
             self._abandoned.add(attempt)
             _end(groups)
 
     def settled(self, slot: int) -> None:
-        """No attempt at the slot will come any more; a thread that is still in one has yet to see that it was given up."""
+        """Mark the slot as finalized. A thread still in one of its attempts has yet to notice the abort."""
         self._abandoned -= {a for a in self._abandoned if a[0] == slot and a not in self._under_way}
         self._through = {lane: held for lane, held in self._through.items() if held[0] != slot}
 
     def failed(self, slot: int) -> None:
-        """The slot will not commit: to some members its group may be broken, so nobody uses it again."""
+        """Mark the slot as failed and retire its groups, which may be broken on some members."""
         self._kept = {lane: kept for lane, kept in self._kept.items() if kept[0] != slot}
         self._between = {lane: held for lane, held in self._between.items() if held[0][0] != slot}
 

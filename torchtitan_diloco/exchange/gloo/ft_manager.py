@@ -31,14 +31,14 @@ CONNECT_S = 20.0  # a member that was there a moment ago connects within seconds
 
 
 def quieten() -> None:
-    """One line a step, and a stack trace for each peer that dies, are too much; what matters is said here."""
+    """Silence TorchFT's per-step lines and dead-peer stack traces; this module logs the relevant events."""
     for name in ("torchft", "torchft_quorums", "torchft_commits", "torchft_errors"):
         logging.getLogger(name).setLevel(logging.CRITICAL)
 
 
 @dataclass(frozen=True, slots=True)
 class GroupSpec:
-    """The group that a quorum stands for. ranks: global ones, by which TorchFT tells the members apart."""
+    """The process group of a quorum. ``ranks`` are the global ranks by which TorchFT identifies members."""
 
     prefix: str
     replica_id: str
@@ -56,10 +56,12 @@ class GroupSpec:
 
 
 class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
-    """Notes which group the Manager wants, and is made when ``connect`` is called: once the members are known to fit.
+    """Records the group that the Manager requests, and creates it in ``connect`` once members are known to be compatible.
 
-    A member with fewer ranks than this island has none to connect to, for the whole of the time-out. listen: the address of
-    this rank's node that its counterparts dial.
+    Connecting to a member with fewer ranks would block for the whole timeout.
+
+    Args:
+        listen: Address on this rank's node to which its counterparts connect.
     """
 
     def __init__(self, timeout: timedelta, listen: str) -> None:
@@ -77,8 +79,8 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
             store_addr, replica_id, rank, world_size, quorum_id, group_rank, group_world_size,
             tuple(global_ranks or ()),
         )  # fmt: skip
-        # The prefix alone may change, with who is furthest: it holds the address of that island's store. Connections
-        # outlive that, but the next ones are made through the new one, as on all other islands.
+        # The prefix contains the store address of the most advanced island, so it can change on its own. Existing
+        # connections survive; all islands make new ones through the new store.
         if self.wanted is None or replace(wanted, prefix=self.wanted.prefix) != self.wanted:
             self.hang_up()
         self.wanted = wanted
@@ -87,15 +89,15 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         return group_on(self._listen, store, rank, world_size, self._timeout)
 
     def connect(self) -> None:
-        """Raises RuntimeError when some member does not come."""
+        """Create the group. Raises RuntimeError if a member does not connect."""
         wanted, timeout = self.wanted, self._timeout
         assert wanted is not None
         if self.connected:
             return
         self.set_timeout(timedelta(seconds=min(CONNECT_S, timeout.total_seconds())))
         try:
-            # Quorum ids begin again with the Lighthouse, and a prefix must never come again (gloo would read the
-            # addresses of the dead): those who arrive count themselves.
+            # Quorum ids restart with the Lighthouse, and a reused prefix would give gloo the addresses of dead members. An
+            # arrival counter makes the prefix unique.
             prefix = f"{wanted.prefix}/{','.join(map(str, wanted.islands))}"
             store = create_store_client(prefix, self._timeout)
             round_ = (store.add("arrived", 1) - 1) // wanted.size
@@ -110,9 +112,9 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         self.connected = True
 
     def require(self) -> None:
-        """Raises RuntimeError when there are no connections."""
+        """Return the connected group. Raises RuntimeError if there is none."""
         if not self.connected:
-            raise RuntimeError("this rank has hung up")
+            raise RuntimeError("this rank has disconnected")
 
     def hang_up(self) -> None:
         self.abort(errored=False)
@@ -120,18 +122,20 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
 
 
 class ManagedLockstep(Lockstep):
-    """One rank of one island.
+    """``Lockstep`` for one rank of one island.
 
-    store: "host:port" of the island's own store, which peers reach too (``serve_store``; fresh for each incarnation: the
-    Manager's keys in it name one start). host: what this island's ManagerServer, on rank 0, is said to be reached at; it
-    listens on every interface, which TorchFT leaves no choice about. listen: the address of this rank's node for its sums.
+    Args:
+        store: "host:port" of the island's store (``serve_store``), reachable by peers. Each incarnation needs a new one,
+            because the Manager's keys are specific to it.
+        host: Advertised host of the ManagerServer on rank 0. TorchFT always binds it to all interfaces.
+        listen: Address on this rank's node for the all-reduce.
     """
 
     def __init__(
         self, *, rank: int, ranks: int, store: str, host: str, listen: str, island: IslandConfig,
         lighthouse: LighthouseConfig, timeout_s: float, held: object = None,
     ) -> None:  # fmt: skip
-        """held: the store itself, where this rank serves it. Raises what TorchFT does when no Lighthouse answers."""
+        """``held`` is the store, if this rank serves it. TorchFT's error propagates if the Lighthouse is unreachable."""
         quieten()
         self.patience_s = lighthouse.patience_s
         self.cost = Cost()
@@ -163,9 +167,9 @@ class ManagedLockstep(Lockstep):
         self._closed = False
 
     def ask(self, step: int) -> bool:
-        # Public, and the only way to tell the Manager where the run stands.
+        # This public method is the only way to set the Manager's step.
         self._manager.load_state_dict({"step": step, "batches_committed": 0})
-        # Numbers begin again with the Lighthouse, so an equal one need not be the same quorum: let ``configure`` compare.
+        # Quorum ids restart with the Lighthouse, so an equal one need not be the same quorum: let ``configure`` compare.
         self._manager._quorum_id = -1
         try:
             self._manager.start_quorum(allow_heal=False)
@@ -175,13 +179,13 @@ class ManagedLockstep(Lockstep):
             self._manager._quorum_future = None
             return False
         if not self._level:
-            # Somebody was away, perhaps in a group of its own: what is left of this one is not to be trusted.
+            # A member was absent, possibly in another group, so the existing connections are unreliable.
             self._group.hang_up()
         return True
 
     @property
     def _level(self) -> bool:
-        """Whether all islands of the quorum stand at the same step."""
+        """Whether all islands of the quorum are at the same step."""
         assert self._group.wanted is not None
         return bool(self._manager.num_participants() == self._group.wanted.size)
 
@@ -222,9 +226,7 @@ class ManagedLockstep(Lockstep):
             return
         began = time.monotonic()
         options = AllreduceOptions()
-        options.reduceOp = (
-            ReduceOp.AVG
-        )  # to the Manager; what travels is a sum, which is all that gloo can do
+        options.reduceOp = ReduceOp.AVG  # the Manager averages; gloo itself can only sum
         # Waited for on the stream it was issued on, as a managed work must be.
         self._managed.allreduce([tensor], options).wait()
         self.cost.seconds += time.monotonic() - began
@@ -257,7 +259,7 @@ class ManagedLockstep(Lockstep):
 
 
 class NoTransport:
-    """Stands where the Manager wants a way to send checkpoints; its own would listen on every interface, and unpickle."""
+    """No-op checkpoint transport. The Manager's default would listen on all interfaces and unpickle its input."""
 
     def metadata(self) -> str:
         return ""

@@ -1,8 +1,8 @@
-"""Membership through TorchFT's Lighthouse: who is there, off the training thread, with epochs of our own.
+"""Track membership through TorchFT's Lighthouse, off the training thread.
 
-The Lighthouse's quorum ids restart at 1 with it and change only with the set of replicas, so they name nothing here. Each
-island carries its incarnation and a counter of renewals in the quorum's data; the epoch is a hash over those of all ready
-islands, and therefore the same for everybody who got the same quorum, and new whenever somebody asks for a new one.
+Quorum ids restart at 1 with the Lighthouse and change only with the replica set, so they cannot identify an epoch. Each
+island puts its incarnation and a renewal counter in the quorum data. The epoch hashes those of all ready islands: it is
+equal on all recipients of a quorum and changes on every renewal.
 """
 
 import hashlib
@@ -26,11 +26,12 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """An island as its last quorum request described it.
+    """An island as described by its last quorum request.
 
-    phase: "joining" (not a member), "due" (nor, and with no patience left to wait for founders), "founder" (its state is
-    what others found from), "ready" (a member), "left" (it may come back one day) or "lost" (something broke there, and it
-    will be back as soon as it can). succeeds: the earlier incarnation that it has found dead, and replaces.
+    Attributes:
+        phase: "joining" (not a member), "due" (joining, past its bootstrap timeout), "founder" (provides the initial
+            state), "ready" (a member), "left" (may return eventually) or "lost" (failed, returns as soon as possible).
+        succeeds: The dead incarnation that this one replaces.
     """
 
     island: int
@@ -51,14 +52,14 @@ class Peer:
 
 
 GONE = ("left", "lost")
-"""Phases of islands that have said goodbye."""
+"""Phases of islands that have announced their departure."""
 
 
 def newest(peers: list[Peer]) -> list[Peer]:
-    """One peer per island, in the order of the ids, where several incarnations are listed.
+    """Select one incarnation per island, sorted by island id.
 
-    The later one has to have found the earlier one gone or dead, or have become a member when that one was away: it may have
-    been started with an id that is not its own.
+    A later incarnation may have been started with the wrong id. It wins only if it saw the earlier one gone or dead, or
+    became a member in its absence.
     """
     best: dict[int, Peer] = {}
     for peer in sorted(peers, key=lambda p: (p.started, p.incarnation)):
@@ -70,20 +71,22 @@ def newest(peers: list[Peer]) -> list[Peer]:
 
 
 def other_start(member: Member, peers: list[Peer]) -> Peer | None:
-    """Another incarnation of a member's island, where that is the one in the view."""
+    """Return the incarnation that represents a member's island in the view, if it is a different one."""
     return next((p for p in peers if p.island == member.island and p.member != member), None)
 
 
 def replaced(member: Member, peers: list[Peer]) -> UserError | None:
-    """Why a member has no place in the run any more, if that is so: it stood still, and its island was started elsewhere."""
+    """Return the reason if another incarnation replaced this member while it was stalled."""
     heir = other_start(member, peers)
     if heir is None:
         return None
-    return UserError(f"another start of this island, at {heir.url}, has taken its place while it stood still")
+    return UserError(
+        f"another incarnation of this island, at {heir.url}, replaced this one while it was stalled"
+    )
 
 
 def epoch_of(peers: list[Peer]) -> Epoch | None:
-    """The membership that this set of peers (as ``newest`` gives it) stands for; None when nobody is ready."""
+    """Return the epoch of these peers (from ``newest``), or None if none is ready."""
     ready = [p for p in peers if p.phase == "ready"]
     if not ready:
         return None
@@ -92,17 +95,18 @@ def epoch_of(peers: list[Peer]) -> Epoch | None:
 
 
 class Membership:
-    """Keeps this island in the Lighthouse's quorum and reports what the quorum says.
+    """Keeps this island in the Lighthouse's quorum and reports membership views.
 
-    Two threads: one heartbeats, one asks for quorums all the time, since an island that heartbeats without asking blocks
-    the others' quorum. ``changed`` is notified at every new view.
+    One thread sends heartbeats. Another requests quorums continuously, since an island that only heartbeats blocks its
+    peers' quorum. ``changed`` is notified on every new view.
 
-    A Lighthouse that is back after a while, or is another one, knows nobody at first. For ``hold_s`` after that a view in
-    which members of the last one are missing is not believed, or whoever asks first would go on alone.
+    A recovered or replaced Lighthouse initially knows no members. For ``hold_s``, views that lack previous members are
+    ignored; otherwise the first requester would continue alone.
 
-    lost_since: since when (epoch seconds) the Lighthouse has not answered a heartbeat; None when it does.
-    on_return: called when it answers again, with the seconds it did not, before the view that follows.
-    awake: whether the island runs; as long as it does not, the Lighthouse hears nothing of it.
+    Attributes:
+        lost_since: Epoch seconds since which heartbeats have failed, or None.
+        on_return: Called with the outage duration when the Lighthouse recovers, before the next view.
+        awake: Whether the island is running. Nothing is sent to the Lighthouse while it is stalled.
     """
 
     def __init__(
@@ -134,7 +138,7 @@ class Membership:
         self._on_return, self._awake = on_return, awake
         self._was_lost = False  # since the last view
         self._hold_until: float | None = None
-        # The last quorum: its number, and who is in it.
+        # Id and members of the last quorum.
         self._quorum: tuple[int, frozenset[str]] = (0, frozenset())
         self._epoch = ""
         self._past: set[str] = set()  # ids of all epochs until now
@@ -174,7 +178,7 @@ class Membership:
         return f"island_{self._me.island}:{self._me.incarnation}"
 
     def update(self, **changes: Any) -> None:
-        """Change what the next quorum request says of this island."""
+        """Update this island's data for the next quorum request."""
         with self._changing:
             self._me = replace(self._me, **changes)
         self._kick.set()
@@ -186,10 +190,10 @@ class Membership:
         self._kick.set()
 
     def next_epoch(self, peers: list[Peer]) -> Epoch | None:
-        """The membership that a new view stands for; None where it is the present one, or nobody is ready.
+        """Return the epoch of a new view, or None if it is unchanged or no island is ready.
 
-        An island that was away and is back as it was brings back the epoch that it left, and would go on in that with
-        connections that the others have given up since. They do not enter it, and ask for another.
+        An island that returns unchanged recreates the epoch it left, whose connections its peers have closed. The peers
+        reject that epoch and request a new one.
         """
         epoch = epoch_of(peers)
         if epoch is None or epoch.id == self._epoch:
@@ -206,11 +210,11 @@ class Membership:
         return any(p.member == self._me.member and p.phase == phase for p in self.peers)
 
     def close(self, phase: str = "left", linger_s: float = 2.0) -> None:
-        """Show the others, if there are any, that this island is no member any more; then stop. phase: one of ``GONE``.
+        """Announce this island's departure to any peers, then stop. ``phase`` is one of ``GONE``.
 
-        A request still waiting for its quorum is not waited for: its thread ends with the process.
+        Does not wait for a pending quorum request; its thread ends with the process.
         """
-        self._awake = lambda: True  # a rank may have died, of which the others learn like this
+        self._awake = lambda: True  # announce the departure even if a rank has died
         if self._threads[0].is_alive():
             self.update(phase=phase)
             with self.changed:
@@ -254,7 +258,7 @@ class Membership:
             try:
                 client = client or self._client_class(self.address, connect_timeout=timedelta(seconds=2))
                 quorum = client.quorum(self._replica_id, timedelta(seconds=10), data=data)
-            except Exception as error:  # noqa: BLE001 - as above; whether it is away is seen by the heartbeats
+            except Exception as error:  # noqa: BLE001 - as above; heartbeats detect outages
                 logger.debug("no quorum: %s", error)
                 client = None
                 self._stop.wait(0.5)
@@ -263,15 +267,15 @@ class Membership:
             replicas = frozenset(p.replica_id for p in quorum.participants)
             if self._is_believed(int(quorum.quorum_id), replicas, peers):
                 self._see(peers)
-            # Who is on the way into a run waits for its members to ask once more.
+            # Joining islands wait for the members' next quorum request.
             expected = self._me.phase == "ready" and any(p.phase == "joining" for p in self.peers)
             self._kick.wait(self._quorum_interval_s / 4 if expected else self._quorum_interval_s)
             self._kick.clear()
 
     def _is_believed(self, number: int, replicas: frozenset[str], peers: list[Peer]) -> bool:
-        """Whether nobody is missing in a quorum only because its Lighthouse has not heard of it yet."""
+        """Return False if the quorum may lack members only because they have not reconnected to the Lighthouse yet."""
         before, self._quorum = self._quorum, (number, replicas)
-        # One that has been there all the time gives every other set of replicas a higher number.
+        # A Lighthouse that has not restarted gives each new replica set a higher id.
         if self._was_lost or (number <= before[0] and replicas != before[1]):
             self._was_lost, self._hold_until = False, time.monotonic() + self.hold_s
         if self._hold_until is None:
@@ -281,7 +285,9 @@ class Membership:
         if missing and time.monotonic() < self._hold_until:
             return False
         if missing:
-            logger.warning("islands %s have not come back to the Lighthouse; going on without them", missing)
+            logger.warning(
+                "islands %s have not come back to the Lighthouse; continuing without them", missing
+            )
         self._hold_until = None
         return True
 
@@ -289,7 +295,7 @@ class Membership:
         view = newest([p for p in peers if p.run_id == self._me.run_id])
         for stranger in [p for p in peers if p.run_id != self._me.run_id]:
             logger.warning(
-                "island %d of another run (%s) asks this Lighthouse", stranger.island, stranger.run_id
+                "island %d of another run (%s) is using this Lighthouse", stranger.island, stranger.run_id
             )
         with self.changed:
             self.peers = view

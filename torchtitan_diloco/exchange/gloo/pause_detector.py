@@ -1,4 +1,4 @@
-"""Notices that this process stood still: stopped by a signal, suspended with its machine, or starved of its processor."""
+"""Detect process stalls caused by a stop signal, machine suspension or CPU starvation."""
 
 import threading
 import time
@@ -8,10 +8,14 @@ BEAT_S = 0.2
 
 
 class PauseDetector:
-    """A thread that does nothing but beat.
+    """Heartbeat thread that detects gaps between its own ticks.
 
-    limit_s: a pause that counts. on_gap: called after it, with its seconds, from that thread. awake: whether whatever the
-    process works with runs, too. clock and wait (which returns whether to end) are given in tests.
+    Args:
+        limit_s: Minimum duration of a stall.
+        on_gap: Called from the thread after a stall, with its duration in seconds.
+        awake: Whether the processes that this one depends on are running.
+        clock: Time source, replaced in tests.
+        wait: Sleeps and returns whether to exit; replaced in tests.
     """
 
     def __init__(
@@ -23,7 +27,7 @@ class PauseDetector:
         awake: Callable[[], bool] = lambda: True,
     ) -> None:
         self._limit_s, self._on_gap, self._clock, self._awake = limit_s, on_gap, clock, awake
-        self._at = float("inf")  # of the last beat
+        self._at = float("inf")  # time of the last heartbeat
         self._stop = threading.Event()
         self._wait = wait or self._stop.wait
 
@@ -41,7 +45,7 @@ class PauseDetector:
             self._at = now
 
     def stopped(self) -> bool:
-        """Whether it is that long since the last beat: whoever runs again first need not wait until the pulse does."""
+        """Whether the last heartbeat is overdue. Lets other threads see a stall before the detector thread wakes."""
         return not self._stop.is_set() and self._clock() - self._at >= self._limit_s
 
     def stop(self) -> None:

@@ -1,9 +1,7 @@
-"""TorchFT's reconfigurable gloo group on the address that peers dial.
+"""TorchFT's reconfigurable gloo group, bound to the advertised address and with interruptible connections.
 
-The TCP connections of gloo groups, which can be cut from outside.
-
-A peer that is frozen, or behind a cut link, blocks an operation of gloo for its whole time-out, and gloo's ``abort`` does
-nothing about it. An operation whose socket is shut down ends at once.
+A stalled or partitioned peer blocks a gloo operation for its whole timeout, even after ``abort``. Shutting down the socket
+ends the operation immediately.
 """
 
 import os
@@ -22,12 +20,12 @@ import torch.distributed as dist
 Address = tuple[str, int]
 
 _making = threading.Lock()
-"""Held while a device is made, since which port it listens on is seen only by what is new after it."""
+"""Serializes device creation: a device's port is identified by comparing listening ports before and after."""
 
 
 @contextmanager
 def _held(descriptor: int) -> Iterator[socket.socket]:
-    """A socket of this process under a descriptor of our own, which its owner cannot give to another file meanwhile."""
+    """Duplicate a socket descriptor, so that its owner cannot reuse it for another file during inspection."""
     copy = os.dup(descriptor)
     try:
         held = socket.socket(fileno=copy)
@@ -73,11 +71,11 @@ class GroupConnections:
         return device
 
     def tell(self, store: dist.Store, rank: int) -> None:
-        """Let the others know of it; before the group connects, so that ``learn`` need not wait after it has."""
+        """Publish this member's address. Call before connecting, so that ``learn`` does not block afterwards."""
         store.set(f"listens/{rank}", " ".join(f"{port} {host}" for host, port in sorted(self._ports)))
 
     def learn(self, store: dist.Store, size: int) -> None:
-        """What the others have told; one round trip."""
+        """Read the addresses that peers published, in one round trip."""
         for told in store.multi_get([f"listens/{rank}" for rank in range(size)]):
             words = told.decode().split()
             self._ports |= {(host, int(port)) for port, host in zip(words[::2], words[1::2], strict=True)}
@@ -88,14 +86,14 @@ class GroupConnections:
         return self._count() < self._made
 
     def cut(self) -> int:
-        """Shut the connections down, whatever they are in the middle of. Returns how many there were."""
+        """Shut down all connections, even during a transfer, and return their number."""
         return self.each(lambda held: held.shutdown(socket.SHUT_RDWR))
 
     @contextmanager
     def in_full_packets(self) -> Iterator[None]:
-        """What is sent meanwhile leaves in full packets, and the rest at the end; on Linux.
+        """Send only full packets within this context and flush the rest on exit (Linux only).
 
-        To be used for the first that is sent after a pause, which should fill one: after 10 s without traffic, Linux' BBR
+        Use it for the first send after a pause, which should fill a packet: after 10 s without traffic, Linux' BBR
         stops sending for 0.2 s to measure the round trip, unless the first acknowledgement gives it that, and it does not
         trust one for a single packet that was not full (``bbr_update_min_rtt``). Gloo begins with a small request for each
         message that is to come.
@@ -123,14 +121,14 @@ class GroupConnections:
                 act(held)
                 count += 1
 
-        _sockets(look)  # one that listens has no peer, and is passed over
+        _sockets(look)  # skips listening sockets, which have no peer
         return count
 
 
 def make_group_class(host: str) -> type[Any]:
     """A subclass of ``torchft.process_group.ProcessGroupGloo`` (0.2.0) that listens on ``host``.
 
-    Upstream's listens where GLOO_SOCKET_IFNAME or the host's name lead, which need not be where peers can dial. Its
+    Upstream's listens where GLOO_SOCKET_IFNAME or the host's name lead, which need not be reachable by peers. Its
     operations can be ended by ``links.cut``.
     """
     from torchft.process_group import ProcessGroupGloo
@@ -155,9 +153,10 @@ def group_on(
     timeout: timedelta,
     links: GroupConnections | None = None,
 ) -> dist.ProcessGroup:
-    """A gloo group whose member here listens on ``host``: what ``_create_pg`` of a ``ProcessGroupGloo`` is to return.
+    """Create a gloo group that listens on ``host``, as the result of ``ProcessGroupGloo._create_pg``.
 
-    links: gets to know its connections; then all members have to give theirs.
+    Args:
+        links: Tracks the group's connections. If one member passes it, all must.
     """
     gloo: Any = dist.ProcessGroupGloo  # its options are not typed
     options = gloo._Options()

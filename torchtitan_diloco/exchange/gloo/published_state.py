@@ -1,4 +1,4 @@
-"""Where the run stands, as an island offers it to those who heal: ahead of its own training by the slots on their way in."""
+"""The latest committed state, served to healing peers. It includes slots that local training has not applied yet."""
 
 from collections.abc import Callable
 from threading import Lock
@@ -9,9 +9,10 @@ from torchtitan_diloco.outer.state import OuterState
 
 
 class PublishedState:
-    """The state after the last settled slot. Training takes it ``overlap`` steps later, for which nobody need wait.
+    """State after the last finalized slot, available ``overlap`` steps before training applies it. Thread-safe.
 
-    offer: is given every new one, which is left alone from then on. Thread-safe.
+    Args:
+        offer: Called with each new state, which is never modified afterwards.
     """
 
     def __init__(self, offer: Callable[[OuterState], None]) -> None:
@@ -21,13 +22,13 @@ class PublishedState:
         self._settled: dict[int, tuple[Header, Outcome]] = {}
 
     def hold(self, state: OuterState) -> None:
-        """Training goes on from ``state``."""
+        """Training continues from ``state``."""
         with self._lock:
             self._held = state.copy()
             self._advance(self._held)
 
     def settle(self, header: Header, outcome: Outcome) -> None:
-        """A slot has ended. header: with which this island took part in it."""
+        """Record a finalized slot. ``header`` is this island's header for it."""
         with self._lock:
             self._settled[outcome.slot] = (header, outcome)
             if self._held is not None:
@@ -46,6 +47,6 @@ class PublishedState:
             base = state.states[header.fragment]
             same = (base.lineage, base.digest) == (header.lineage, header.digest)
             if outcome.status not in ("committed", "failed") or not same:
-                break  # the island is behind there, or has healed meanwhile: only training finds out where it goes on
+                break  # the island is behind or has healed; the training thread determines where to continue
             outcome.apply(state, header.fragment)
         self._offer(state)

@@ -1,6 +1,6 @@
-"""How an island enters a run: it founds it with the others, or takes the state of one that is in it.
+"""Join a run by bootstrapping it with other islands or downloading a member's state.
 
-Nobody trains before this is done, so nobody ever trains on, or contributes, weights that were not agreed on.
+Training starts only afterwards, so no island trains on or contributes weights that were not agreed on.
 """
 
 import logging
@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 View = list[Peer]
 RETRY_S = 0.5
-LOOK_S = 0.05  # the others train on meanwhile
+LOOK_S = 0.05  # short, because peers keep training
 
 
 def holders(peers: View) -> View:
@@ -45,21 +45,23 @@ def in_phase(peers: View, *phases: str) -> View:
 
 
 def founders(peers: View) -> View:
-    """The islands that wait for a run to be founded."""
+    """The islands that wait for a run to be bootstrapped."""
     return in_phase(peers, "joining", "due")
 
 
 class Rendezvous:
-    """One island's way in. Its calls block; ``stop`` makes them raise Resumable, as does the end of patience.
+    """Joins one island to a run. Calls block, and raise Resumable on ``stop`` or timeout.
 
-    A run is founded when all its islands are present, or enough of them once one has no patience left and is "due" (see
-    ``outer.founding``), from the one with the longest history (of equals the lowest id): it becomes the "founder", the
-    others take its state where theirs differs and become "ready", then so does the founder.
-    Whoever comes later takes the state of the furthest member and becomes "ready".
+    A run is bootstrapped when all islands are present, or enough of them once one has timed out and is "due" (see
+    ``outer.quorum``). The island with the longest lineage (lowest id on ties) becomes the "founder". The others download
+    its state where theirs differs and become "ready", followed by the founder. Later arrivals download the state of the
+    most advanced member and become "ready".
 
-    adopted: called with the state and the step taken from another island. note: called with what is waited for.
-    last_served: returns the ``time.monotonic()`` at which this island last sent a chunk of its state. The timeout counts
-    from the last chunk sent or received.
+    Args:
+        adopted: Called with the state and step downloaded from another island.
+        note: Called with the reason for waiting.
+        last_served: Returns the ``time.monotonic()`` at which this island last sent a chunk of its state. The timeout
+            counts from the last chunk sent or received.
     """
 
     def __init__(
@@ -82,7 +84,7 @@ class Rendezvous:
         self._deadline = Deadline(patience_s, lambda: max(self._last_received, last_served()))
         self._taker = StateDownloader()
         self._founding = False
-        self._overdue = False  # the run is founded by fewer islands than it is to have
+        self._overdue = False  # bootstrapping with fewer islands than configured
 
     def join(self, state: OuterState) -> Joined:
         """Raises UserError naming the settings in which this island and another differ."""
@@ -92,9 +94,7 @@ class Rendezvous:
         while joined is None:
             is_founder = self._is_founder(state)
             joined = self._found(state) if is_founder else self._take(state, whole=True)
-        self._adopted(
-            state, joined.step
-        )  # from here on it answers for the slots before this state, and for no others
+        self._adopted(state, joined.step)  # from now on it answers only for slots before this state
         self._membership.update(phase="ready")
         self._deadline.restart()
         # The founder may still be sending its state to another island. Its own timeout bounds this wait.
@@ -113,7 +113,7 @@ class Rendezvous:
             if caught_up.heals or state.slot != slot:
                 joined = caught_up
         elif self._founding:
-            # The others ask again only when they have taken in the view that shows us: the next quorum proves they have.
+            # Peers request again only after processing the view that includes us, so the next quorum proves they have.
             seen = self._membership.quorums
             self._wait("admission", lambda peers: self._membership.quorums > seen)
         else:
@@ -121,9 +121,9 @@ class Rendezvous:
         return self._with_present(joined)
 
     def _claim(self) -> None:
-        """Wait for this island's place in the run, which an earlier start of it may still hold.
+        """Wait until no earlier incarnation holds this island's membership.
 
-        One that does not answer has died, and is replaced at once. Raises UserError where one lives on.
+        An unresponsive incarnation is replaced immediately. Raises UserError if one stays alive.
         """
         me, since, until = self._hello, time.time(), None
 
@@ -147,7 +147,9 @@ class Rendezvous:
                     "give this one an island.id of its own, or stop that one first"
                 )
             self._pause(
-                Waiting((me.island,), since, f"an earlier start of this island, at {holder.url}, to end"),
+                Waiting(
+                    (me.island,), since, f"an earlier incarnation of this island, at {holder.url}, to end"
+                ),
                 RETRY_S,
             )
 
@@ -160,9 +162,9 @@ class Rendezvous:
             return False
 
     def _catch_up(self, state: OuterState, joined: Joined) -> Joined:
-        """Take what the run has committed meanwhile, and what it is about to commit without this island.
+        """Download the slots that the run has committed, or is about to commit, without this island.
 
-        The others count on it from now on: it would be behind in its first slot, and have trained a window for nothing.
+        Peers wait for it from now on. Without this it would be behind in its first slot and waste a training window.
         """
         since = time.time()
         while (
@@ -180,9 +182,9 @@ class Rendezvous:
         return replace(joined, step=max(joined.step, self.reached()), late=True)
 
     def _first_slot(self) -> int | None:
-        """The first slot that all others can still take this island into; None while one of them does not know.
+        """Return the first slot in which all peers can include this island, or None while one is undecided.
 
-        Those that do not answer are on their way out.
+        Unresponsive peers are treated as leaving.
         """
         me, slot = self._hello.member, 0
         for peer in self._others():
@@ -206,11 +208,11 @@ class Rendezvous:
         return replace(joined, present=tuple(sorted(islands)))
 
     def progress(self) -> str:
-        """How far the state that is being taken has come, in words; "" while there is none."""
+        """Describe the progress of the state download; "" if there is none."""
         return self._taker.progress()
 
     def heal(self, state: OuterState) -> Joined:
-        """Bring ``state`` up to the furthest member's; waits for one to be there."""
+        """Update ``state`` from the most advanced member, waiting for one if necessary."""
         self._deadline.restart()
         while True:
             self._wait("an island with the run's state", lambda peers: bool(self._others()))
@@ -219,7 +221,7 @@ class Rendezvous:
                 return self._with_present(joined)
 
     def serve(self, behind: Callable[[], list[int]]) -> Joined:
-        """Be a member that has finished, until nobody is ``behind``."""
+        """Serve the final state until no island is ``behind``."""
         self._deadline.restart()
         logger.info(
             "this island has finished; it waits, at most %g s (lighthouse.patience_s), for islands that have not",
@@ -229,7 +231,7 @@ class Rendezvous:
         return Joined(self._hello.step)
 
     def several_ends(self, state: OuterState) -> str:
-        """See ``outer.history.several_ends``; by those who can be asked."""
+        """Apply ``outer.lineage.several_ends`` to the reachable peers."""
         others = {}
         for peer in self._others():
             with (
@@ -239,12 +241,12 @@ class Rendezvous:
                 others[peer.island] = client.state()["state"]
         return several_ends(self._hello.island, state.describe(), others)
 
-    # ---- founding --------------------------------------------------------------------------------------------------
+    # ---- bootstrap -------------------------------------------------------------------------------------------------
 
     def _is_founder(self, state: OuterState) -> bool:
-        """Wait until the run is there, or complete enough to found; whether others found it from this island's state.
+        """Wait until the run exists or can be bootstrapped; return whether this island provides the initial state.
 
-        Raises UserError where this island does not agree with the one that is to found it.
+        Raises UserError if this island's settings differ from the initial member's.
         """
         hello = self._hello
         peers = self._wait(
@@ -268,34 +270,34 @@ class Rendezvous:
                 logger.warning(
                     "most islands agree against island %d, which ends: %s", first.island, disagreement
                 )
-        # Or until the founder is gone again, and another has to be found.
+        # Or until the initial member leaves and another must be chosen.
         self._wait(
-            f"island {first.island} to found",
+            f"island {first.island} to bootstrap the run",
             lambda peers: bool(holders(peers)) or all(p.member != first.member for p in peers),
             lambda peers: [first.island],
         )
         return False
 
     def _is_decided(self, peers: View) -> bool:
-        """Whether the run is there, or can be founded by those who are."""
+        """Whether the run exists or the present islands can bootstrap it."""
         hello, present = self._hello, len(founders(peers))
         overdue = bool(in_phase(peers, "due"))
         return bool(holders(peers)) or may_bootstrap(hello.found, hello.num_islands, present, overdue)
 
     def _press(self, peers: View) -> bool:
-        """Patience is over: have the run founded by those who are here, if they are enough for that."""
+        """After the timeout, request a bootstrap with the present islands if there are enough."""
         hello, present = self._hello, len(founders(peers))
         if self._membership.seen_as("due") or not may_bootstrap(
             hello.found, hello.num_islands, present, True
         ):
             return False
-        logger.warning("founding the run without all of its islands (semi_sync.found = %s)", hello.found)
+        logger.warning("bootstrapping the run without all of its islands (semi_sync.found = %s)", hello.found)
         self._deadline.restart()
         self._membership.update(phase="due")
         return True
 
     def _all_are_in(self, peers: View) -> bool:
-        """On the founder: whether those with whom it founds the run have its state."""
+        """On the initial member: whether all bootstrapping islands have its state."""
         hello, ready = self._hello, len(in_phase(peers, "ready"))
         if ready >= hello.num_islands - 1:
             return True
@@ -306,10 +308,10 @@ class Rendezvous:
         )
 
     def _found(self, state: OuterState) -> Joined | None:
-        """Be the founder; None when another island was lost in the middle of it.
+        """Bootstrap the run from this island's state. Return None if another island is lost meanwhile.
 
-        Islands that do not agree with it end, see ``_is_founder``, and it waits for them to come back. Raises UserError where
-        nobody agrees with it, or more do with one another.
+        Islands with different settings exit (see ``_is_founder``), and this island waits for their return. Raises
+        UserError if no island agrees with it, or a larger group agrees on other settings.
         """
         others = [p for p in self._membership.peers if p.island != self._hello.island]
         disagreements: list[UserError] = []
@@ -321,13 +323,13 @@ class Rendezvous:
                     disagreements.append(error)
             outvoted = bool(disagreements) and self._is_outvoted(self._hello.member, others, state)
         except httpx.HTTPError as error:
-            logger.warning("an island was lost while founding: %s", error)
+            logger.warning("an island was lost while bootstrapping: %s", error)
             time.sleep(RETRY_S)
             return None
         if disagreements and (outvoted or len(disagreements) == len(others)):
             raise disagreements[0]
         for disagreement in disagreements:
-            logger.warning("the run is founded when all islands agree: %s", disagreement)
+            logger.warning("the run is bootstrapped when all islands agree: %s", disagreement)
         self._membership.update(phase="founder")
         self._wait(
             "the other founders", self._all_are_in, lambda peers: self._missing(in_phase(peers, "ready"))
@@ -338,7 +340,7 @@ class Rendezvous:
         return not in_phase(peers, "founder") and self._membership.seen_as("ready")
 
     def _missing(self, here: View) -> list[int]:
-        """Of the founding islands."""
+        """Return the initial islands that are absent."""
         present = {p.island for p in here} | {self._hello.island}
         return [island for island in range(self._hello.num_islands) if island not in present]
 
@@ -349,9 +351,11 @@ class Rendezvous:
         whom: Callable[[View], list[int]] = lambda peers: [],
         press: Callable[[View], bool] = lambda peers: False,
     ) -> View:
-        """Wait until the membership view satisfies ``ready``. whom: the islands that it depends on, where these are known.
+        """Wait until the membership view satisfies ``ready``.
 
-        press: at the end of patience; whether there is more of it.
+        Args:
+            whom: The islands being waited for, if known.
+            press: Called on timeout; returns whether to keep waiting.
         """
         since = time.time()
         membership = self._membership
@@ -374,13 +378,13 @@ class Rendezvous:
             if self._deadline.expired and not press(peers):
                 raise Resumable(f"waited {self._patience_s:g} s (lighthouse.patience_s) for {what}; {why}")
 
-    # ---- state of others -------------------------------------------------------------------------------------------
+    # ---- state download --------------------------------------------------------------------------------------------
 
     def _others(self) -> View:
         return [p for p in holders(self._membership.peers) if p.island != self._hello.island]
 
     def _take(self, state: OuterState, *, whole: bool) -> Joined | None:
-        """Take the state of the furthest member; None when it could not be had this time."""
+        """Download the most advanced member's state. Return None if this attempt fails."""
         source = max(
             self._others(),
             key=lambda p: (p.tokens_total, p.slot, p.phase == "founder", -p.island),
@@ -397,14 +401,14 @@ class Rendezvous:
             drop_tracebacks(error)
             if isinstance(error, ValueError):  # a corrupt state is discarded, so it is no progress
                 self._last_received = last_received
-            logger.warning("the state of island %d could not be taken: %s", source.island, error)
+            logger.warning("the state of island %d could not be downloaded: %s", source.island, error)
             if self._stop.is_set() or self._deadline.expired:
-                raise Resumable(f"no state to be had from island {source.island}: {error}") from error
+                raise Resumable(f"cannot download the state from island {source.island}: {error}") from error
             time.sleep(RETRY_S)
             return None
 
     def reached(self) -> int:
-        """Where in run progress the furthest of the others is by now."""
+        """Return the run progress of the most advanced peer."""
         step = 0
         for peer in self._others():
             with (
@@ -415,7 +419,7 @@ class Rendezvous:
         return step
 
     def _copy(self, state: OuterState, source: Peer, whole: bool) -> Joined:
-        """Make ``state`` the source's (all of it, or the fragments that are further there); only what differs travels."""
+        """Copy the source's state, or only its newer fragments, into ``state``. Only differences are transferred."""
         began = time.monotonic()
         self._note(Waiting((source.island,), time.time(), f"its state, from {source.url}"))
         with PeerClient(source.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
@@ -448,12 +452,12 @@ class Rendezvous:
             raise UserError(f"island {self._hello.island} and island {peer.island} must agree on {shown}")
 
     def _settings_of(self, peer: Peer) -> tuple[dict[str, Any], list[str]]:
-        """And which of them the run has changed."""
+        """Return a peer's settings and the run's amended settings."""
         with PeerClient(peer.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
             return client.settings()
 
     def _is_outvoted(self, founder: Member, peers: View, state: OuterState) -> bool:
-        """Whether more of the founding islands agree with one another than with ``founder``; all of them see the same."""
+        """Whether more initial islands agree with one another than with ``founder``. All islands get the same result."""
         settings, changed = {self._hello.member: self._hello.settings}, amended(state.amendments)
         for peer in peers:
             if peer.member != self._hello.member:

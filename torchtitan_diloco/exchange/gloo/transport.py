@@ -1,4 +1,4 @@
-"""Transport for islands that reach one another: Lighthouse membership, HTTP control path, bulk over gloo."""
+"""Transport for islands that reach one another: Lighthouse membership, HTTP control plane, gloo data plane."""
 
 import logging
 import queue
@@ -42,7 +42,7 @@ from torchtitan_diloco.outer.state import OuterState, OuterStep
 
 logger = logging.getLogger(__name__)
 
-TICK_S = 1.0  # what may have been lost is said again this often
+TICK_S = 1.0  # retransmission interval
 LINGER_S = 60.0  # how long a finished island stays for one that was lost and may be back soon
 SETTLE_S = 10.0  # how long an island that gives up waits for the outcome of a slot that it has confirmed
 REACH_S = 10.0  # how long the Lighthouse may take to answer at the start
@@ -50,7 +50,7 @@ REACH_S = 10.0  # how long the Lighthouse may take to answer at the start
 
 @register_transport("gloo")
 class GlooTransport(Transport):
-    """One gateway's side. All protocol work happens in one thread; the training thread only posts and polls."""
+    """A gateway's transport. All protocol work happens in one thread; the training thread only posts and polls."""
 
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
@@ -65,7 +65,8 @@ class GlooTransport(Transport):
         self._host = advertised(island.advertise, lighthouse.address)
         self._merge = merge
         self._traffic = Traffic()
-        # Before the others can count this island as gone; they do so that long after a heartbeat it may have sent before.
+        # Detect a stall before peers can evict this island: their timeout starts at its last heartbeat, which may be
+        # earlier.
         noticed_s = max(
             lighthouse.heartbeat_timeout_s - 2 * lighthouse.heartbeat_interval_s,
             lighthouse.heartbeat_timeout_s / 2,
@@ -92,12 +93,12 @@ class GlooTransport(Transport):
         self._parting = DrainDelay()
         self._gave_up: float | None = None
         self._cut_off = False
-        self._away = ""  # why the others may have gone on without this island
+        self._away = ""  # why the others may have continued without this island
         self._held = (0, 0)  # next slot and committed tokens of the published state
         self._published: OuterState | None = None
         self._outranked = False
         self._known: set[int] = set()  # islands that have been members
-        self._departed: set[int] = set()  # those of them that have said goodbye
+        self._departed: set[int] = set()  # former members that announced their departure
         self._server: ControlServer | None = None
         self._members: Membership | None = None
 
@@ -112,7 +113,7 @@ class GlooTransport(Transport):
         self._front = PublishedState(self._server.publish)
         self._front.hold(state)
         self._outbox = Outbox(self._me, hello.run_id, PEER_TIMEOUT_S)
-        # The final state needs no agreement on who founds the run, and is served from the first moment on.
+        # The final state needs no bootstrap agreement and is served immediately.
         phase = "ready" if hello.finished else "joining"
         self._members = Membership(
             self._lighthouse.address,
@@ -125,7 +126,7 @@ class GlooTransport(Transport):
             on_change=self._see,
             hold_s=self._lighthouse.heartbeat_timeout_s + CONNECT_S,
             on_return=self._lighthouse_is_back,
-            awake=lambda: self.awake() and not self._pulse.stopped(),  # what it was exchanging is given up first
+            awake=lambda: self.awake() and not self._pulse.stopped(),  # abort open exchanges first
         )  # fmt: skip
         self._members.start(REACH_S)
         threading.Thread(target=self._run, daemon=True, name="exchange").start()
@@ -148,7 +149,7 @@ class GlooTransport(Transport):
 
     def heal(self, state: OuterState) -> Joined:
         if self._outranked:
-            raise LineageSuperseded("the others went on from a history with more tokens")
+            raise LineageSuperseded("the others continued from a history with more tokens")
         return self._entry.heal(state)
 
     def _last_served(self) -> float:
@@ -187,10 +188,10 @@ class GlooTransport(Transport):
     def result(self, slot: int, timeout_s: float) -> Outcome | None:
         self._require_lighthouse()
         if self._outranked:
-            return Outcome(slot, "behind", reason="the run goes on from another history")
+            return Outcome(slot, "behind", reason="the run continues from another history")
         gave_up = self._gave_up is not None and time.monotonic() - self._gave_up > SETTLE_S
         if gave_up and slot not in self._outcomes:
-            # To the others this island is one that crashed here; when it is back it learns what has become of it.
+            # Peers treat this as a crash; the island learns the outcome when it rejoins.
             return Outcome(slot, "withdrawn", reason="without a Lighthouse its outcome cannot be known")
         with self._news:
             self._news.wait_for(lambda: slot in self._outcomes or self._fault is not None, timeout=timeout_s)
@@ -199,9 +200,9 @@ class GlooTransport(Transport):
             return self._outcomes.pop(slot, None)
 
     def _require_lighthouse(self) -> None:
-        """Raises Resumable, once, when the Lighthouse has been away for as long as this island has patience.
+        """Raise Resumable, once, when a Lighthouse outage exceeds ``lighthouse.patience_s``.
 
-        Until then slots go on among those who were members; but nobody can come back, and nobody's death is seen.
+        Until then existing members keep committing slots, but islands cannot rejoin and failures go undetected.
         """
         lost_since = self._members.lost_since if self._members is not None else None
         patience_s = self._lighthouse.patience_s
@@ -243,7 +244,7 @@ class GlooTransport(Transport):
         self._events.put(partial(self._receive, sender, message))
 
     def _first_with(self, member: Member) -> Future[int | None]:
-        """Answered in turn: a membership that has come before is taken in. None: it does not hold ``member`` yet."""
+        """Query the exchange thread after any queued membership changes. Return None if ``member`` is not admitted yet."""
         answer: Future[int | None] = Future()
 
         def look() -> list[Effect]:
@@ -270,9 +271,9 @@ class GlooTransport(Transport):
         # Cut off, or alone on its side of a fork whose other side has come back.
         if self._takes_part() and self._is_outranked(peers):
             self._outranked = True
-            self._members.update(phase="joining")  # the others need not wait until it is
+            self._members.update(phase="joining")  # so that peers do not wait for it
         elif self._cut_off and any(p.phase == "ready" and p.slot > self._held[0] for p in peers):
-            self._interrupt("this island was cut off, and the others have gone on")
+            self._interrupt("this island was cut off, and the others have continued")
         self._cut_off = False
         self._known |= {p.island for p in peers if p.phase == "ready"}
         gone = {p.island for p in peers if p.phase == "left"}
@@ -286,7 +287,7 @@ class GlooTransport(Transport):
         return is_superseded(self._held, [(p.slot, p.tokens_total) for p in peers if p.phase == "ready"])
 
     def _run(self) -> None:
-        """The exchange thread. What ends it early ends the island's training, which would wait for it for ever."""
+        """Run the exchange thread. A failure also ends training, which would otherwise wait forever."""
         try:
             self._exchange()
         except BaseException as error:
@@ -301,7 +302,7 @@ class GlooTransport(Transport):
             self._news.notify_all()
 
     def _exchange(self) -> None:
-        """Feed the protocol, and carry out what it says."""
+        """Feed events to the protocol and execute its effects."""
         due = time.monotonic() + TICK_S
         while not self._left:
             try:
@@ -318,18 +319,18 @@ class GlooTransport(Transport):
         self._outcomes.clear()
 
     def _stood_still(self, seconds: float) -> None:
-        self._interrupt(f"this island stood still for {seconds:.1f} s")
+        self._interrupt(f"this island stalled for {seconds:.1f} s")
 
     def _interrupt(self, why: str) -> None:
-        """The others have gone on without this island: what it was sending is of no use, and comes in their way."""
-        logger.warning("%s; what it was exchanging is given up", why)
+        """Abort transfers after peers continued without this island; they would only waste the peers' bandwidth."""
+        logger.warning("%s; aborting its open exchanges", why)
         self._bulk.interrupt()
         self._away = why
         self._events.put(list)
 
     def _notice_absence(self) -> None:
-        """Before anything else, as what has come meanwhile may be about what the others have given up."""
-        while self._pulse.stopped():  # its thread is about to say so
+        """Handle a stall before other events, which may refer to attempts that peers have aborted."""
+        while self._pulse.stopped():  # the detector thread is about to report it
             time.sleep(0.01)
         if self._away:
             why, self._away = self._away, ""
@@ -351,7 +352,7 @@ class GlooTransport(Transport):
         self._waiting = self._waiting.more(self._addresses(islands))
 
     def _addresses(self, islands: Collection[int]) -> str:
-        """Where these are dialled."""
+        """Describe the addresses of these islands."""
         assert self._members is not None
         return ", ".join(f"island {p.island} is {p.url}" for p in self._members.peers if p.island in islands)
 
@@ -365,7 +366,7 @@ class GlooTransport(Transport):
             self._traffic.expect(effect.attempt[0], sum(effect.traffic(self._me)))
             threading.Thread(target=self._carry, args=(effect,), daemon=True, name="bulk").start()
         elif isinstance(effect, Abandon):
-            # Its thread ends before its next message, or with its connections; what it brings is ignored.
+            # Its thread ends before its next message, or with its connections; its result is ignored.
             self._bulk.abandon(effect.attempt)
         elif isinstance(effect, Renew):
             self._members.renew()
@@ -377,7 +378,7 @@ class GlooTransport(Transport):
             self._finished(effect.outcome)
 
     def _carry(self, bulk: Transfer) -> None:
-        """One stage of an attempt's bulk, in a thread of its own: a frozen peer blocks gloo for its whole time-out."""
+        """Run one transfer stage in its own thread, because a stalled peer blocks gloo for the whole timeout."""
         assert self._members is not None
         slot = bulk.attempt[0]
         try:
@@ -388,7 +389,7 @@ class GlooTransport(Transport):
             payloads = self._bulk.exchange(self._me, bulk, store)
         except RuntimeError as error:
             reason = str(error).splitlines()[0]
-            logger.warning("bulk of slot %d failed: %s", slot, reason)
+            logger.warning("payload transfer of slot %d failed: %s", slot, reason)
             self._events.put(partial(self._protocol.bulk_failed, bulk.attempt, reason))
         else:
             self._events.put(partial(self._protocol.bulk_done, bulk.attempt, payloads))
@@ -415,9 +416,9 @@ class GlooTransport(Transport):
             time.sleep(0.1)
 
     def _behind(self, expected: set[int]) -> list[int]:
-        """Islands that are not there or have not got as far as this one, and have not said that they go.
+        """Return the islands that are absent or behind this one and have not announced their departure.
 
-        Nobody, where others go on from another history: they have no use for this one's end, and cannot get past it.
+        The result is empty if peers continue from another lineage: they can neither use nor get past this final state.
         """
         assert self._members is not None
         if self._is_outranked(self._members.peers):
@@ -428,12 +429,12 @@ class GlooTransport(Transport):
         return sorted(lost | late)
 
     def _fellows(self) -> tuple[Member, ...]:
-        """The run's members, where this island is one of them."""
+        """Return the run's members if this island is one of them."""
         members = self._epoch.members if self._epoch is not None else ()
         return members if self._me in members else ()
 
     def _takes_part(self) -> bool:
-        """Whether it is a member of the run that has slots before it."""
+        """Whether the island is a member with slots remaining."""
         return bool(self._fellows()) and not (self._ending or self._outranked)
 
     def stop(self) -> None:

@@ -1,4 +1,4 @@
-"""Requests to the hub: messages one at a time, bulk as chunks over several connections. Nothing here waits for ever."""
+"""HTTP client for the hub: single messages, and payload chunks over several connections. Every request has a timeout."""
 
 import threading
 from collections.abc import Callable, Iterable
@@ -38,18 +38,18 @@ CONNECT_S = 10.0
 
 
 class Link(Protocol):
-    """A way to the hub. All of it raises Unreachable, or RequestError with what the hub answers."""
+    """Connection to the hub. Methods raise Unreachable, or RequestError with the hub's reason."""
 
     @property
     def url(self) -> str:
-        """Where the hub is, for people."""
+        """The hub's location, for display."""
 
     def ask(
         self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int
     ) -> dict[str, Any]: ...
 
     def beat(self, body: Any) -> dict[str, Any]:
-        """The answer to a sign of life, which must not wait behind anything."""
+        """Send a heartbeat without queueing behind other requests, and return the response."""
 
     def put(
         self, path: str, data: torch.Tensor, ranges: Iterable[tuple[int, int]], moved: Callable[[int], None], **query: int
@@ -61,8 +61,13 @@ class Link(Protocol):
 
 
 class HubLink:
-    """config: its addresses are of one hub, and the first that answers is used. streams: connections for bulk. pace: for
-    what is sent."""
+    """``Link`` over HTTP.
+
+    Args:
+        config: Lists the addresses of one hub; the first that responds is used.
+        streams: Number of payload connections.
+        pace: Upload rate limit.
+    """
 
     def __init__(
         self, config: TransportConfig, run_id: str, member: Member, streams: int, pace: TokenBucket
@@ -102,12 +107,12 @@ class HubLink:
     def ask(
         self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int
     ) -> dict[str, Any]:
-        """The answer to a message. wait_s: how long the hub may take on purpose. Raises Unreachable or RequestError."""
+        """Send a message and return the response, long-polling for ``wait_s``. Raises Unreachable or RequestError."""
         timeout = httpx.Timeout(REQUEST_S + wait_s)
         return self._ask(self._messages, method, path, params=query, json=body, timeout=timeout)
 
     def beat(self, body: Any) -> dict[str, Any]:
-        """The answer to a sign of life. Raises Unreachable or RequestError."""
+        """Send a heartbeat and return the response. Raises Unreachable or RequestError."""
         return self._hedge.ask(lambda client: self._ask(client, "POST", "/beat", json=body))
 
     def _ask(self, client: httpx.Client, method: str, path: str, **arguments: Any) -> dict[str, Any]:
@@ -123,7 +128,7 @@ class HubLink:
     def put(
         self, path: str, data: torch.Tensor, ranges: Iterable[tuple[int, int]], moved: Callable[[int], None], **query: int
     ) -> None:  # fmt: skip
-        """Send those ranges of the bytes. moved: is told how many have gone. Raises Unreachable or RequestError."""
+        """Upload the byte ranges, reporting sent bytes to ``moved``. Raises Unreachable or RequestError."""
         values = data.numpy().data
 
         def send(start: int, stop: int) -> None:
@@ -138,9 +143,9 @@ class HubLink:
         self._chunks.each(send, ranges)
 
     def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None:
-        """Fetch what is missing of it; what has come stays, whatever happens. Raises Unreachable or RequestError.
+        """Download the missing ranges, reporting received bytes to ``moved``.
 
-        moved: is told how many bytes have come.
+        Raises Unreachable or RequestError; received ranges are kept.
         """
 
         def request(start: int, room: memoryview) -> str | None:
@@ -148,7 +153,9 @@ class HubLink:
             response = self._send(self._bulk, "GET", path, params=where, extensions={ROOM: room})
             if FILLED not in response.extensions:
                 if len(response.content) != len(room):
-                    raise Unreachable(f"{len(response.content)} bytes of {path} have come, not {len(room)}")
+                    raise Unreachable(
+                        f"received {len(response.content)} bytes of {path}, expected {len(room)}"
+                    )
                 room[:] = response.content
             return str(response.headers.get(CHECKSUM))
 
@@ -164,7 +171,7 @@ class HubLink:
                 raise RequestError(
                     "refused", f"it names {path}, where the island's token could be read on the way"
                 )
-            url, path, at = f"{place.scheme}://{place.netloc}", place.path, -1  # nobody's way to the hub
+            url, path, at = f"{place.scheme}://{place.netloc}", place.path, -1  # not a configured hub address
         try:
             response = client.request(method, url + path, **arguments)
         except (httpx.TransportError, httpx.InvalidURL, RuntimeError) as error:
@@ -176,16 +183,18 @@ class HubLink:
         epoch = response.headers.get(EPOCH, "")
         if not epoch.isdigit():
             self._leave(at)
-            raise Unreachable(f"{url}{path} answers {response.status_code}, and is no hub")
+            raise Unreachable(f"{url}{path} returned {response.status_code} and is not a hub")
         # Not the exception itself: in a local variable it would form a reference cycle that holds the chunk.
         refusal = None if response.is_success else self._refusal(url + path, response)
         if refusal is not None and refusal[0] in ("refused", "forbidden"):
             self._leave(at)
-            # Perhaps by another run's hub, whose starts are not to be compared with those of this one's.
+            # The response may be from another run's hub, whose incarnation numbers are not comparable.
             raise RequestError(*refusal)
         if int(epoch) < self._epoch:
             self._leave(at)
-            raise Unreachable(f"{url} is an earlier start of the hub, number {epoch}, not {self._epoch}")
+            raise Unreachable(
+                f"{url} is an earlier incarnation of the hub, number {epoch}, not {self._epoch}"
+            )
         with self._lock:
             self._epoch = max(self._epoch, int(epoch))
         if refusal is not None:
@@ -194,7 +203,7 @@ class HubLink:
 
     @staticmethod
     def _refusal(url: str, response: httpx.Response) -> tuple[Kind, str]:
-        """What the hub answers. Raises Unreachable where it makes sense to ask again."""
+        """Parse the hub's error response. Raises Unreachable if the request is retryable."""
         try:
             answer = response.json()
             kind, reason = answer["kind"], str(answer["error"])
@@ -205,7 +214,7 @@ class HubLink:
         return kind, reason
 
     def _leave(self, at: int) -> None:
-        """The next address from now on; once, however many connections have failed at that one."""
+        """Fail over to the next address, once however many connections failed."""
         with self._lock:
             if self._at == at:
                 self._at += 1

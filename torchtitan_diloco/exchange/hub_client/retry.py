@@ -1,5 +1,7 @@
-"""What an island does when the hub refuses it. On its way into the run it ends at once, as somebody has to put its settings
-right. Once it was in, they were right, and something has changed at the hub: it waits for people to change that back.
+"""Retry policy for requests that the hub rejects.
+
+A joining island exits immediately, because its settings need correcting. For an island that was accepted earlier the hub
+must have changed, so the island waits for an operator to restore it.
 """
 
 import logging
@@ -13,7 +15,12 @@ logger = logging.getLogger(__name__)
 
 
 class RetryPolicy:
-    """patience_s: for how long a member waits (lighthouse.patience_s). token_file: as the settings have it."""
+    """Decides whether to retry a rejected request.
+
+    Args:
+        patience_s: How long a member retries (lighthouse.patience_s).
+        token_file: The configured transport.token_file.
+    """
 
     def __init__(
         self, island: int, token_file: str, patience_s: float, now: Callable[[], float] = time.monotonic
@@ -23,29 +30,31 @@ class RetryPolicy:
         self._said = ""
 
     def over(self) -> None:
-        """The hub has done what it was asked."""
+        """Record a successful request."""
         self._since = None
 
     def hear(self, refusal: RequestError, member: bool) -> str:
-        """What to tell people while the island tries again.
+        """Record a rejection and return the status to display while retrying.
 
-        Raises UserError where that is of no use, Resumable when a member's patience is over.
+        Raises UserError if retrying cannot help, and Resumable when a member times out.
         """
         if refusal.kind in ("stranger", "gone", "busy"):
             return str(refusal)
         sentence = self._sentence(refusal)
         if refusal.kind == "unseated" or not member:
             raise UserError(sentence) from refusal
-        self._said = f"{sentence}; it has let this island in before, so start the hub as it was then"
+        self._said = (
+            f"{sentence}. The hub accepted this island earlier; restart the hub with its previous settings"
+        )
         if self._since is None:
             self._since = self._now()
             logger.warning("%s; waiting %g s (lighthouse.patience_s) for that", self._said, self._patience_s)
         return self.beside("")
 
     def beside(self, why: str) -> str:
-        """What to tell people of a hub that is not reached, or does not listen for a while after wrong tokens.
+        """Return the status to display while the hub is unreachable or throttling after wrong tokens.
 
-        Raises Resumable as ``hear``: to be away for that is no remedy.
+        Raises Resumable as ``hear`` does: an outage does not reset the rejection timeout.
         """
         if self._since is None:
             return why

@@ -1,8 +1,7 @@
-"""What an island that is to stop does about a hub that does not answer: it saves, and leaves without a word.
+"""Bound the wait for an unresponsive hub during shutdown, so that the island can checkpoint and exit.
 
-A slot that is given up here may be counted by the hub all the same. Its outcome is then that of an island that was killed
-after it had sent: in the checkpoint the slot is still to come, and an island that joins takes from the hub whatever the hub
-has committed, in place of what it had sent, so nothing counts twice.
+The hub may still count a slot abandoned here, as if the island had been killed after sending. The checkpoint predates the
+slot, and a rejoining island replaces its contribution with the hub's committed state, so nothing counts twice.
 """
 
 import logging
@@ -21,19 +20,19 @@ GOODBYE_S = 3.0
 
 
 class WithdrawalTimeout:
-    """seconds: for the hub to say what becomes of all slots that are withdrawn; torchrun kills 30 s after its SIGTERM."""
+    """Gives the hub ``seconds`` in total to resolve withdrawn slots; torchrun kills 30 s after its SIGTERM."""
 
     def __init__(self, seconds: float, now: Callable[[], float] = time.monotonic) -> None:
         self._seconds, self._now = seconds, now
         self._until: float | None = None
 
     def begin(self) -> None:
-        """The island is to stop. Said again, it gives no more time."""
+        """Start the timeout. Repeated calls do not extend it."""
         if self._until is None:
             self._until = self._now() + self._seconds
 
     def give_up(self, slot: int, waiting: Waiting | None) -> Outcome | None:
-        """The outcome of a slot that nothing is known of, once its time is over."""
+        """Return the outcome for an unresolved slot once the timeout has expired."""
         if self._until is None or self._now() < self._until:
             return None
         whom = f"{waiting.target} ({waiting.why})" if waiting is not None else "the hub"
@@ -42,11 +41,11 @@ class WithdrawalTimeout:
             "island takes the hub's state when it comes back",
             slot, self._seconds, whom,
         )  # fmt: skip
-        return Outcome(slot, "withdrawn", reason=f"asked to stop, and no word from {whom}")
+        return Outcome(slot, "withdrawn", reason=f"asked to stop, and no response from {whom}")
 
 
 def notify_leave(say: Callable[[], object], to: str) -> None:
-    """Say it, but stay no longer than ``GOODBYE_S``: whoever does not hear it finds out by itself."""
+    """Send the leave notification, waiting at most ``GOODBYE_S``. The hub detects the departure even without it."""
 
     def run() -> None:
         try:
@@ -56,11 +55,11 @@ def notify_leave(say: Callable[[], object], to: str) -> None:
             RequestError,
             UserError,
             RuntimeError,
-        ) as error:  # the last: of what is closed meanwhile
+        ) as error:  # the last type comes from a client closed meanwhile
             logger.debug("no goodbye: %s", error)
 
     thread = threading.Thread(target=run, daemon=True, name="hub-goodbye")
     thread.start()
     thread.join(GOODBYE_S)
     if thread.is_alive():
-        logger.warning("left without a goodbye: waited %g s for %s", GOODBYE_S, to)
+        logger.warning("leave notification timed out: waited %g s for %s", GOODBYE_S, to)

@@ -1,9 +1,8 @@
-"""Transport for islands whose machines reach nothing: as with the hub, by files in a folder that an outsider mirrors.
+"""Hub transport for islands without network access, through files in an externally mirrored folder.
 
-Requests to the hub through files: what ``HubLink`` is over HTTP, with one round trip of the mirror where that has many.
-
-It answers by itself what the hub would say anyway: that a header is heard and its payload wanted, that a state it has sent
-along can be had. So a slot is one message up, header and payload, and one down, outcome and result.
+``SpoolLink`` is the file equivalent of ``HubLink``. To save mirror round trips it generates predictable responses locally:
+that a header is accepted and its payload wanted, or that an attached state is available. A slot therefore takes one
+message up (header and payload) and one down (outcome and result).
 """
 
 import threading
@@ -27,18 +26,20 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.spool_files import NOTE, Damaged, Inbox, Message, Name, Outbox, folders, read_into
 from torchtitan_diloco.outer.quorum import Member
 
-ASK_S = 2.0  # how long a question waits for its answer before it says that there is none yet
-LOOK_S = 0.25  # between two looks at the folder
-NOTES_S = 10.0  # between two signs of life
+ASK_S = 2.0  # wait for a response before reporting it as pending
+LOOK_S = 0.25  # folder polling interval
+NOTES_S = 10.0  # heartbeat interval
 
 Answer = dict[str, Any]
 
 
 @dataclass(slots=True)
 class Request:
-    """What was asked.
+    """A pending request.
 
-    sent: its message is complete. lost: it, or the answer, was damaged or deleted, and has to be said again.
+    Attributes:
+        sent: Its message is completely written.
+        lost: The request or response was corrupted or deleted and must be resent.
     """
 
     kind: str
@@ -51,7 +52,12 @@ class Request:
 
 
 class SpoolLink:
-    """started: epoch seconds of this incarnation. holds: describes the state of this island, as ``OuterState.describe``."""
+    """``Link`` over a spool folder.
+
+    Args:
+        started: Start time of this incarnation, in epoch seconds.
+        holds: Describes this island's state, as ``OuterState.describe`` does.
+    """
 
     def __init__(
         self, spool: Path, run_id: str, member: Member, started: float, holds: Callable[[], Mapping[str, Any]],
@@ -72,16 +78,16 @@ class SpoolLink:
             raise UserError(f"transport.dir: {spool} cannot be written: {error.strerror}") from None
         self._lock = threading.RLock()
         self._requests: dict[str, Request] = {}
-        self._brought: dict[str, dict[str, Any]] = {}  # parts of the join to come
+        self._brought: dict[str, dict[str, Any]] = {}  # parts of the next join request
         self._brought_as = -1  # its sequence number
         self._offer: Message | None = None  # the hub's state, sent along with an answer
-        self._fresh = False  # nobody has asked for it yet
-        self._whole = False  # what has come along was not enough
+        self._fresh = False  # the attached state has not been requested yet
+        self._whole = False  # the attached state was insufficient
         self._admission: dict[str, Any] = {}
         self._results: dict[int, Message] = {}
         self._read: set[str] = set()
         self._sequence = 0
-        self._joined_as = -1  # sequence of the last join: notes about what was before it do not count
+        self._joined_as = -1  # sequence of the last join; notes about earlier requests are ignored
         self._why, self._stranger = "", ""
         self._note_seen = -1
         self._beat_body: Any = {"step": 0, "slot": 0, "idle_s": 0.0}
@@ -93,7 +99,7 @@ class SpoolLink:
     # ---- as HubLink ------------------------------------------------------------------------------------------------
 
     def ask(self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int) -> Answer:
-        """The answer to a message. wait_s: how long it may take on purpose. Raises Unreachable or RequestError."""
+        """Send a message and return the response, long-polling for ``wait_s``. Raises Unreachable or RequestError."""
         what = path.strip("/").split("/")
         try:
             if what[0] == "slots":
@@ -107,13 +113,13 @@ class SpoolLink:
             raise Unreachable(f"{self.url}: {error}") from error
 
     def beat(self, body: Any) -> Answer:
-        """As ``ask``: a file is not lost on the way."""
+        """Send a heartbeat through ``ask``; files need no hedging."""
         return self.ask("POST", "/beat", body)
 
     def put(
         self, path: str, data: torch.Tensor, ranges: Iterable[tuple[int, int]], moved: Callable[[int], None], **query: int
     ) -> None:  # fmt: skip
-        """Send the bytes, all of them whatever the ranges. Raises Unreachable."""
+        """Send all bytes, ignoring the ranges. Raises Unreachable."""
         what = path.strip("/").split("/")
         values = data.numpy().data
         try:
@@ -133,14 +139,14 @@ class SpoolLink:
         moved(data.numel())
 
     def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None:
-        """Fill it. Raises Unreachable."""
+        """Fill the buffer from a received message. Raises Unreachable."""
         what = path.strip("/").split("/")
         state = what[0] == "state"
         message = self._offer if state else self._results.get(int(what[1]))
         part = message.parts.get(what[2] if state else "result") if message is not None else None
         try:
             if part is None:
-                raise Unreachable(f"{path} has not come along")
+                raise Unreachable(f"{path} was not attached to the hub's response")
             read_into(part, into.data.numpy().data)
         except (OSError, Damaged, Unreachable) as error:
             if state:
@@ -155,7 +161,7 @@ class SpoolLink:
             self._results.pop(int(what[1]))
             self._done(message)
 
-    # ---- coming and going ------------------------------------------------------------------------------------------
+    # ---- joining and leaving ---------------------------------------------------------------------------------------
 
     def _join(self, body: dict[str, Any]) -> Answer:
         with self._lock:
@@ -180,7 +186,7 @@ class SpoolLink:
             return answer
 
     def _admit(self, body: dict[str, Any]) -> Answer:
-        """The hub knows what it has offered: whether it takes this island is seen at the first slot."""
+        """Answer the admission locally. The hub knows the state it offered and decides at the first slot."""
         with self._lock:
             if self._offer is None:
                 raise Unreachable("the state of the run is no longer held")
@@ -206,7 +212,7 @@ class SpoolLink:
         return {"member": True}
 
     def _note(self) -> None:
-        """A sign of life, with what was read and what has come damaged. It replaces the one before."""
+        """Write a heartbeat that lists consumed and corrupt files, replacing the previous one."""
         self._read &= self._inbox.listed
         here = {n.sequence for n in self._outbox.names(lambda n: n.member == self._member)}
         for request in self._requests.values():  # a site deletes old files
@@ -220,7 +226,7 @@ class SpoolLink:
     # ---- state -----------------------------------------------------------------------------------------------------
 
     def _state(self) -> Answer:
-        """The one that has come along, if nobody has asked for that yet; else the hub is asked."""
+        """Return the attached state if it is still unused; otherwise request one from the hub."""
         with self._lock:
             if self._offer is not None and self._fresh:
                 self._fresh = False
@@ -241,7 +247,7 @@ class SpoolLink:
             return answer
 
     def _keep(self, message: Message) -> None:
-        """Until the next one, the state can be read from this message."""
+        """Retain this message as the source of the state until the next one arrives."""
         if self._offer is not None and self._offer is not message:
             self._done(self._offer)
         self._offer, self._fresh = message, True
@@ -341,7 +347,7 @@ class SpoolLink:
             time.sleep(min(LOOK_S, max(0.0, deadline - time.monotonic())))
 
     def _consume(self, kind: str, message: Message) -> Answer:
-        """The request is over. Raises RequestError."""
+        """Complete the request. Raises RequestError."""
         sequence = message.name.sequence
         self._drop(kind)
         refusal = message.body.get("refusal")
@@ -380,7 +386,7 @@ class SpoolLink:
                 continue
             request = self._requests.get(name.kind)
             if request is None or request.sequence != name.sequence or request.answer is not None:
-                self._done(message)  # an answer to what nobody asks any more
+                self._done(message)  # response to an obsolete request
             else:
                 request.answer = message
         self._looked_at = time.monotonic()
@@ -400,7 +406,7 @@ class SpoolLink:
 
 
 def offered(message: Message) -> Answer:
-    """What GET /state says, from an answer that brings a state."""
+    """Build the GET /state response from a message with an attached state."""
     return dict(message.body.get("offer") or message.body["reply"])
 
 
@@ -409,8 +415,8 @@ class SpoolTransport(HubTransport):
     """The slots, the joining and the healing are those of ``HubTransport``; only the link differs."""
 
     notes_s = NOTES_S
-    withdraw_s = 10.0  # a mirror that is there takes some seconds, each way
-    passes = 1  # what the run has committed meanwhile, the island learns with its first slot
+    withdraw_s = 10.0  # a working mirror takes a few seconds each way
+    passes = 1  # the island learns of newer commits with its first slot
 
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
@@ -422,7 +428,7 @@ class SpoolTransport(HubTransport):
         super().__init__(island, lighthouse, transport, merge)
 
     def _require_address(self) -> None:
-        """It needs none."""
+        """Skip the check: a spool needs no address."""
 
     def _connect(self, hello: Hello) -> Link:
         holds = lambda: {"fragments": self._published.describe()["fragments"]}

@@ -1,4 +1,4 @@
-"""Transport for islands that cannot reach one another: every one dials out to the hub, which decides, merges and keeps."""
+"""Transport for islands that cannot reach one another. Each connects to the hub, which commits, merges and stores."""
 
 import contextlib
 import logging
@@ -48,16 +48,16 @@ class Offer:
     outer_step: OuterStep
     began: float
     withdrawn: bool = False
-    merged: Upload | None = None  # as far as it has come
+    merged: Upload | None = None  # possibly incomplete
 
 
 HUB_SOURCE = -1
-"""In a heal event, in the place of an island's number."""
+"""Source id of the hub in heal events."""
 
 
 @dataclass(frozen=True, slots=True)
 class DownloadedState:
-    """settled: what was taken holds all slots that this island takes no part in."""
+    """Result of a state download. ``settled``: it includes all slots in which this island does not participate."""
 
     joined: Joined
     settled: bool
@@ -67,21 +67,21 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-POLL_S = 2.0  # for how long one question for an outcome waits at the hub
+POLL_S = 2.0  # long-poll duration for an outcome
 RETRY_S = 0.1
 ASK_AGAIN_S = 0.5  # while the hub has nothing new
 SLOWEST_RETRY_S = 1.0  # once the hub is back, the others wait for this island's header
 SILENCE_S = 2.0  # beyond two heartbeats; on a full link that loses packets an answer has taken up to 0.7 s
-STREAMS = 8  # connections for bulk, where the settings do not say
-PASSES = 3  # how often a joiner takes what the run has committed while it took the state
+STREAMS = 8  # default number of payload connections
+PASSES = 3  # catch-up passes for slots committed during a joiner's download
 
 
 @register_transport("hub")
 class HubTransport(Transport):
-    """One gateway's side. Each open slot has a thread, which says everything again until the hub has answered."""
+    """A gateway's hub client. Each open slot has a thread that retries until the hub responds."""
 
     passes = PASSES
-    withdraw_s = 5.0  # see Doubt
+    withdraw_s = 5.0  # see WithdrawalTimeout
 
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
@@ -107,7 +107,7 @@ class HubTransport(Transport):
         self._link: Link | None = None
         self._joined = False
         self._parting = DrainDelay()
-        self._overdue = False  # patience is over, and the rule for founding allows fewer islands
+        self._overdue = False  # timed out, and the bootstrap rule allows fewer islands
         self._state = StateDownloader()
         self._doubt = WithdrawalTimeout(self.withdraw_s)
         self._refusals = RetryPolicy(island.id, transport.token_file, self._patience_s)
@@ -123,7 +123,7 @@ class HubTransport(Transport):
         pace = TokenBucket(self._config.max_rate * 1e6 / 8)
         return HubLink(self._config, hello.run_id, self._member, self._config.streams or STREAMS, pace)
 
-    # ---- coming and going ------------------------------------------------------------------------------------------
+    # ---- joining and leaving ---------------------------------------------------------------------------------------
 
     def join(self, hello: Hello, state: OuterState) -> Joined:
         self._hello = hello
@@ -132,7 +132,7 @@ class HubTransport(Transport):
         self._published = state.copy()
         self._link = self._connect(hello)
         sizes = tuple(fragment.numel for fragment in state.fragments)
-        # How an island reaches the hub is its own affair.
+        # Connection settings may differ between islands.
         settings = {key: value for key, value in hello.settings.items() if not key.startswith("transport.")}
         self._terms = RunSpec(hello.run_id, settings, sizes, state.hand_over)
         deadline = self._deadline()
@@ -144,7 +144,7 @@ class HubTransport(Transport):
         admit = lambda: self._ask("POST", "/admit", {"slot": state.slot})
         admitted = self._insist(admit, deadline)
         self._joined = True
-        # From now on others wait for this island. What is under way without it is over before it offers anything.
+        # Peers wait for this island from now on. Slots in progress without it finish before its first offer.
         while self.passes > 1:
             taken.append(self._insist(lambda: self._take(state, whole=True), deadline))
             if taken[-1].settled:
@@ -157,7 +157,7 @@ class HubTransport(Transport):
         if hello.finished:
             logger.info("the hub holds the run's last state; no island needs this one's")
         heals = tuple(heal for each in taken for heal in each.joined.heals)
-        late = admitted.get("late", False)  # by files nobody can tell
+        late = admitted.get("late", False)  # unknown over a spool
         joined = Joined(int(admitted["step"]), heals, taken[-1].joined.present, late=late)
         return replace(joined, heals=(joined.as_one_heal(),)) if heals else joined
 
@@ -165,7 +165,7 @@ class HubTransport(Transport):
         return Deadline(self._patience_s, lambda: self._last_progress)
 
     def _enter(self, state: OuterState, deadline: Deadline) -> None:
-        """Until the hub says that its state is there to be taken, and has this island's, if that is the run's."""
+        """Repeat the join request until the hub's state is ready, uploading this island's state if the run starts from it."""
         began, uploaded = time.time(), float("inf")
         while True:
             reply = self._ask("POST", "/join", self._introduction(state))
@@ -177,7 +177,7 @@ class HubTransport(Transport):
                     path = reply.get("at", {}).get(name) or f"/state/{name}"
                     self._put(path, tensors[name].view(torch.uint8), ranges)
                 continue
-            self._note(Waiting(str(reply["why"]), began, "the hub says so"))
+            self._note(Waiting(str(reply["why"]), began, "requested by the hub"))
             if reply.get("uploaded", 0) > uploaded:  # by the island that this one waits for
                 self._last_progress = time.monotonic()
             uploaded = reply.get("uploaded", 0)
@@ -192,9 +192,9 @@ class HubTransport(Transport):
             self._pause(ASK_AGAIN_S)
 
     def _can_press(self, founders: int | None) -> bool:
-        """Whether the hub, told that patience is over, may found the run with those who are there (by files it does not say).
+        """Whether reporting a timeout could let the hub bootstrap with the present islands.
 
-        Once only.
+        True at most once. Over a spool the hub does not report which islands are present.
         """
         hello = self._hello
         present = hello.num_islands if founders is None else founders
@@ -211,7 +211,7 @@ class HubTransport(Transport):
         }
 
     def _rejoin(self) -> None:
-        """The hub does not know this island (any more): it was started anew, or has not heard of it for too long."""
+        """Rejoin after the hub has restarted or evicted this island."""
         with self._joining:
             with contextlib.suppress(RequestError):
                 if self._sign_of_life()["member"]:
@@ -223,7 +223,7 @@ class HubTransport(Transport):
             self._note(None)
 
     def _beat(self) -> None:
-        """Not only while slots are open: others wait for this island from the moment on that the hub knows it again."""
+        """Send heartbeats even between slots: peers wait for this island as soon as the hub readmits it."""
         while not self._left.wait(self._beat_s):
             try:
                 self._sign_of_life()
@@ -232,14 +232,14 @@ class HubTransport(Transport):
             except RequestError as refusal:
                 logger.debug("heartbeat: %s", refusal)
                 if self._joined and refusal.kind == "stranger":
-                    # Whatever stands in the way is raised where somebody waits for an outcome.
+                    # Persistent errors are raised to the caller that waits for an outcome.
                     with contextlib.suppress(Unreachable, RequestError, Resumable):
                         self._rejoin()
 
     def _sign_of_life(self) -> dict[str, Any]:
         assert self._link is not None
         if not self.awake():
-            raise Unreachable("the hub is told nothing while a rank of this island stands still")
+            raise Unreachable("requests to the hub are paused while a rank of this island is stalled")
         idle = max(0.0, time.monotonic() - self._alive)
         try:
             answer = self._link.beat({"step": self._step, "slot": self._published.slot, "idle_s": idle})
@@ -297,7 +297,7 @@ class HubTransport(Transport):
         return taken.joined
 
     def _take(self, state: OuterState, whole: bool) -> DownloadedState:
-        """Make ``state`` the hub's: all of it, or the fragments that are further there. Raises Unreachable or RequestError."""
+        """Copy the hub's state, or only its newer fragments, into ``state``. Raises Unreachable or RequestError."""
         began = time.monotonic()
         self._note(Waiting(f"the hub at {self._url}", time.time(), "its state"))
         offered = self._ask("GET", "/state")
@@ -308,7 +308,7 @@ class HubTransport(Transport):
             received = self._state.take(state, offered, get, whole, self._hello.clock)
         except ValueError as error:
             self._last_progress = last_progress  # a corrupt state is discarded, so it is no progress
-            raise Unreachable(f"the hub's state has come damaged: {error}") from error
+            raise Unreachable(f"the hub's state arrived damaged: {error}") from error
         self.publish(state)
         heal = Heal(HUB_SOURCE, received, time.monotonic() - began, max(s.version for s in state.states))
         present = tuple(int(i) for i in offered["present"])
@@ -342,7 +342,7 @@ class HubTransport(Transport):
         return waiting.more(self._traffic.progress(waiting.slot) or self._state.progress())
 
     def _run(self, offer: Offer) -> None:
-        """A slot's thread. What ends it early ends the island's training, which would wait for it for ever."""
+        """Run a slot's thread. A failure also ends training, which would otherwise wait forever."""
         try:
             outcome = self._insist(lambda: self._carry(offer), None)
             self._note(None)
@@ -355,7 +355,7 @@ class HubTransport(Transport):
                 self._news.notify_all()
 
     def _carry(self, offer: Offer) -> Outcome:
-        """Say and send what the hub lacks until it has settled the slot. All of it may be done again."""
+        """Send the header and missing payload ranges until the hub finalizes the slot. Idempotent."""
         slot = offer.header.slot
         reply: dict[str, Any] = {"status": "unknown"}
         since = time.time()
@@ -377,7 +377,7 @@ class HubTransport(Transport):
                     try:
                         self._put(path, offer.payload, reply["missing"], slot, of=offer.payload.nbytes)
                     except RequestError as refusal:
-                        if refusal.kind != "gone":  # all of it has come, or the slot is settled
+                        if refusal.kind != "gone":  # "gone": the upload is complete or the slot is finalized
                             raise
                 reply = self._ask("GET", f"/slots/{slot}/outcome", wait_s=POLL_S, wait=int(POLL_S))
             else:
@@ -423,9 +423,9 @@ class HubTransport(Transport):
     # ---- requests --------------------------------------------------------------------------------------------------
 
     def _insist(self, call: Callable[[], T], deadline: Deadline | None) -> T:
-        """Do it until it works. deadline: for the hub to be reachable; without one, a slot's thread waits for ever.
+        """Retry with backoff until success or ``deadline``. Slot threads pass no deadline and retry indefinitely.
 
-        Raises Resumable, and UserError as ``RetryPolicy``.
+        Raises Resumable, and UserError as ``RetryPolicy`` does.
         """
         pause, since = RETRY_S, time.time()
         if deadline is not None:
@@ -485,7 +485,7 @@ class HubTransport(Transport):
         self._link.get(path, into, self._moved(slot, "received"))
 
     def _moved(self, slot: int | None, which: Literal["sent", "received"]) -> Callable[[int], None]:
-        """Counts bytes of a slot; of a state they are progress, and a stop request raises Resumable."""
+        """Count a slot's bytes. For a state transfer, record progress and raise Resumable after a stop request."""
 
         def moved(size: int) -> None:
             if slot is None:

@@ -1,4 +1,4 @@
-"""One attempt at a slot as an island sees it, and what the protocol asks its transport to do."""
+"""An island's state for one slot attempt, and the effects that the protocol returns to its transport."""
 
 from dataclasses import dataclass, field
 from enum import Enum
@@ -13,7 +13,7 @@ from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet
 from torchtitan_diloco.outer.state import OuterStep, OuterStepResult
 
 Stage = Literal["whole", "slices", "merged"]
-"""Of the bulk: whole payloads to everybody. Or slices to their owners, then the merged slices to everybody."""
+"""Transfer stage: whole payloads to all members, or slices to their owners followed by merged slices to all."""
 
 
 class Phase(Enum):
@@ -31,10 +31,13 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Transfer:
-    """Send each of ``members`` (all of whom do the same) its part, then call ``bulk_done`` or ``bulk_failed``, once.
+    """Exchange parts among ``members``, then call ``bulk_done`` or ``bulk_failed`` exactly once.
 
-    fragment: never twice under way at once. whole: the members are all of the epoch's. sends: what each member gets, in
-    their order (what is meant for this island itself stays here); 1-D uint8. sizes: the bytes that come from each.
+    Attributes:
+        fragment: Has at most one transfer in progress.
+        whole: Whether all members of the epoch participate.
+        sends: One 1-D uint8 part per member, in member order. This island's own part stays local.
+        sizes: Bytes expected from each member.
     """
 
     attempt: tuple[int, str]
@@ -53,7 +56,7 @@ class Transfer:
 
 @dataclass(frozen=True, slots=True)
 class Abandon:
-    """The bulk of this attempt is no longer wanted; its end is ignored."""
+    """Cancel this attempt's transfer and ignore its result."""
 
     attempt: tuple[int, str]
 
@@ -77,7 +80,9 @@ class Offer:
     payload: torch.Tensor
     outer_step: OuterStep
     serial: int = 0
-    broken: set[str] = field(default_factory=set)  # epochs of the present members under which its bulk broke
+    broken: set[str] = field(
+        default_factory=set
+    )  # epochs of the current members in which the transfer failed
     phase: Phase = Phase.HEADERS
     epoch: Epoch | None = None
     waits: int = 0  # ticks without an epoch to attempt it under
@@ -85,7 +90,7 @@ class Offer:
     stage: Stage = "whole"
     division: Division | None = None  # among the owners of slices, if they merge
     advance: OuterStepResult | None = None
-    digest: str = ""  # of what came out, which is confirmed
+    digest: str = ""  # digest of the result, sent in the confirmation
     weights: tuple[float, ...] = ()
     confirms: dict[int, str] = field(default_factory=dict)
     answers: set[int] = field(default_factory=set)
@@ -96,12 +101,12 @@ class Offer:
 
     @property
     def attempt(self) -> tuple[int, str] | None:
-        """The present one: slot and epoch."""
+        """The current attempt: slot and epoch."""
         return None if self.epoch is None else (self.slot, self.epoch.id)
 
     @property
     def confirming(self) -> bool:
-        """Whether this island has said its last word, so that others may commit."""
+        """Whether this island has sent its confirmation, so that others may commit."""
         return self.phase in (Phase.CONFIRM, Phase.RESOLVE)
 
     def others(self, me: Member) -> list[Member]:

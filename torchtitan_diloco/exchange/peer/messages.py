@@ -1,4 +1,4 @@
-"""What islands say to one another on the control path, as plain values with a JSON form."""
+"""Control-plane messages between islands, as plain values with a JSON form."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
@@ -36,7 +36,7 @@ class Announce:
 
 @dataclass(frozen=True, slots=True)
 class Confirm:
-    """The sender has merged, digest: of what came out; or it leaves this attempt (None, with a reason)."""
+    """Confirms a merge with the result's ``digest``, or aborts the attempt (None, with a reason)."""
 
     epoch: str
     slot: int
@@ -46,7 +46,7 @@ class Confirm:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """What became of the attempt of ``slot`` under ``epoch``?"""
+    """Requests the outcome of the attempt at ``slot`` under ``epoch``."""
 
     epoch: str
     slot: int

@@ -1,14 +1,14 @@
-"""The slot protocol of one island as a state machine without I/O: header, bulk, confirm, and what to do when it breaks.
+"""One island's slot protocol as a state machine without I/O: header, payload, confirmation and recovery.
 
-A transport feeds it events (an offer, a message, a new membership epoch, the bulk's end, the passing of time) and carries
-out the effects it returns. The same code runs over real sockets and in the in-memory harness.
+A transport feeds it events (offers, messages, epochs, transfer results, ticks) and executes the returned effects. The same
+code runs over real sockets and in the in-memory harness.
 
-An *attempt* is (slot, epoch). It commits on an island only when every member of the roll confirmed the same digest.
-An island that sent its confirmation cannot know whether others saw all of them, so from then on it may not simply give
-up: if a member of the attempt is lost, the lowest surviving member asks all others and decides (committed if anybody
-committed, otherwise nobody did, since those asked accept no late confirmation). Before its confirmation an island is free
-to leave; a void attempt is tried again under the next epoch. A slot fails when its bulk has broken ``MAX_TRIES`` times among
-the same members; changes of membership alone never fail it.
+An *attempt* is (slot, epoch). It commits on an island only when every participant has confirmed the same digest. After
+confirming, an island cannot abort on its own, because peers may have seen all confirmations. If a participant is lost, the
+lowest survivor queries the others and decides: committed if any of them committed, otherwise aborted, since queried
+members reject late confirmations. Before confirming, an island may leave freely. An aborted attempt is retried under the
+next epoch. A slot fails after ``MAX_TRIES`` failed transfers among the same members; membership changes alone never fail
+it.
 """
 
 from collections.abc import Mapping
@@ -26,7 +26,7 @@ from torchtitan_diloco.outer.quorum import Header, Member, select_participants, 
 from torchtitan_diloco.outer.state import OuterStep
 
 MAX_TRIES = 3
-REMEMBERED = 64  # slots whose outcome is kept for those who ask late
+REMEMBERED = 64  # slot outcomes kept for late queries
 
 
 class SlotProtocol:
@@ -36,10 +36,10 @@ class SlotProtocol:
         self.me = me
         self.merge = merge
         self.epoch: Epoch | None = None
-        self.replaced = ""  # the epoch in whose place another was asked for
+        self.replaced = ""  # the epoch for which a replacement was requested
         self.serial = 0
         self.offers: dict[int, Offer] = {}
-        self.floor = 0  # slots below it were settled here, or passed before this island came
+        self.floor = 0  # earlier slots are finalized or predate this island's join
         self.committed: dict[int, tuple[str, str]] = {}  # slot -> (epoch, digest)
         self.failed: set[int] = set()
         self.behind: set[int] = set()  # slots to be offered again, unless healing takes this island past them
@@ -57,23 +57,23 @@ class SlotProtocol:
         return self._announce(offer)
 
     def enter(self, epoch: Epoch) -> list[Effect]:
-        """The membership has changed."""
+        """Handle a membership change."""
         if self.epoch is not None and epoch.id == self.epoch.id:
             return []
         before, self.epoch = self.epoch, epoch
         effects: list[Effect] = []
         for offer in list(self.offers.values()):
             if before is None or epoch.members != before.members:
-                offer.broken.clear()  # it may have been for those who are gone
+                offer.broken.clear()  # departed members may have caused the failures
             if offer.phase in (Phase.HEADERS, Phase.BULK):
                 effects += self._restart(offer)
             elif offer.phase is Phase.RESOLVE or not all(m in epoch.members for m in offer.others(self.me)):
                 effects += self._resolve(offer)
-            # Else a newcomer: the members of a confirmed attempt still settle it among themselves.
+            # Else a newcomer: the members of a confirmed attempt still finalize it among themselves.
         return effects
 
     def receive(self, sender: Member, message: Message) -> list[Effect]:
-        """A message of another member; it may be late, early, repeated or about an attempt long gone."""
+        """Handle a peer's message, which may be late, early, duplicated or obsolete."""
         if isinstance(message, Announce):
             return self._on_announce(sender, message)
         if isinstance(message, Confirm):
@@ -83,9 +83,10 @@ class SlotProtocol:
         return self._on_answer(sender, message)
 
     def bulk_done(self, attempt: tuple[int, str], payloads: dict[int, torch.Tensor]) -> list[Effect]:
-        """What the other members have sent in the stage of the attempt's bulk is here, by island; so is its own part.
+        """Handle a completed transfer stage.
 
-        payloads: used up, but for its own.
+        Args:
+            payloads: Parts by island, including this island's own. All the others are consumed.
         """
         offer = self._open(attempt)
         if offer is None or offer.phase is not Phase.BULK:
@@ -96,7 +97,7 @@ class SlotProtocol:
         elif offer.stage == "slices":
             mine = offer.division.of(self.me.island)
             part, weights = self.merge.own(fragment, offer.slot, mine, self._contributions(offer, payloads))
-            offer.weights = tuple(weights)  # the headers', so known to those who own nothing as well
+            offer.weights = tuple(weights)  # from the headers, so members without slices know them too
             return [second_transfer(offer, part)]
         else:
             merged, weights = self.merge.decode(fragment, offer.division.join(payloads)), [*offer.weights]
@@ -121,7 +122,7 @@ class SlotProtocol:
         return [*told, *self._void(offer, reason)]
 
     def lost_touch(self, reason: str) -> list[Effect]:
-        """This island was frozen or cut off for so long that the others may have gone on without it.
+        """This island was frozen or cut off for so long that the others may have continued without it.
 
         Their confirmations from before may still come: what it has not confirmed is left, the rest is asked after."""
         effects: list[Effect] = []
@@ -134,7 +135,7 @@ class SlotProtocol:
         return effects
 
     def withdraw(self) -> list[Effect]:
-        """Give up the open slots because this island is about to leave; those it has confirmed must still be settled."""
+        """Abort open slots before leaving. Confirmed slots must still be finalized."""
         effects: list[Effect] = []
         for offer in list(self.offers.values()):
             if offer.phase in (Phase.CONFIRM, Phase.RESOLVE):
@@ -144,7 +145,7 @@ class SlotProtocol:
         return effects
 
     def skip_to(self, slot: int) -> list[Effect]:
-        """This island's state is that after all slots below ``slot``, by whatever way; it will not attempt them any more."""
+        """Skip all slots below ``slot``, which this island's state already includes."""
         effects: list[Effect] = []
         for offer in [o for o in self.offers.values() if o.slot < slot and o.phase is Phase.HEADERS]:
             effects += self._finish(Outcome(offer.slot, "behind", reason="this island's state is past it"))
@@ -153,10 +154,10 @@ class SlotProtocol:
         return effects
 
     def tick(self) -> list[Effect]:
-        """Time has passed: say again what may have been lost. Everything sent is safe to repeat."""
+        """Retransmit messages that may have been lost. All messages are idempotent."""
         effects: list[Effect] = []
         if any(offer.epoch is None and offer.waits for offer in self.offers.values()):
-            self.replaced = ""  # the epoch that was on its way has not come: ask for one, or ask again
+            self.replaced = ""  # the expected epoch has not arrived: request one
         for offer in list(self.offers.values()):
             if offer.epoch is None:
                 offer.waits += 1
@@ -186,7 +187,7 @@ class SlotProtocol:
         return offer, others
 
     def first_with(self, member: Member) -> int:
-        """The first slot that ``member`` may take part in: all below are settled, or confirmed and settled without it."""
+        """Return the first slot that ``member`` may join. Earlier ones are finalized or confirmed without it."""
         without = [
             offer.slot + 1
             for offer in self.offers.values()
@@ -201,7 +202,7 @@ class SlotProtocol:
         passed = self._passed_by(sender, message)
         if slot in self.committed or slot in self.failed:
             return [*passed, Send(sender, self._answer(slot, message.epoch))]
-        if slot < self.floor:  # settled here, and forgotten
+        if slot < self.floor:  # finalized here, and forgotten
             return [*passed, Send(sender, Answer(message.epoch, slot, "void"))]
         if key in self.void:
             return passed
@@ -210,7 +211,7 @@ class SlotProtocol:
         if offer is None or offer.epoch is None:
             return passed
         if message.epoch != offer.epoch.id and offer.phase in (Phase.BULK, Phase.CONFIRM):
-            # Whoever announces under a later epoch has left this attempt; without its confirmation it is void.
+            # A member that announces under a later epoch has left this attempt, which aborts unless it has confirmed.
             joined = self.headers.get((slot, offer.epoch.id), {}).get(sender)
             if joined is not None and message.serial > joined.serial and sender.island not in offer.confirms:
                 return [*passed, *self._restart(offer, asks=False)]  # the later epoch comes here as well
@@ -256,7 +257,7 @@ class SlotProtocol:
     def _on_answer(self, sender: Member, message: Answer) -> list[Effect]:
         offer = self.offers.get(message.slot)
         if offer is None or self.epoch is None or sender not in self.epoch.members:
-            return []  # what a member knew that is gone is gone with it
+            return []  # ignore answers from departed members
         if message.status == "behind":
             reason = f"committed without us by island {sender.island}"
             left = self._leave(offer, "island is behind") if offer.phase is Phase.BULK else []
@@ -271,7 +272,7 @@ class SlotProtocol:
         if offer.epoch is None or message.epoch != offer.epoch.id:
             return []
         if offer.phase is Phase.HEADERS and message.status in ("void", "committed"):
-            # Only ever asked of one that is past the slot; committed by a roll that left this island out.
+            # Only members past the slot get this query; it was committed by a participant set without this island.
             how = "past it and does not remember it" if message.status == "void" else "past it without us"
             return self._finish(Outcome(offer.slot, "behind", reason=f"island {sender.island} is {how}"))
         if offer.phase not in (Phase.CONFIRM, Phase.RESOLVE):
@@ -310,7 +311,9 @@ class SlotProtocol:
         return Announce(offer.epoch.id, offer.slot, offer.serial, self.floor, offer.header)
 
     def _announce(self, offer: Offer, asks: bool = True) -> list[Effect]:
-        """Begin an attempt under the present epoch; or under the next, if this is spent for the slot. asks: for that one."""
+        """Begin an attempt under the current epoch, or the next if the slot has used this one. ``asks`` requests that
+        epoch.
+        """
         offer.epoch = offer.roll = offer.division = None
         offer.phase = Phase.HEADERS
         offer.confirms, offer.answers = {}, set()
@@ -351,7 +354,7 @@ class SlotProtocol:
         ]
 
     def _settle(self, offer: Offer) -> list[Effect]:
-        """Commit when every member of the roll has confirmed. The lowest island's digest is the reference."""
+        """Commit when every participant has confirmed. The lowest island's digest is the reference."""
         assert offer.roll is not None
         if any(island not in offer.confirms for island in offer.roll.members):
             return []
@@ -388,7 +391,7 @@ class SlotProtocol:
         return [Finished(replace(outcome, present=present))]
 
     def _void(self, offer: Offer, reason: str) -> list[Effect]:
-        """The present attempt will never commit: try again under another epoch, or give the slot up."""
+        """Abort the current attempt, then retry under another epoch or fail the slot."""
         if offer.phase is not Phase.HEADERS and offer.attempt is not None:
             self._broke(offer.attempt)
         gone, lowest = self._end(offer), self._coordinates(offer)
@@ -397,12 +400,12 @@ class SlotProtocol:
         return [*gone, *self._announce(offer, asks=lowest)]
 
     def _broke(self, attempt: tuple[int, str]) -> None:
-        """The bulk of an open slot's attempt has: a try less, unless somebody of it is gone, for whom it may have."""
+        """Count a failed transfer against the retry limit, unless a departed member may have caused it."""
         if self.epoch is not None and all(m in self.epoch.members for m in self.headers.get(attempt, ())):
             self.offers[attempt[0]].broken.add(attempt[1])
 
     def _leave(self, offer: Offer, why: str) -> list[Effect]:
-        """Never to confirm the present attempt, and the others need not wait for it."""
+        """Leave the current attempt unconfirmed and notify peers, so that they do not wait."""
         if not (gone := self._end(offer)):
             return []
         assert offer.epoch is not None
@@ -414,14 +417,14 @@ class SlotProtocol:
         return [*self._end(offer), *self._announce(offer, asks)]
 
     def _end(self, offer: Offer) -> list[Effect]:
-        """Never to confirm the present attempt, if there is one."""
+        """Ensure that the current attempt, if any, is never confirmed."""
         if offer.attempt is None:
             return []
         self.void.add(offer.attempt)
         return [Abandon(offer.attempt)] if offer.phase is Phase.BULK else []
 
     def _renew(self) -> list[Effect]:
-        """Ask for an epoch in place of this one; once, and one member: a second would break what began under the first."""
+        """Request a new epoch, once and from one member only: a second renewal would abort attempts under the first."""
         assert self.epoch is not None
         if self.replaced == self.epoch.id:
             return []

@@ -1,4 +1,4 @@
-"""What an attempt's bulk sends to whom: whole payloads among few islands, slices to their owners and back among many."""
+"""Plan an attempt's transfers: whole payloads among few islands, slices to their owners and back among many."""
 
 from collections.abc import Sequence
 
@@ -10,7 +10,7 @@ from torchtitan_diloco.outer.merge.slices import FEW, Division, owners
 
 
 def first_transfer(offer: Offer, island: int, merge: Merge) -> Transfer:
-    """The bulk that an attempt begins with, once its roll is called. All members decide alike."""
+    """Plan the first transfer after participants are selected. All members compute the same plan."""
     assert offer.roll is not None
     members, contributors = offer.roll.members, offer.roll.contributors
     sizes = merge.sizes(offer.header.fragment) if len(members) > FEW else ()
@@ -19,14 +19,14 @@ def first_transfer(offer: Offer, island: int, merge: Merge) -> Transfer:
     if len(sizes) > 1:
         stage, offer.division = "slices", Division(owners(members, len(sizes)), sizes)
         size, sends = offer.division.nbytes(island), [offer.division.part(offer.payload, i) for i in members]
-    # A listener takes the result, and owns slices like the others, but has nothing to say.
+    # A non-contributing member receives the result and owns slices, but sends no delta.
     if island not in contributors:
         sends = [offer.payload[:0]] * len(members)
     return _bulk(offer, stage, sends, [size if i in contributors else 0 for i in members])
 
 
 def second_transfer(offer: Offer, part: torch.Tensor) -> Transfer:
-    """This island's merged slices for those of all the others."""
+    """Plan the all-gather of the merged slices."""
     assert offer.roll is not None and offer.division is not None
     coming = [offer.division.nbytes(i) for i in offer.roll.members]
     return _bulk(offer, "merged", [part] * len(coming), coming)
