@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# The Python environment of a cluster whose nodes have no internet: packages fetched elsewhere, installed there.
+# Build the Python environment for a cluster without internet access: download packages elsewhere, then install offline.
 #
 #     scripts/build_env.sh wheels FOLDER [PACKAGE...]   on a machine with internet and the cluster's processors
 #     scripts/build_env.sh install FOLDER VENV          on the cluster, which needs no network for it
 #     scripts/build_env.sh image FILE.sif [BASE]        or all in one Apptainer image, built with internet on such processors
 #
-# PYTHON names the interpreter (python3); for `wheels` it has to be of the same version as the cluster's. Wheels run on any Linux
-# with glibc 2.28 or newer. PACKAGEs are what else is needed, such as wandb. PyTorch is the one of PyPI, for CUDA; others have an
-# index of their own: PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/rocm7.1 (https://pytorch.org lists them).
-# BASE is an image to build upon, with Python 3.11 or newer, such as one of the centre's for its network (docs/offline.md).
+# PYTHON selects the interpreter (default: python3); for `wheels` its version must match the cluster's. Wheels need glibc 2.28
+# or newer. PACKAGEs are extra requirements, such as wandb. PyTorch comes from PyPI (CUDA); for other builds set, for example,
+# PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/rocm7.1 (see https://pytorch.org). BASE is a base image with Python
+# 3.11 or newer, such as the centre's image with its network libraries (docs/offline.md).
 set -euo pipefail
 
 usage() {
@@ -23,12 +23,12 @@ case "$1" in
     wheels)
         folder="$2"
         shift 2
-        # From a copy: a build leaves files behind that would be in the next one.
+        # Build from a copy, so that leftover files do not end up in the next build.
         source="$(mktemp -d)"
         trap 'rm -rf "$source"' EXIT
         cp -rL "$repo"/{pyproject.toml,README.md,LICENSE,torchtitan_diloco} "$source"
         "$python" -m pip wheel --no-deps --wheel-dir "$folder" "$source"
-        # Those of this machine's own glibc may be too new for the cluster's.
+        # Wheels for this machine's glibc may be too new for the cluster.
         arch="$(uname -m)" platforms=(--platform "manylinux2014_$(uname -m)")
         for minor in {17..28}; do platforms+=(--platform "manylinux_2_${minor}_$arch"); done
         "$python" -m pip download --only-binary :all: "${platforms[@]}" --dest "$folder" --find-links "$folder" \

@@ -1,17 +1,16 @@
 #!/usr/bin/env bash
-# Let the jobs of a cluster reach a hub through this login node, where nothing else of theirs gets out.
+# Let jobs without outbound network access reach a hub through this login node.
 #
 #     scripts/login_forward.sh [--port 29520] hub.example.org:443
 #
-# It is an HTTP proxy that opens tunnels to that one address and to no other. Islands then dial the hub as ever, with HTTPS_PROXY
-# set to what this prints: as `proxy` in the site's file, or by a line of `slurm.setup`. The hub's certificate and the islands'
-# tokens are checked from end to end, and nothing is read on the way. It keeps no state: ended at any time, and started again here
-# or on another login node, it costs the islands a new try.
+# Runs an HTTP proxy that tunnels only to the given address. Set HTTPS_PROXY to the printed value, with `proxy` in the site
+# profile or a line in `slurm.setup`. The hub's certificate and the islands' tokens are verified end to end; the proxy does
+# not inspect traffic. It is stateless: after a restart, here or on another login node, islands only need to retry.
 #
-# Leave it running in tmux. 100 GB cost it less than a minute of CPU time; where a site ends programs that have used too much
-# of that, it starts the proxy again. Ask the centre first: ports of login nodes can be reached from jobs on Leonardo, JUWELS and
-# JUPITER, but many centres do not want programs on login nodes that stay, and we know of no rule that allows this one. Without
-# anything that stays there, islands exchange through files: docs/spool.md.
+# Leave it running in tmux. Forwarding 100 GB takes under a minute of CPU time, and the script restarts the proxy if the
+# site's CPU limit kills it. Ask the centre first: jobs can reach login node ports on Leonardo, JUWELS and JUPITER, but many
+# centres object to long-running programs there, and we know of no rule that allows this one. To avoid such a program,
+# exchange through files: docs/spool.md.
 set -euo pipefail
 
 port=29520
@@ -100,7 +99,7 @@ while true; do
     child=$!
     code=0
     wait "$child" || code=$?
-    [ "$code" -ge 128 ] || exit "$code" # of itself it ends only where it cannot start
+    [ "$code" -ge 128 ] || exit "$code" # without a signal, it exits only if startup fails
     echo "ended by signal $((code - 128)), started again" >&2
     sleep 1
 done

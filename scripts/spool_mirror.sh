@@ -1,19 +1,18 @@
 #!/usr/bin/env bash
-# Mirror the spool of one site, both ways, from the machine of the hub: what islands say up, what the hub says down.
+# Mirror one site's spool from the hub's host: pull the islands' messages (up) and push the hub's (down).
 #
 #     scripts/spool_mirror.sh [options] HOST:/shared/fs/spool /srv/spool/mn5
 #
-#     --once            one round, then end: 0 if it went through, 1 if not
-#     --every SECONDS   from one round to the next (10)
-#     --retries N       tries of a transfer in one round (3)
-#     --wait SECONDS    before the first further try; it doubles with each (2)
-#     --bwlimit RATE    at most so much, as rsync takes it: 20m = 20 MiB/s (no limit)
+#     --once            run one round; exit with 0 on success, 1 on failure
+#     --every SECONDS   delay between rounds (10)
+#     --retries N       attempts per transfer in each round (3)
+#     --wait SECONDS    initial retry delay, doubled each time (2)
+#     --bwlimit RATE    bandwidth limit in rsync's format: 20m = 20 MiB/s (no limit)
 #     --rsh COMMAND     how rsync reaches HOST (ssh with a time-out); HOST may be left out for a folder of this machine
 #
-# A site that is out of reach for a day is nothing special: it is said once, and once when it is back. Of two mirrors of one
-# folder the second ends at once, with code 3. Files are never changed once they have their name, so those that are there
-# are not compared; parts go before the manifests that name them, files in the making (.*) do not go at all; what its writer
-# has deleted is deleted in the copy.
+# Long outages are tolerated, and logged once at their start and end. A second mirror of the same folder exits with code 3.
+# Published files are immutable, so existing files are not compared. Parts are copied before their manifests, temporary files
+# (.*) are skipped, and deletions are propagated.
 set -euo pipefail
 
 once=0 every=10 retries=3 wait=2 bwlimit="" rsh="ssh -o BatchMode=yes -o ConnectTimeout=20 -o ServerAliveInterval=15"
@@ -52,8 +51,8 @@ fi
 
 log() { printf '%s %s\n' "$(date -u +%Y-%m-%dT%H:%M:%SZ)" "$*" >&2; }
 
-# One transfer of what ends in $1, from $2 to $3. Big ones that are cut go on where they were. What vanishes meanwhile
-# (code 24) has been deleted by its writer.
+# Copy files with extension $1 from $2 to $3, resuming partial transfers. Exit code 24 means that the writer deleted a file
+# during the transfer.
 transfer() {
     local code=0
     rsync --recursive --times --ignore-existing --delete --partial-dir=.partial --timeout=120 --rsh="$rsh" \
@@ -62,7 +61,7 @@ transfer() {
     [ "$code" -eq 0 ] || [ "$code" -eq 24 ]
 }
 
-insist() {
+retry() {
     local pause="$wait" try
     for ((try = 1; ; try++)); do
         transfer "$@" && return 0
@@ -73,8 +72,8 @@ insist() {
 }
 
 round() {
-    insist bin "$remote/up" "$here/up" && insist json "$remote/up" "$here/up" &&
-        insist bin "$here/down" "$remote/down" && insist json "$here/down" "$remote/down"
+    retry bin "$remote/up" "$here/up" && retry json "$remote/up" "$here/up" &&
+        retry bin "$here/down" "$remote/down" && retry json "$here/down" "$remote/down"
 }
 
 away=0

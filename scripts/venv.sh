@@ -1,7 +1,7 @@
 # Sourced by the other scripts: a function that makes or reuses .venv in the working directory and installs the package.
 
-# install_package STAMP PACKAGE [STAMP_OF_MORE]: pip install -e PACKAGE, unless that was done for this pyproject.toml, or
-# an installation that holds more was. Stamps are files in .venv that hold the fingerprint of pyproject.toml.
+# install_package STAMP PACKAGE [SUPERSET_STAMP]: pip install -e PACKAGE, unless it or a superset is already installed for
+# this pyproject.toml. Stamps are files in .venv that contain the hash of pyproject.toml.
 install_package() {
     local python="${PYTHON:-python3}" fingerprint
     if [ ! -x .venv/bin/python ]; then

@@ -1,9 +1,9 @@
 #!/bin/bash
 # sbatch --job-name NAME --nodes 4 --gpus-per-node 4 --time 24:00:00 slurm/island.sbatch FILE.toml ISLAND_ID [--section.key value ...]
 #
-# One island as one Slurm job, for people who prefer sbatch to `torchtitan-diloco slurm submit`. Submitted several times with
-# `--dependency singleton` and a job name of the island's own, each job goes on where the last one has stopped. `slurm status`,
-# `drain` and `cancel` find it by the --job-name that `slurm submit --dry-run` prints.
+# Run one island as a Slurm job, without `torchtitan-diloco slurm submit`. To chain jobs, submit several with `--dependency
+# singleton` and a job name unique to the island; each resumes from the previous one. `slurm status`, `drain` and `cancel`
+# need the --job-name that `slurm submit --dry-run` prints.
 #SBATCH --job-name=diloco-island
 #SBATCH --ntasks-per-node=1
 #SBATCH --output=%x-%j.log
@@ -18,24 +18,24 @@ island=${2:?$usage}
 settings=("${@:3}")
 python=${PYTHON:-python}
 ranks=${RANKS_PER_NODE:-${SLURM_GPUS_ON_NODE:-1}} # on each node
-container=()   # what starts a command in a container, such as: apptainer exec --nv IMAGE
-srun=()        # more options of srun
-suffix=''      # what a node's name gets at its end to mean its address in the fast network
-caches=''      # a folder on each node for what is compiled; removed at the end
-tries=3        # jobs in a row that may leave no new checkpoint
+container=()   # container command prefix, such as: apptainer exec --nv IMAGE
+srun=()        # extra srun options
+suffix=''      # hostname suffix of the high-speed network
+caches=''      # node-local folder for compiled kernels; removed on exit
+tries=3        # maximum consecutive jobs without a new checkpoint
 requeue=''     # not empty: a job that has not finished requeues itself (needs sbatch --requeue)
-folder=''      # the island's, and that of its checkpoints; empty: FILE says it
+folder=''      # island and checkpoint folders; read from FILE if empty
 checkpoints=''
 
 # ---- From here on the same in every job, whoever wrote what is above. ------------------------------------------------
 
-# Commands answer through `| read`, which lastpipe lets set a variable of this shell. What runs while traps are set must have no
-# $(...): bash parses that anew each time, and a signal that comes meanwhile ends it with "unexpected EOF" (5.2).
+# Capture output with `| read`, which lastpipe runs in this shell. Do not use $(...) while traps are set: bash 5.2 reparses it
+# on each use and exits with "unexpected EOF" if a signal arrives meanwhile.
 shopt -s lastpipe
 
-say() { printf '%(%F %T)T island %s, job %s: %s\n' -1 "$island" "$SLURM_JOB_ID" "$*" >&2; }
+log() { printf '%(%F %T)T island %s, job %s: %s\n' -1 "$island" "$SLURM_JOB_ID" "$*" >&2; }
 
-# Sets jobs: those of this island that wait for this one.
+# Set `jobs` to the island's pending jobs that depend on this one.
 successors() {
     local number why
     jobs=()
@@ -44,55 +44,55 @@ successors() {
     done
 }
 
-# again [FIELD=VALUE ...]: this job goes back to the queue, as it is but for that, and those after it wait for it. Returns where
-# Slurm does not do it.
+# again [FIELD=VALUE ...]: requeue this job with the given updates, ahead of its successors. Returns only if Slurm does not
+# requeue it.
 again() {
     ended=''
-    scontrol update JobId="$SLURM_JOB_ID" Requeue=1 # --no-requeue is said to Slurm, not to this script
-    # Slurm ends this script before it starts it again; that may have begun before scontrol returns.
+    scontrol update JobId="$SLURM_JOB_ID" Requeue=1 # --no-requeue is only meant to prevent automatic requeues
+    # Slurm terminates this script before restarting it, possibly before scontrol returns.
     scontrol requeue "$SLURM_JOB_ID" && for _ in {1..60}; do [ -n "$ended" ] || { sleep 1; } 2>/dev/null; done
-    [ -n "$ended" ] || { say "it cannot requeue itself here"; return; }
-    say "back in the queue${*:+, with $*}"
-    [ $# = 0 ] || scontrol update JobId="$SLURM_JOB_ID" "$@" # which no job takes that runs, but one that is ending does
+    [ -n "$ended" ] || { log "the job cannot requeue itself here"; return; }
+    log "back in the queue${*:+, with $*}"
+    [ $# = 0 ] || scontrol update JobId="$SLURM_JOB_ID" "$@" # accepted for a completing job, not a running one
     exit "$code"
 }
 
-# out_of_reach WHAT: a file system may have a bad moment, which is not to cost this job, and the next one, and so on.
+# out_of_reach MESSAGE: requeue with backoff, so that a transient file system failure does not consume the whole chain.
 out_of_reach() {
     local starts=${SLURM_RESTART_COUNT:-0}
-    say "error: $1: is its file system there, and has it room?"
+    log "error: $1: check that the file system is mounted and has free space"
     [ -n "$warned" ] || ((starts >= 100)) || again "StartTime=now+$((10 << (starts < 5 ? starts : 5)))minutes"
     exit "$code"
 }
 
 cancel_successors() {
     successors
-    [ ${#jobs[@]} = 0 ] || { scancel "${jobs[@]}" && say "cancelled what was queued after it: ${jobs[*]}"; }
+    [ ${#jobs[@]} = 0 ] || { scancel "${jobs[@]}" && log "cancelled the pending jobs: ${jobs[*]}"; }
 }
 
-# give_up EXIT_CODE REASON: no later job is to try the same again.
+# give_up EXIT_CODE REASON: write the stop file and cancel the chain.
 give_up() {
     printf '%s\n' "$2" >>"$stop"
     rm -f "$starts"
-    say "given up: $2"
-    say "once that is put right, submit it again with \`torchtitan-diloco slurm submit\`, or remove $stop first"
+    log "given up: $2"
+    log "fix the cause and resubmit with \`torchtitan-diloco slurm submit\`, or remove $stop first"
     cancel_successors
     exit "$1"
 }
 
-# Nothing is to be trained as long as there is that file.
-heed_stop() {
+# Exit without training if the stop file exists.
+check_stop() {
     local why
     [ -e "$stop" ] || return 0
     read -r -d '' why <"$stop"
-    say "not started, as long as there is $stop: $why"
+    log "not started because of the stop file $stop: $why"
     cancel_successors
     exit 75
 }
 
-# Sets saved: the step of the newest checkpoint that was written to its end; fruitless: how many jobs in a row have begun there;
-# and idle: for how many seconds this job has waited for others since.
-look_back() {
+# Set `saved` (step of the latest complete checkpoint), `fruitless` (consecutive jobs that began at that step) and `idle`
+# (seconds that this job has since waited for other islands).
+read_progress() {
     local path step job seconds
     saved=0 fruitless=0 idle=0
     for path in "$checkpoints"/step-*/complete.json; do
@@ -112,61 +112,60 @@ look_back() {
     done <"$starts"
 }
 
-# said NAME FILE: sets word, to one of a JSON file with one on each line.
-said() {
+# json_field NAME FILE: set `word` to a string field of a JSON file with one field per line.
+json_field() {
     word=''
     sed -n "s/^ *\"$1\": \"\(.*\)\",\{0,1\}\$/\1/p" "$2" 2>/dev/null | read -r word
-    printf -v word %b "${word//\\\"/\"}" # as JSON has escaped it
+    printf -v word %b "${word//\\\"/\"}" # undo JSON escapes
 }
 
-# Sets word: the start that holds the island although Slurm has ended its job, as what runs on a node that Slurm has lost lives on.
+# Set `word` to the incarnation that holds the lease although its job has ended. Processes survive on nodes that Slurm loses.
 outlived() {
     local job answer
-    said job "$folder/lease.json"
+    json_field job "$folder/lease.json"
     job=$word word=''
     [[ $job == *" of $SLURM_CLUSTER_NAME" ]] || return
     squeue -h -t RUNNING,SUSPENDED -j "${job%% *}" -o %A 2>&1 | read -r -d '' answer
     case $answer in
-        # This very job was started again; or Slurm forgets those that have ended.
-        '' | "$SLURM_JOB_ID" | *'Invalid job id'*) said incarnation "$folder/lease.json" ;;
+        # The job is not running, is this job after a requeue, or has been purged from Slurm's records.
+        '' | "$SLURM_JOB_ID" | *'Invalid job id'*) json_field incarnation "$folder/lease.json" ;;
     esac
 }
 
-# Sets found: the IPv4 address of a node, by the name that leads to the fast network. A loopback address would make each node a
-# world of its own.
+# Set `found` to a node's IPv4 address on the high-speed network. Avoid loopback addresses, which other nodes cannot reach.
 address() {
     found=''
     getent ahostsv4 "$1$suffix" | read -r found _
-    [ -n "$found" ] || { say "error: the node $1$suffix has no address here"; return 2; }
+    [ -n "$found" ] || { log "error: the node $1$suffix has no address here"; return 2; }
     [[ $found != 127.0.* ]] || hostname -I | read -r found _
 }
 
-# tend PID TELL: wait for a process. Once this one is warned, TELL it, again and again: what is still starting does not listen yet.
-# Nothing is done in the traps themselves: bash may lose a signal that comes while another's trap runs a command.
+# tend PID NOTIFY: wait for a process. After a warning, call NOTIFY repeatedly, because a starting process has no handler yet.
+# Traps only set flags: bash may lose a signal that arrives while another trap runs a command.
 tend() {
     while kill -0 "$1" 2>/dev/null; do
         if [ -n "$warned" ]; then
             "$2" "$1"
-            { sleep 1; } 2>/dev/null # which Slurm may signal as well, and bash would tell of it
+            { sleep 1; } 2>/dev/null # hide bash's message if Slurm signals sleep too
         else
             wait "$1"
         fi
     done
     wait "$1"
 }
-tell_srun() { kill -USR1 "$1" 2>/dev/null; } # which tells all its tasks; TERM it would make a KILL
-# Images may lack pkill, and kernels that list of children.
-tell_ranks() {
+signal_srun() { kill -USR1 "$1" 2>/dev/null; } # srun forwards USR1 to its tasks, but turns TERM into KILL
+# Try both ways: an image may lack pkill, and a kernel may lack the children file.
+signal_ranks() {
     local children
     pkill -USR1 -P "$1" || { read -r -a children <"/proc/$1/task/$1/children"; kill -USR1 "${children[@]}"; }
 } 2>/dev/null
 
-# On each node, inside of the container: torchrun and its ranks, which start deaf to warnings, until the trainer listens.
+# Run torchrun on a node, inside the container. Ranks ignore warnings until the trainer installs its handlers.
 node() {
     local code
     trap 'warned=1' USR1 TERM
     address "$SLURMD_NODENAME" || exit 2
-    # 75: this node is broken. Whatever else is wrong is in the log now, and the trainer's to judge.
+    # Exit code 75 means a faulty node. Other problems are logged and left to the trainer.
     "$python" -m torchtitan_diloco preflight "$2" --island "$4" --leave-out "$bad" "${@:5}"
     [ $? != 75 ] || exit 1
     [ -z "$caches" ] || mkdir -p "$caches"
@@ -177,13 +176,13 @@ node() {
             --rdzv-conf "is_host=$((SLURM_NODEID == 0)),read_timeout=600" --signals-to-handle SIGINT \
             -m torchtitan_diloco.train "$@"
     ) &
-    tend $! tell_ranks
+    tend $! signal_ranks
     code=$?
     [ -z "$caches" ] || rm -rf "$caches"
     exit "$code"
 }
 
-functions=$(declare -f say address tend tell_ranks node)
+functions=$(declare -f log address tend signal_ranks node)
 
 code=1 warned='' ended='' drained=''
 trap 'warned=1' USR1            # from Slurm, before the limit
@@ -204,29 +203,29 @@ if [ -z "$folder" ]; then
             ;;
     esac
 fi
-stop=$folder/stop     # while it is there, no job of this island starts
+stop=$folder/stop     # blocks all jobs of this island while it exists
 starts=$folder/starts # a line for each job: the step it began at
-bad=$(dirname "$(dirname "$folder")")/bad-nodes # a file for each node that jobs have found broken
+bad=$(dirname "$(dirname "$folder")")/bad-nodes # one file per faulty node
 { mkdir -p "$folder" && touch "$starts"; } || out_of_reach "cannot write to $folder"
 
-heed_stop
-look_back
-barren="jobs in a row have left no new checkpoint after step" short='; their logs end with why, and were they long enough?'
-[ "$fruitless" -lt "$tries" ] || give_up 1 "$tries $barren $saved$short"
+check_stop
+read_progress
+no_progress="jobs in a row have left no new checkpoint after step" short='; check their logs and their walltime'
+[ "$fruitless" -lt "$tries" ] || give_up 1 "$tries $no_progress $saved$short"
 before=$fruitless began=$saved
 echo "$saved $SLURM_JOB_ID" >>"$starts"
-look_back
-[ "$fruitless" -gt "$before" ] || out_of_reach "cannot write to $starts" # a full disk may lose it without a word
+read_progress
+[ "$fruitless" -gt "$before" ] || out_of_reach "cannot write to $starts" # a full disk may drop the write silently
 
 # The first node is this one. Read to the end: a pipe that is cut short would kill scontrol.
 scontrol show hostnames "$SLURM_JOB_NODELIST" | read -r -d '' hosts
-[ -n "$hosts" ] || { say "error: scontrol names no node for SLURM_JOB_NODELIST=$SLURM_JOB_NODELIST"; exit 2; }
+[ -n "$hosts" ] || { log "error: scontrol names no node for SLURM_JOB_NODELIST=$SLURM_JOB_NODELIST"; exit 2; }
 address "${hosts%%$'\n'*}" || exit 2
 first=$found
 port=$((10000 + SLURM_JOB_ID % 10000))
 while (: >"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do port=$((port + 1)); done # taken, by another job on this node
 
-# Before Slurm 23.02 it is not said. Without it, the trainer goes by the warning alone.
+# Slurm before 23.02 does not set the end time. Without it, the trainer relies on the warning signal alone.
 if [ -z "${SLURM_JOB_END_TIME:-}" ]; then
     SLURM_TIME_FORMAT=standard squeue -h -j "$SLURM_JOB_ID" -o %e 2>/dev/null | read -r end
     if [[ $end == 2* ]]; then
@@ -234,54 +233,54 @@ if [ -z "${SLURM_JOB_END_TIME:-}" ]; then
         export SLURM_JOB_END_TIME
     fi
 fi
-# srun does not take over --cpus-per-task in some versions of Slurm, and in others only this way.
+# Depending on the Slurm version, srun needs --cpus-per-task as an option or as a variable.
 [ -z "${SLURM_CPUS_PER_TASK:-}" ] || { export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK; srun+=("--cpus-per-task=$SLURM_CPUS_PER_TASK"); }
 printf -v TORCHTITAN_DILOCO_INCARNATION '%s-%(%s)T' "$SLURM_JOB_ID" -1
 outlived
 TORCHTITAN_DILOCO_OVER=$word
 export TORCHTITAN_DILOCO_INCARNATION TORCHTITAN_DILOCO_OVER island python ranks suffix caches first port warned bad
 
-heed_stop # `slurm drain` leaves it before it sends a signal, which is lost while Slurm still prepares the job
+check_stop # `slurm drain` writes the stop file first, because signals are lost while Slurm prepares a job
 if [ -n "$warned" ]; then
-    say "told to leave before it had started anything"
+    log "received a stop signal before launch"
 else
     # The number of tasks is that of the submission, even where the job has got other nodes since (scontrol update).
     srun --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 --kill-on-bad-exit=1 --wait=0 "${srun[@]}" "${container[@]}" \
         bash -O lastpipe -c "$functions; node \"\$@\"" node "${trainer[@]}" &
-    tend $! tell_srun
+    tend $! signal_srun
 fi
 [ -z "$drained" ] || [ -e "$stop" ] || echo "drained by its user" >"$stop"
 
 state='' how='' why='' waited='' broken=''
-said incarnation "$folder/state.json"
-[ "$word" != "$TORCHTITAN_DILOCO_INCARNATION" ] || { said state "$folder/state.json" && state=$word; }
+json_field incarnation "$folder/state.json"
+[ "$word" != "$TORCHTITAN_DILOCO_INCARNATION" ] || { json_field state "$folder/state.json" && state=$word; }
 case $state in
     done)
-        say "the island has finished"
+        log "the island has finished"
         cancel_successors
         exit 0
         ;;
     fatal)
-        said reason "$folder/state.json" && why=$word
-        said phase "$folder/state.json"
-        [ "$word" = access ] || give_up 2 "$why" # a file or a host that was not there may be there next time
+        json_field reason "$folder/state.json" && why=$word
+        json_field phase "$folder/state.json"
+        [ "$word" = access ] || give_up 2 "$why" # a missing file or host may be available next time
         code=2 how=": $why"
         ;;
     resume)
         code=75
-        said phase "$folder/state.json"
-        # Nothing is wrong with a job that others have let wait. It counts as ten minutes at least, or there would be many.
-        look_back
+        json_field phase "$folder/state.json"
+        # Waiting for other islands is not a failure. Count at least ten minutes per wait to limit the number of requeues.
+        read_progress
         if [ "$word" = "membership wait" ] && [ "$saved" = "$began" ]; then
             waited=1
             echo "waited $SLURM_JOB_ID $((SECONDS > 600 ? SECONDS : 600))" >>"$starts"
         fi
         ;;
     *)
-        said incarnation "$folder/lease.json"
+        json_field incarnation "$folder/lease.json"
         if [ "$folder/lease.json" -nt "$starts" ] && [ "$word" != "$TORCHTITAN_DILOCO_INCARNATION" ]; then
-            say "refused: another job trains this island"
-            echo "waited $SLURM_JOB_ID" >>"$starts" # that one's chain is not to be given up for it
+            log "refused: another job trains this island"
+            echo "waited $SLURM_JOB_ID" >>"$starts" # do not count this against the other job's chain
             exit 2
         fi
         code=1 how=' without having saved anything newer'
@@ -290,36 +289,36 @@ case $state in
         fi
         ;;
 esac
-look_back
-say "ended at step $saved$how"
+read_progress
+log "ended at step $saved$how"
 if [ -n "$drained" ] || [ -e "$stop" ]; then
     cancel_successors
     exit "$code"
 fi
-[ "$fruitless" -lt "$tries" ] || give_up "$code" "$tries $barren $saved${why:+: }${why:-$short}"
+[ "$fruitless" -lt "$tries" ] || give_up "$code" "$tries $no_progress $saved${why:+: }${why:-$short}"
 printf -v now '%(%s)T' -1
 end=${SLURM_JOB_END_TIME:-$((now + 86400))}
 [ -z "$ended" ] || ((now > end - 60)) || exit "$code" # cancelled, or preempted
 
 if [ -n "$waited" ]; then
-    # A job that has only waited is not used up before it has done so for as long as it was to train.
+    # Requeue a job that only waited, until its waits add up to its walltime.
     if [ -z "$warned" ] && ((idle < end - now + SECONDS)); then
         if ((SECONDS < 600)); then again StartTime=now+10minutes; else again; fi
     else
-        say "it has waited for others for as long as it was to train"
+        log "waited for other islands for a full walltime"
     fi
     exit "$code"
 fi
 change=() what='' minutes=$((10 * fruitless))
-[ -n "$why" ] || minutes=$((minutes - 10)) # a crash may have been the node's fault: once more at once
+[ -n "$why" ] || minutes=$((minutes - 10)) # the node may have caused a crash: retry once without delay
 if [ -n "$broken" ]; then
     change=("ExcNodeList=$broken") what="leaves out $broken"
-elif [ "$code" != 75 ] && ((minutes > 0)); then # whatever has failed, it may work then
+elif [ "$code" != 75 ] && ((minutes > 0)); then # the failure may be transient
     change=("StartTime=now+${minutes}minutes") what="begins in $minutes minutes"
 fi
 [ -z "$requeue" ] || again "${change[@]}"
 [ -z "$what" ] || successors
 for job in ${what:+"${jobs[@]}"}; do
-    scontrol update JobId="$job" "${change[@]}" && say "job $job $what"
+    scontrol update JobId="$job" "${change[@]}" && log "job $job $what"
 done
 exit "$code"

@@ -1,4 +1,4 @@
-"""What a user does on a login node: submit an island of a small run and watch it."""
+"""Helpers that submit and monitor a small run, as a user on a login node would."""
 
 import re
 import subprocess

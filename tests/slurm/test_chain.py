@@ -60,7 +60,7 @@ def chain(login: LoginNode) -> Chain:
     return Chain(run, jobs, ends, second, refused, saved, environment)
 
 
-def test_every_job_goes_on_where_the_one_before_has_saved(chain: Chain) -> None:
+def test_every_job_resumes_where_the_one_before_has_saved(chain: Chain) -> None:
     begun = [chain.run.steps(job)[0] for job in chain.jobs[:4]]
     assert begun == [1, *(step + 1 for step in chain.saved[:3])]
     for job in chain.jobs[:4]:

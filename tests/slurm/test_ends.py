@@ -1,4 +1,4 @@
-"""Jobs that cannot work end their chain with the reason, and one that may requeues itself."""
+"""Fatal errors end a job chain with a reason; recoverable jobs requeue themselves."""
 
 from pathlib import Path
 
@@ -39,9 +39,7 @@ def test_jobs_that_leave_no_checkpoint_are_not_repeated_for_ever(login: LoginNod
     assert [run.end_of(job) for job in jobs[:2]] == [("FAILED", "1:0")] * 2
     assert [run.end_of(job)[0] for job in jobs[2:]] == ["CANCELLED", "CANCELLED"]
     reason = (run.island(0) / "stop").read_text()
-    assert reason.startswith(
-        "2 jobs in a row have left no new checkpoint after step 0; their logs end with why"
-    )
+    assert reason.startswith("2 jobs in a row have left no new checkpoint after step 0; check their logs")
     assert "/nowhere/python: No such file or directory" in run.log(jobs[0])
 
 
@@ -66,7 +64,7 @@ def test_a_chain_is_not_used_up_while_its_folder_or_the_others_are_away(login: L
     login.slurm("cancel", "--run", "away")
 
 
-def test_a_job_that_requeues_itself_or_is_requeued_goes_on(login: LoginNode) -> None:
+def test_a_job_that_requeues_itself_or_is_requeued_resumes(login: LoginNode) -> None:
     (job,) = login.submit("requeue", "--slurm.requeue", "--training.steps", "30")
     run, cluster = login.run("requeue"), login.cluster
     commands = (("scancel", "--batch", "--signal=USR1"), ("scontrol", "requeue"))

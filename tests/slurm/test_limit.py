@@ -1,4 +1,4 @@
-"""The time limit itself: left before by the island's own clock, after Slurm's warning, or not at all."""
+"""Walltime handling: draining on the island's own clock, on Slurm's warning, or not at all."""
 
 import sys
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""What is rendered for the known sites is accepted by a real sbatch."""
+"""A real sbatch accepts the scripts rendered for the bundled sites."""
 
 import subprocess
 from collections.abc import Iterator

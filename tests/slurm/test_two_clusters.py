@@ -1,4 +1,4 @@
-"""Two clusters with a Slurm each, joined by a slow network, train one model: either restarts while the other goes on."""
+"""Two Slurm clusters train one model over a slow network; either can restart while the other continues."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

@@ -1,4 +1,4 @@
-"""`torchtitan-diloco amend`: change settings of a run that goes on, on all of its islands at once."""
+"""`torchtitan-diloco amend`: change settings of a live run on all islands."""
 
 import time
 import uuid
@@ -29,11 +29,11 @@ LOOK_S = 0.5
 
 @dataclass(kw_only=True, slots=True)
 class AmendOptions:
-    """Change settings of a run while it goes on: on all islands from the same slot on, wherever they are.
+    """Change settings of a live run. All islands apply the change at the same slot.
 
-    Type it once, on a cluster where an island of the run trains (or has trained, and will go on), with the settings as
-    --section.key value. It says from which slot on they hold, as soon as the islands have agreed; Ctrl-C ends the waiting,
-    not the change. Files of the run need not be edited, and may be.
+    Run this once, with --section.key value, on a cluster where an island is training or will resume. It prints the slot
+    once the islands have agreed. Ctrl-C stops waiting but does not cancel the change. Editing the run's TOML files is
+    optional.
     """
 
     run: Annotated[Path, tyro.conf.Positional]
@@ -43,48 +43,48 @@ class AmendOptions:
     """Wait until the islands have agreed."""
 
     weights: str | None = None
-    """New weights of the [[data.sources]], one for each in their order, such as 3,1; 0 leaves one out."""
+    """New weights of the [[data.sources]], in order, such as 3,1. A weight of 0 disables a source."""
 
 
 def main(argv: Sequence[str]) -> int:
-    """The sub-command; returns the exit code. Raises UserError."""
+    """Run the command and return the exit code. Raises UserError."""
     own, overrides = split_overrides(argv)
     options = tyro.cli(AmendOptions, args=own, prog="torchtitan-diloco amend")
     folder, changes = read(options.run, overrides, options.weights)
     islands = [path for path in sorted(folder.glob("island-*")) if read_state(path) is not None]
     if not islands:
         raise UserError(
-            f"{folder} holds no island of a run; type this where one trains, with the run's folder or TOML file"
+            f"{folder} holds no island of a run; run amend where an island trains, with the run's folder or TOML file"
         )
     if all(_state(island) == "done" for island in islands):
         raise UserError(f"{folder}: the run is done, so there is nothing left to change")
     tails = [EventTail(island / "events.jsonl") for island in islands]
     for tail in tails:
         list(tail.read())
-    name = f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}"  # of two that come together the later one holds
+    name = f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}"  # the later of two concurrent requests wins
     try:
-        for island in islands:  # whichever of them lives passes it on
+        for island in islands:  # any live island forwards the request
             ask(island, name, changes)
     except OSError as error:
         raise unwritable(folder, error) from None
-    print(f"asked for: {', '.join(f'{key} = {value}' for key, value in changes.items())}", flush=True)
+    print(f"requested: {', '.join(f'{key} = {value}' for key, value in changes.items())}", flush=True)
     return await_agreement(name, islands, tails) if options.wait else 0
 
 
 def read(run: Path, overrides: Sequence[str], weights: str | None) -> tuple[Path, dict[str, Any]]:
-    """The run's folder, and what is to change in it. Raises UserError naming what cannot be changed, and what can."""
+    """Return the run folder and the requested changes. Raise UserError for a setting that cannot be amended."""
     file = run / CONFIG if run.is_dir() else run
     if run.is_dir() and not file.exists():
         raise UserError(f"{run} has no {CONFIG}, which only `run` writes; give the run's TOML file instead")
     resolved = load_config(file, overrides)
     config = resolved.config
     given = [key for key, origin in resolved.origins.items() if origin == COMMAND_LINE]
-    changes = {key: get(config, key) for key in given if not key.startswith("job.")}  # those say which run
+    changes = {key: get(config, key) for key in given if not key.startswith("job.")}  # job.* selects the run
     if weights is not None:
         changes[WEIGHTS] = read_weights(weights, len(config.data.sources))
     can = f"{', '.join(key for key in AMENDABLE if key != WEIGHTS)} can, and --weights of the data"
     if not changes:
-        raise UserError(f"amend: say what is to change, as --section.key value; {can}")
+        raise UserError(f"amend: specify the changes as --section.key value; {can}")
     require_amendable(config, changes, can)
     if MOMENTUM in changes:
         before = load_config(file).config.semi_sync.outer.momentum
@@ -100,18 +100,18 @@ def read(run: Path, overrides: Sequence[str], weights: str | None) -> tuple[Path
 
 
 def require_amendable(config: RunConfig, changes: dict[str, Any], can: str) -> None:
-    """Raises UserError."""
+    """Raise UserError if a setting cannot be amended with this run's method."""
     method = config.semi_sync.method
     for key in changes:
         if key not in AMENDABLE:
-            raise UserError(f"{key} cannot be changed while a run goes on; {can}")
+            raise UserError(f"{key} cannot be changed in a live run; {can}")
         if not method_traits(method).has_slots or (
             method_traits(method).plain_average and key.startswith("semi_sync.outer.")
         ):
             why = (
                 "has no outer optimizer"
                 if method_traits(method).plain_average
-                else "has no slots from which it could hold"
+                else "has no slots at which to apply it"
             )
             raise UserError(f'{key} cannot be changed in this run: semi_sync.method = "{method}" {why}')
 
@@ -131,22 +131,22 @@ def read_weights(text: str, sources: int) -> list[float]:
 
 
 def await_agreement(name: str, islands: Sequence[Path], tails: Sequence[EventTail]) -> int:
-    """Until an island here says that the run has agreed."""
+    """Wait until a local island reports the outcome or none is running, and return the exit code."""
     while True:
         at_work = any(_state(island) == "running" for island in islands)
         for event in (event for tail in tails for event in tail.read()):
             if event["event"] == "amend" and event.get("id") == name:
-                print(f"all islands have agreed: it holds from slot {event['slot']} on")
+                print(f"all islands have agreed: the change applies from slot {event['slot']} on")
                 return 0
             if event["event"] == "error" and event.get("kind") == "amend" and event.get("id") == name:
                 raise UserError(str(event.get("message")))
         if not at_work:
             if all(_state(island) == "done" for island in islands):
                 with suppress(OSError):
-                    take_back(islands[0].parent, name)  # it would hold if the run went on with more steps
+                    take_back(islands[0].parent, name)  # or it would apply if the run were extended
                 print("the run has ended before its islands could agree: nothing was changed")
                 return 1
-            print("no island of the run is at work here; they will agree on it once one goes on")
+            print("no island of the run is running here; the change stays pending until one resumes")
             return 0
         time.sleep(LOOK_S)
 

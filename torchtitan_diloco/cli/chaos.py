@@ -1,4 +1,4 @@
-"""`torchtitan-diloco chaos`: a local run with faults by plan, and what they have cost."""
+"""`torchtitan-diloco chaos`: inject planned faults into a local run and report goodput."""
 
 import json
 from collections.abc import Sequence
@@ -25,41 +25,41 @@ from torchtitan_diloco.observe.goodput import Goodput, measure
 from torchtitan_diloco.observe.reading import EventTail
 
 WITHOUT_END = 1_000_000
-"""Restarts without progress: here islands die because they are killed."""
+"""Effectively unlimited restarts, because islands are killed on purpose."""
 
 
 @dataclass(kw_only=True, slots=True)
 class ChaosOptions:
-    """Train on this machine as `run` does, have faults befall the islands, and say what that has cost.
+    """Train on this machine as `run` does, inject faults, and report their cost.
 
-    PLAN is a TOML file: duration_s, seed, and [[faults]] (at_s, kind, island, lasts_s) or [random] (count, kinds, lasts_s).
-    An earlier run of this name is moved aside. Exit code 0: digests, ledger and losses are sound, 1: they are not, or an
-    island could not go on, 2: wrong usage.
+    PLAN is a TOML file: duration_s, seed, and [[faults]] (at_s, kind, island, lasts_s) or [random] (count, kinds,
+    lasts_s). An earlier run of this name is moved aside. Exit code 0: digests, ledger and losses pass their checks, 1: a
+    check failed or an island could not continue, 2: usage error.
     """
 
     file: Annotated[Path, tyro.conf.Positional]
     """The run's TOML file."""
 
     plan: Path
-    """What is to happen, and when."""
+    """TOML file with the fault schedule."""
 
     islands: int | None = None
-    """As of `run`."""
+    """Number of islands, as for `run`."""
 
     ranks: str | None = None
-    """As of `run`."""
+    """Processes per island, as for `run`."""
 
     seed: int | None = None
-    """Of the faults that are drawn, in place of the plan's."""
+    """Seed for random faults; overrides the plan's seed."""
 
 
 def main(argv: Sequence[str]) -> int:
-    """The sub-command; returns the exit code. Raises UserError for wrong usage or configuration."""
+    """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
     if argv[:1] == ["wire"]:
         return proxy.main(argv[1:])
     own, overrides = split_overrides(argv)
     options = tyro.cli(ChaosOptions, args=own, prog="torchtitan-diloco chaos")
-    # Every step leaves its event, or they could not be counted.
+    # Log every step so that steps can be counted.
     forced = [
         *("--metrics.log_freq", "1"),
         *("--debug.inject_faults", "true"),
@@ -76,12 +76,14 @@ def main(argv: Sequence[str]) -> int:
     )
     config = request.config
     if config.semi_sync.traits.standalone:
-        raise UserError('semi_sync.method = "none": islands that do not meet cannot harm one another')
+        raise UserError(
+            'semi_sync.method = "none": chaos needs islands that synchronize; choose another method'
+        )
     plan = load_plan(options.plan, request.ranks, seed=options.seed)
     if plan.needs_hub and not config.transport.traits.hub_http:
         raise UserError(
             f'--plan {options.plan}: cut and slow need transport.kind = "hub" (it is "{config.transport.kind}"): islands '
-            "that dial one another have no wire that could be cut here"
+            "of this transport have no HTTP connection to a hub to disrupt"
         )
     folder = run_folder(config.job.dump_folder, config.job.name)
     edges = Dependencies(stop=stop_requests())
@@ -109,7 +111,7 @@ def _report(
 
 
 def _print(console: Console, found: Goodput, chaos: FaultInjector, plan: Plan) -> None:
-    table = Table("fault", "times", "islands stood still", "longest pause of the others", box=None)
+    table = Table("fault", "times", "island downtime", "longest pause of the others", box=None)
     for kind, times in sorted(found.faults.items()):
         down, gap = found.downtime_s.get(kind), found.gap_s.get(kind)
         table.add_row(
@@ -118,18 +120,18 @@ def _print(console: Console, found: Goodput, chaos: FaultInjector, plan: Plan) -
     console.print(table)
     console.print(
         f"seed {plan.seed} | {found.wall_s:.0f} s | goodput {found.goodput:.1%}: {found.committed:,} tokens in committed "
-        f"slots of {found.possible:,} without faults; {found.expected:.1%} is what the faults left by themselves (inner "
-        f"steps that they undid: {found.undone_s:.1f} island-seconds) | waited for exchanges: {found.stall_s:.1f} s"
+        f"slots of {found.possible:,} without faults; {found.expected:.1%} expected from the faults alone (inner "
+        f"steps lost to faults: {found.undone_s:.1f} island-seconds) | waited for exchanges: {found.stall_s:.1f} s"
     )
     if found.wall_s < plan.duration_s:
         console.print(
             f"the run was over {plan.duration_s - found.wall_s:.0f} s before the plan's end: raise training.steps"
         )
     if chaos.left_over:
-        console.print(f"{chaos.left_over} faults found no moment: their islands were not back from others")
+        console.print(f"{chaos.left_over} faults were not injected: their islands were still recovering")
     for problem in found.problems:
         console.print(f"PROBLEM: {problem}")
     if not found.problems:
         console.print(
-            "one digest for every version, a ledger without gaps or repetitions, all losses are numbers"
+            "one digest for every version, a ledger without gaps or repetitions, all losses are finite"
         )

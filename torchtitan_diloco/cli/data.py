@@ -35,13 +35,13 @@ class Prepare:
     tokenizer: str
     """Folder of a Hugging Face tokenizer; or bundled:bpe2048."""
     seq_len: int
-    """Tokens a sequence (training.seq_len)."""
+    """Tokens per sequence (training.seq_len)."""
     output: Path
-    """Folder to make."""
+    """Corpus folder to create."""
     text_key: str = "text"
-    """Key of the text in JSONL files, column of it in tables."""
+    """JSONL key or table column that contains the text."""
     jobs: int | None = None
-    """Processes that tokenise; by default one per core. After a kill, input above 16 MiB goes on where it was."""
+    """Tokenizer processes (default: one per core). Input above 16 MiB resumes after an interruption."""
 
     def run(self) -> None:
         """Prepares and shows a summary."""
@@ -61,18 +61,18 @@ class Prepare:
 
 @dataclass(kw_only=True, slots=True)
 class Push:
-    """Copy corpora, tokenizers or checkpoints to a cluster, with rsync. The same command goes on with what is missing."""
+    """Copy corpora, tokenizers or checkpoints to a cluster with rsync. Rerun the command to resume."""
 
     paths: tyro.conf.Positional[tuple[Path, ...]]
-    """Folders or files; of a Megatron corpus the .bin."""
+    """Folders or files. For a Megatron corpus, give the .bin file."""
     site: str
     """Profile of the cluster."""
     to: str
-    """Folder there, in which each path gets its own name."""
+    """Destination folder on the cluster. Each path keeps its name."""
     host: tuple[str, ...] = ()
     """Hosts to copy through, [USER@]HOST, instead of the profile's."""
     streams: int = 8
-    """Connections at the same time: between centres one alone often carries 15 MB/s, and 32 carried 450."""
+    """Parallel connections. Between centres, one often carries 15 MB/s, while 32 carried 450 MB/s."""
 
     def run(self) -> None:
         """Raises UserError when the cluster cannot be reached, or refuses."""
@@ -107,9 +107,9 @@ class Verify:
     site: str | None = None
     """Profile of a cluster that holds a copy."""
     to: str = ""
-    """Folder there, as it was given to `data push`."""
+    """Destination folder that was given to `data push`."""
     host: tuple[str, ...] = ()
-    """As of `data push`."""
+    """Transfer hosts, as for `data push`."""
 
     def run(self) -> None:
         """Raises UserError when something is missing or changed."""
@@ -117,9 +117,9 @@ class Verify:
             files, place = Files.of(self.path), Place.at(load_site(self.site), self.to, self.host)
             if wrong := Transfer(files, place, 4).differing():
                 raise UserError(
-                    f"{place.folder}{files.below}: {', '.join(wrong)} not as here; run `data push` again"
+                    f"{place.folder}{files.below}: {', '.join(wrong)} missing or different; run `data push` again"
                 )
-            print(f"{place.folder}{files.below}: {len(files.names)} files, all as here")
+            print(f"{place.folder}{files.below}: {len(files.names)} files, all identical")
             return
         if is_megatron(self.path):
             index = check_megatron(self.path, setting="DIR")
@@ -130,7 +130,7 @@ class Verify:
             )
             return
         manifest = verify(self.path, setting="DIR")
-        Corpus(self.path, setting="DIR")  # that the files listed are all: it counts their sequences
+        Corpus(self.path, setting="DIR")  # counts sequences, which detects an incomplete file list
         size = sum(record.bytes for record in manifest.files)
         print(
             f"{self.path}: {len(manifest.files)} files, {size} bytes, all as in the manifest; digest {manifest.digest}"
@@ -164,7 +164,7 @@ class Audit:
     """
 
     runs: tyro.conf.Positional[tuple[Path, ...]]
-    """Folder of the run; several, when its islands lie on several file systems."""
+    """Run folder. Give several if the islands use different file systems."""
     json: bool = False
     """Print everything as JSON."""
 
@@ -208,9 +208,9 @@ def _summary(path: Path, manifest: Manifest) -> str:
 
 @contextmanager
 def _bar(doing: str, also: str = "", **fields: Any) -> Iterator[Callable[..., None]]:
-    """A bar on a terminal, nothing elsewhere. also: a template of more columns, with ``fields``.
+    """Show a progress bar on a terminal and yield its update function.
 
-    It is told of changes: total, completed or advance, and fields.
+    The function accepts total, completed, advance and ``fields``. ``also`` is the template of an extra column.
     """
     if not sys.stderr.isatty():
         yield lambda **_: None

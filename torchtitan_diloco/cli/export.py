@@ -1,4 +1,4 @@
-"""``torchtitan-diloco export``: the common parameters of a run as a checkpoint for TorchTitan or Hugging Face."""
+"""``torchtitan-diloco export``: export a run's global parameters for TorchTitan or Hugging Face."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,34 +11,34 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
 
 FORMATS = {
-    "dcp": 'TorchTitan begins with it: checkpoint.initial_load_path = "{}"',
-    "hf": 'TorchTitan begins with it: checkpoint.initial_load_path = "{}", initial_load_in_hf = true',
-    "safetensors": "its names are TorchTitan's",
+    "dcp": 'load it in TorchTitan with: checkpoint.initial_load_path = "{}"',
+    "hf": 'load it in TorchTitan with: checkpoint.initial_load_path = "{}", initial_load_in_hf = true',
+    "safetensors": "tensors use TorchTitan's names",
 }
-"""Format -> who reads it, and how."""
+"""Usage hint for each format."""
 
 
 @dataclass(kw_only=True, slots=True)
 class Export:
-    """Take the common parameters of a run out of its newest checkpoint, for evaluation, release or another run.
+    """Export the global parameters from a run's latest checkpoint, for evaluation, release or another run.
 
-    They are those that all islands held after their last exchange, not what one of them has trained since. The run may go on
-    meanwhile. Needs no GPU and no network, and memory for a few layers only.
+    These are the parameters after the last sync, without later local steps. Training can continue during the export. Needs
+    no GPU or network, and memory for only a few layers.
     """
 
     run: Annotated[tyro.conf.Positional[Path], tyro.conf.arg(metavar="RUN")]
     """Folder of the run, <job.dump_folder>/<job.name>."""
     to: Path
-    """Folder to make. It is there whole or not at all."""
+    """Output folder, created atomically."""
     format: Literal["dcp", "hf", "safetensors"]
     """dcp: a checkpoint of TorchTitan. hf: a model folder of Hugging Face, with the tokenizer. safetensors: as hf, with
     TorchTitan's names."""
     dtype: Literal["float32", "bfloat16"] = "float32"
-    """Of the values; float32 is exact."""
+    """Data type of the exported tensors; float32 is exact."""
     island: int | None = None
-    """Take it from this island; by default from the one that is furthest."""
+    """Island to export from (default: the most advanced)."""
     step: int | None = None
-    """Take it from the checkpoint of this step; by default from the newest."""
+    """Checkpoint step to export (default: the latest)."""
     config: Path | None = None
     """TOML file that the run was started with; by default config.toml in its folder, which `run` writes."""
 

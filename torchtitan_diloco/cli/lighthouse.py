@@ -1,4 +1,4 @@
-"""`torchtitan-diloco lighthouse`: TorchFT's quorum server, bound to loopback unless told otherwise."""
+"""`torchtitan-diloco lighthouse`: TorchFT's quorum server, bound to loopback by default."""
 
 import importlib.util
 import os
@@ -36,7 +36,7 @@ class LighthouseOptions:
     """How long a quorum waits for islands that heartbeat but have not asked for it."""
 
     quorum_tick_ms: int = 100
-    """How often the server looks whether a quorum is complete."""
+    """Interval between quorum checks."""
 
     heartbeat_timeout_ms: int = 5000
     """An island without a heartbeat for this long counts as gone."""
@@ -66,7 +66,7 @@ def serve(options: LighthouseOptions) -> None:
 def _serve_until(stop: set[signal.Signals], options: LighthouseOptions) -> None:
     server = _listen(options)
     try:
-        # The server names its host in the address even when bound to 127.0.0.1; only the port is of use.
+        # The address contains the hostname even when bound to 127.0.0.1, so use only its port.
         port = server.address().rpartition(":")[2].rstrip("/")
         host = options.bind.rpartition(":")[0]
         print(f"the Lighthouse listens on {host}:{port}", file=sys.stderr, flush=True)
@@ -78,13 +78,13 @@ def _serve_until(stop: set[signal.Signals], options: LighthouseOptions) -> None:
 
 
 def main(argv: Sequence[str]) -> int:
-    """The sub-command; returns the exit code."""
+    """Run the command and return the exit code."""
     serve(tyro.cli(LighthouseOptions, args=list(argv), prog="torchtitan-diloco lighthouse"))
     return 0
 
 
 def _server_class() -> "type[LighthouseServer]":
-    """TorchFT's, from its compiled part alone: the package around it (0.2.0) imports torch, which no Lighthouse uses."""
+    """Load the server class from TorchFT's extension module, because the package (0.2.0) imports torch needlessly."""
     package = importlib.util.find_spec("torchft")
     spec = PathFinder.find_spec(COMPILED, package.submodule_search_locations) if package is not None else None
     if spec is not None and spec.loader is not None and COMPILED not in sys.modules:

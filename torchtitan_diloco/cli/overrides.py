@@ -6,14 +6,14 @@ from pathlib import Path
 from torchtitan_diloco.config.schema.fields import keys
 
 BOOLEAN = ("true", "false", "yes", "no", "on", "off", "1", "0")
-"""The first two are right; of the others people are told so."""
+"""Words treated as boolean values. Only the first two are valid; the others produce an error later."""
 
 
 def split_overrides(argv: Sequence[str]) -> tuple[list[str], list[str]]:
-    """(the command's own arguments, the `--section.key [value]` ones).
+    """Split ``argv`` into the command's own arguments and `--section.key [value]` overrides.
 
-    After a key, known or not, the next word is its value unless it starts with `--`. A boolean one may stand alone, also
-    before a file or folder.
+    The word after a key, known or not, is its value unless it starts with `--`. A boolean key may omit its value, even
+    before a path.
     """
     own: list[str] = []
     overrides: list[str] = []

@@ -1,4 +1,4 @@
-"""`torchtitan-diloco preflight`: what stands between an island and its run, before it takes GPUs."""
+"""`torchtitan-diloco preflight`: check an island's environment before it allocates GPUs."""
 
 import os
 import sys
@@ -29,7 +29,7 @@ from torchtitan_diloco.sites.load import load_site
 from torchtitan_diloco.slurm.nodes import note
 
 LIMIT_S, LEAST_S = 9.3, 5.0
-"""From the start of the process, which on a slow file system takes its time, and for the looking itself."""
+"""Time limit from process start, which a slow file system delays, and minimum time for the checks."""
 WIDTH = 140
 """Columns of the table in a file, where rich would take 80 and cut addresses."""
 STYLE = {"ok": "green", "warn": "yellow", "fail": "bold red"}
@@ -38,31 +38,33 @@ WAY = {"out": "out ->", "in": "<- in", "here": "here"}
 
 @dataclass(kw_only=True, slots=True)
 class PreflightOptions:
-    """Find out what stands between an island and its run, in ten seconds at most.
+    """Check that an island can run, in at most ten seconds.
 
-    On the login node of a cluster, with --site: settings, files, room, software. On a node where the island will run: its
-    GPUs, memory and files, what the island dials, and what has to reach it. Exit code 0: nothing failed, 2: something did,
-    and the table says what and the remedy. Any setting of FILE can be overridden with --section.key value.
+    On a login node, with --site: checks settings, files, disk space and software. On a compute node: checks GPUs, memory,
+    files, and outbound and inbound connections. Exit code 0: no check failed, 2: a check failed; the table shows the
+    remedy. Any setting of FILE can be overridden with --section.key value.
     """
 
     file: Annotated[Path, tyro.conf.Positional]
     """The run's TOML file."""
 
     site: str | None = None
-    """Profile of the cluster whose login node this is."""
+    """Site profile of this login node's cluster."""
 
     island: int | None = None
-    """Which island this is (default: the one of the site, or island.id of FILE)."""
+    """Island to check (default: the island at the site, or island.id of FILE)."""
 
     leave_out: Path | None = None
-    """In a job: note this node in a folder if it is broken, for later jobs to leave it out, and exit with 75; else with 0."""
+    """In a job: if this node is faulty, record it in this folder for later jobs to exclude, and exit with 75; otherwise
+    exit with 0.
+    """
 
     wait: float = 0.0
-    """Seconds that the preflights of other islands are waited for, beyond the first few."""
+    """Additional seconds to wait for the preflights of other islands."""
 
 
 def main(argv: Sequence[str]) -> int:
-    """The sub-command; returns the exit code. Raises UserError for wrong usage or configuration."""
+    """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
     own, overrides = split_overrides(argv)
     options = tyro.cli(PreflightOptions, args=own, prog="torchtitan-diloco preflight")
     if not 0 <= options.wait < 86400:
@@ -86,7 +88,7 @@ def main(argv: Sequence[str]) -> int:
     )
     if is_first_node():
         show(rows, console)
-    else:  # one table is enough; of the other nodes of a job only what is wrong
+    else:  # other nodes print only their problems
         tell(rows, console, f"{os.uname().nodename}: ")
     if options.leave_out is not None:
         return leave_out(options.leave_out, defect(rows), console)
@@ -94,7 +96,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def leave_out(folder: Path, why: str, console: Console) -> int:
-    """The exit code. why: the node is broken; "" where it is not."""
+    """Record this node as faulty unless ``why`` is empty, and return the exit code."""
     if not why:
         return 0
     node = os.environ.get("SLURMD_NODENAME") or os.uname().nodename
@@ -104,9 +106,10 @@ def leave_out(folder: Path, why: str, console: Console) -> int:
 
 
 def island_of(run: RunConfig, number: int | None, site: str | None = None) -> RunConfig:
-    """The configuration of the island that was asked for, or of the only one at that site.
+    """Return the configuration of the requested island, or of the only island at ``site``.
 
-    Raises UserError, also where the island is said to be at another site.
+    Raises:
+        UserError: The island is ambiguous, unknown or configured for another site.
     """
     ids = sorted(table.id for table in run.islands)
     here = [table.id for table in run.islands if table.site == site]
@@ -114,7 +117,9 @@ def island_of(run: RunConfig, number: int | None, site: str | None = None) -> Ru
         number = here[0]
     if number is None:
         if ids:
-            raise UserError(f"--island: say which of the [[islands]] this is ({', '.join(map(str, ids))})")
+            raise UserError(
+                f"--island: specify which of the [[islands]] this is ({', '.join(map(str, ids))})"
+            )
         number = run.island.id
     if not ids and number not in range(run.semi_sync.num_islands):
         last = run.semi_sync.num_islands - 1
@@ -132,7 +137,7 @@ def island_of(run: RunConfig, number: int | None, site: str | None = None) -> Ru
 
 
 def show(rows: Sequence[Row], console: Console) -> None:
-    """A table, and below it, unbroken, what is to be done."""
+    """Print the results table, then the remedies without wrapping."""
     table = Table(box=box.SIMPLE, pad_edge=False)
     for heading in ("", "what", "way", "where", "seen"):
         table.add_column(heading, overflow="fold")
@@ -146,7 +151,7 @@ def show(rows: Sequence[Row], console: Console) -> None:
 
 
 def tell(rows: Sequence[Row], console: Console, before: str = "") -> None:
-    """A line for each row that is not as it should be."""
+    """Print one line per warning or failure."""
     for row in rows:
         if row.outcome != "ok":
             line = f"{before}{row.outcome}: {row.name} ({WAY[row.way]} {row.place}): {row.seen}"

@@ -22,8 +22,8 @@ from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S
 class RunOptions:
     """Train on this machine: a Lighthouse (or a hub), one torchrun per island, one live table.
 
-    Any setting of FILE can be overridden with --section.key value. Ctrl-C drains: every island saves and leaves; the
-    same command goes on from there. Exit code 0: done, 75: stopped early and resumable, 2: wrong usage, 1: failure.
+    Any setting of FILE can be overridden with --section.key value. Ctrl-C drains: every island saves a checkpoint and
+    exits. Rerun the command to resume. Exit code 0: done, 75: stopped early and resumable, 2: usage error, 1: failure.
     """
 
     file: Annotated[Path, tyro.conf.Positional]
@@ -37,13 +37,13 @@ class RunOptions:
     [[islands]] table, or 1)."""
 
     max_restarts: int = 3
-    """How often an island that dies is started again without having made progress."""
+    """Maximum consecutive restarts of an island that makes no progress."""
 
     drain_limit: float = DRAIN_LIMIT_S
-    """Seconds that islands may take to save and leave once the run is stopped; what has not left then is killed."""
+    """Seconds that islands get to save and exit after a stop request, before they are killed."""
 
     fresh: bool = False
-    """Move an earlier run of this name aside and start anew."""
+    """Move an earlier run of this name aside and start from scratch."""
 
 
 def parse_ranks(ranks: str, islands: int) -> list[int]:
@@ -77,12 +77,12 @@ def request_of(
     file: Path, overrides: Sequence[str], *, islands: int | None, ranks: str | None, max_restarts: int, fresh: bool,
     drain_limit_s: float = DRAIN_LIMIT_S,
 ) -> Request:  # fmt: skip
-    """What `launch` needs, from the words on the command line. Raises UserError for wrong usage or configuration."""
+    """Build the launch request from command-line arguments. Raise UserError for invalid usage or configuration."""
     if islands is not None:
         if islands < 1:
             raise UserError(f"--islands {islands}: give a number above 0")
         if any(word.partition("=")[0].replace("-", "_") == "__semi_sync.num_islands" for word in overrides):
-            raise UserError("--islands and --semi_sync.num_islands say the same thing: give one of them")
+            raise UserError("--islands and --semi_sync.num_islands set the same value: give one of them")
         overrides = ["--semi_sync.num_islands", str(islands), *overrides]
     for name in overrides:
         if name.partition("=")[0] == "--island.id":
@@ -110,7 +110,7 @@ def request_of(
 
 
 def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
-    """The sub-command; returns the exit code. Raises UserError for wrong usage or configuration."""
+    """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
     own, overrides = split_overrides(argv)
     options = tyro.cli(RunOptions, args=own, prog="torchtitan-diloco run")
     if options.max_restarts < 0:

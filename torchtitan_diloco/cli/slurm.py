@@ -28,15 +28,15 @@ from torchtitan_diloco.slurm.job import Job, job_name
 from torchtitan_diloco.slurm.script import script_of, script_paths
 
 DRAIN = "USR2"
-"""Signal to a job's script: save, leave, and let no later job of the island start."""
+"""Signal that makes a batch script save, exit and block the island's later jobs."""
 
 
 @dataclass(kw_only=True, slots=True)
 class Submit:
     """Submit the jobs of one island, on a login node of its site.
 
-    Each job goes on where the one before has stopped, and the last one needed cancels the rest. Any setting of FILE can be
-    overridden with --section.key value, [slurm] among them.
+    Each job resumes from the previous one, and the job that finishes training cancels the rest. Any setting of FILE,
+    including [slurm], can be overridden with --section.key value.
     """
 
     file: Annotated[Path, tyro.conf.Positional]
@@ -44,18 +44,18 @@ class Submit:
     island: int | None = None
     """Which island (default: the only one)."""
     site: str | None = None
-    """Name of the site's profile (default: what the [[islands]] table says, or what this machine's name tells)."""
+    """Site profile (default: from the [[islands]] table, or detected from the hostname)."""
     chain: int = 1
     """Number of jobs, one after the other."""
     add: bool = False
-    """Submit although jobs of this island are queued, to make its chain longer."""
+    """Extend the chain of an island that already has queued jobs."""
     dry_run: bool = False
     """Print the script and submit nothing."""
 
 
 @dataclass(kw_only=True, slots=True)
 class OfRun:
-    """Which islands are meant."""
+    """Options that select a run and its islands."""
 
     run: str
     """Name of the run (job.name), or its folder where that is not below ./outputs."""
@@ -65,17 +65,17 @@ class OfRun:
 
 @dataclass(kw_only=True, slots=True)
 class Status(OfRun):
-    """Show the jobs of a run on this cluster, and how far its islands are."""
+    """Show a run's jobs on this cluster and the progress of its islands."""
 
 
 @dataclass(kw_only=True, slots=True)
 class Drain(OfRun):
-    """Let islands save and leave now; jobs that wait are cancelled. `slurm submit` goes on from there."""
+    """Make islands save and exit now, and cancel pending jobs. Resume with `slurm submit`."""
 
 
 @dataclass(kw_only=True, slots=True)
 class Cancel(OfRun):
-    """Cancel all jobs of a run on this cluster. What runs is given as long to save as the site gives any job."""
+    """Cancel all jobs of a run on this cluster. Running jobs get the site's grace period to save."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -83,7 +83,7 @@ class Sites:
     """List the known sites, or show the profile of one with the origin of each value."""
 
     name: Annotated[str | None, tyro.conf.Positional] = None
-    """Of the site."""
+    """Site name."""
 
 
 Command = (
@@ -96,7 +96,7 @@ Command = (
 
 
 def main(argv: Sequence[str]) -> int:
-    """The sub-command; returns the exit code. Raises UserError for wrong usage or configuration, and where Slurm refuses."""
+    """Run the command and return the exit code. Raises UserError for wrong usage or configuration, and where Slurm refuses."""
     own, overrides = split_overrides(argv)
     command = tyro.cli(Command, args=own, prog="torchtitan-diloco slurm", description=__doc__)  # type: ignore[arg-type]
     if isinstance(command, Submit):
@@ -111,7 +111,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def submit(options: Submit, overrides: Sequence[str]) -> int:
-    """The exit code; raises UserError as `main` does."""
+    """Validate and submit an island's jobs, and return the exit code. Raises as `main` does."""
     if any(word.partition("=")[0] == "--island.id" for word in overrides):
         raise UserError("island.id: `slurm submit` takes --island N instead")
     if options.chain < 1:
@@ -121,9 +121,9 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     several = not run.semi_sync.traits.standalone and run.semi_sync.num_islands > 1
     if options.island is None and several and not run.islands:
         last = run.semi_sync.num_islands - 1
-        raise UserError(f"--island: say which island this is, 0 to {last} (semi_sync.num_islands)")
+        raise UserError(f"--island: specify which island this is, 0 to {last} (semi_sync.num_islands)")
     if options.site:
-        load_site(options.site, options.file)  # a wrong name is to be told before the island that it leads to
+        load_site(options.site, options.file)  # report an unknown site before selecting the island
     config = island_of(run, options.island, options.site)
     profile = load_site(site_of(options, config), options.file)
     if broken := list(broken_transport(config, sites_of(run, options.file) | {config.island.id: profile})):
@@ -133,7 +133,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     require_ranks(config, job.nodes * job.ranks)
     if config.slurm.requeue and options.chain > 1:
         raise UserError(
-            f"--chain {options.chain}: with slurm.requeue one job does it all; leave one of them out"
+            f"--chain {options.chain}: with slurm.requeue a single job requeues itself; use only one of the two"
         )
     for absent in (*absent_paths(config), *unexpanded(config, SLURM_PATHS)):
         warn(f"{absent}; if its jobs do not find it either, they will end")
@@ -148,7 +148,9 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     if refused:
         raise UserError("\n".join(refused))
     if kind != config.transport.kind:
-        warn(f'transport.kind = "{kind}" for this island: nothing gets out of {profile.name} (docs/spool.md)')
+        warn(
+            f'transport.kind = "{kind}" for this island: {profile.name} has no outbound network (docs/spool.md)'
+        )
         overrides = [*overrides, "--transport.kind", kind]
     script = script_of(job, options.file, overrides, resolved.expanded)
     if options.dry_run:
@@ -159,29 +161,29 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
 
 
 def site_of(options: Submit, config: RunConfig) -> str:
-    """Name of the site that the island is at. Raises UserError where nothing tells."""
+    """Return the island's site name. Raise UserError if it is unknown or conflicts with the hostname."""
     said = next((table.site for table in config.islands if table.id == config.island.id), "")
     here = None if options.site else site_here(socket.getfqdn(), options.file)
     if said and here and said != here and not options.dry_run:
         raise UserError(
             f"--island {config.island.id}: this is {here}, and its [[islands]] table says that it is at {said}; submit "
-            f"it there, or say --site {said} if this is {said} after all"
+            f"it there, or pass --site {said} if this is {said} after all"
         )
     name = options.site or said or here
     if name is None:
         known = ", ".join(site_names(options.file))
-        raise UserError(f"--site: this machine's name does not tell its site; give one of {known}")
+        raise UserError(f"--site: cannot detect the site from the hostname; give one of {known}")
     return name
 
 
 def start(job: Job, script: str, options: Submit) -> None:
-    """Submit the chain, and say what has become of it. Raises UserError where not even one job could be submitted."""
+    """Submit the chain and print its job ids. Raise UserError if no job could be submitted."""
     folder = Path(folders_of(job.config)[0])
     state, steps = read_state(folder), job.config.training.steps
     if state and state.state == "done" and state.step >= steps and job.config.checkpoint.load_step < 0:
         raise UserError(
             f"training.steps = {steps}: island {job.config.island.id} of {job.config.job.name} has finished, at step "
-            f"{state.step}; give more steps to go on, or another job.name"
+            f"{state.step}; give more steps to continue, or another job.name"
         )
     there = [str(queued.number) for queued in client.queued() if queued.name == job.name]
     if there and not options.add:
@@ -191,12 +193,12 @@ def start(job: Job, script: str, options: Submit) -> None:
         )
     if there and (folder / "stop").exists():
         raise UserError(
-            f"island {job.config.island.id} of {job.config.job.name} is told to stop ({folder / 'stop'}), and "
+            f"island {job.config.island.id} of {job.config.job.name} is stopping ({folder / 'stop'}), and "
             f"has jobs that have not ended yet ({', '.join(there)}); submit once they have, see `slurm status`"
         )
     try:
         (folder / "logs").mkdir(parents=True, exist_ok=True)
-        for name in () if there else ("stop", "starts"):  # what an earlier chain has left for those after it
+        for name in () if there else ("stop", "starts"):  # state files of an earlier chain
             (folder / name).unlink(missing_ok=True)
     except OSError as error:
         raise unwritable(folder, error) from None
@@ -218,7 +220,7 @@ def start(job: Job, script: str, options: Submit) -> None:
 
 
 def of_run(command: Status | Drain | Cancel) -> None:
-    """Do it to the jobs of a run. Raises UserError where there is no such run."""
+    """Show, drain or cancel a run's jobs. Raise UserError if the run does not exist."""
     places = (Path(command.run), Path("outputs") / command.run)
     folder = next((place for place in places if any(place.glob("island-*"))), places[0])
     prefix = job_name(folder, "")
@@ -252,12 +254,12 @@ def of_run(command: Status | Drain | Cancel) -> None:
             client.signal_script(running, DRAIN)
         else:
             client.cancel(running)
-        ended = "told to save and leave" if isinstance(command, Drain) else "cancelled"
+        ended = "signalled to drain" if isinstance(command, Drain) else "cancelled"
         print(f"island {island}: {len(running)} running {ended}, {len(waiting)} waiting cancelled")
 
 
 def stop(folder: Path) -> None:
-    """Leave a note that no job of the island is to start: one that Slurm still prepares does not get signals."""
+    """Write the island's stop file, because a job that Slurm is still preparing receives no signals."""
     try:
         (folder / "stop").write_text("drained by its user\n")
     except FileNotFoundError:
@@ -267,7 +269,7 @@ def stop(folder: Path) -> None:
 
 
 def show(island: int, folder: Path, jobs: Sequence[client.Queued]) -> None:
-    """One island: how far it is, and its jobs."""
+    """Print an island's progress and jobs."""
     state = read_state(folder)
     said = "has not trained yet"
     if state:
@@ -296,5 +298,5 @@ def show_sites(name: str | None) -> None:
 
 
 def warn(words: str) -> None:
-    """On stderr: what is on stdout may be a script."""
+    """Print a warning to stderr, because stdout may carry a job script."""
     print(f"warning: {words}", file=sys.stderr)

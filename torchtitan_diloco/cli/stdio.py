@@ -1,6 +1,6 @@
-"""Standard streams of a command that must outlive whoever reads them: `run ... | head`, or a `tee` that Ctrl-C ends first.
+"""Standard streams that survive a closed pipe, as when `head` exits or Ctrl-C ends `tee` first.
 
-Imports nothing slow.
+This module has no slow imports.
 """
 
 import contextlib
@@ -11,9 +11,9 @@ from typing import Any, TextIO
 
 
 class BestEffortStream:
-    """A text stream that never raises OSError: from the first failure on, what is written is dropped.
+    """Text stream wrapper that never raises OSError and drops all output after the first failure.
 
-    Every other attribute is that of the stream itself.
+    Other attributes are delegated to the wrapped stream.
     """
 
     def __init__(self, stream: TextIO) -> None:
@@ -40,15 +40,15 @@ class BestEffortStream:
         try:
             act()
         except BlockingIOError:
-            pass  # the reader is only slow: this text is dropped, what follows may be read again
+            pass  # slow reader: drop only this write
         except OSError:
             self._lost = True
-            # What is still buffered would fail once more when the interpreter flushes at its end.
+            # Buffered output would fail again in the flush at exit.
             to_nowhere(self._stream)
 
 
 def to_nowhere(stream: TextIO) -> None:
-    """Let what the stream holds and gets vanish, if it has a file descriptor at all."""
+    """Redirect the stream's file descriptor, if any, to the null device."""
     with contextlib.suppress(OSError):
         descriptor = stream.fileno()
         nowhere = os.open(os.devnull, os.O_WRONLY)
@@ -58,9 +58,9 @@ def to_nowhere(stream: TextIO) -> None:
 
 @contextlib.contextmanager
 def best_effort_output() -> Iterator[None]:
-    """Inside, losing the reader of stdout or stderr neither ends nor harms the command.
+    """Ignore closed stdout and stderr pipes within this context.
 
-    Libraries must see it too: rich, told by the stream that its reader has gone, exits the process with 1.
+    The streams are replaced globally because rich exits with code 1 on a broken pipe.
     """
     before = sys.stdout, sys.stderr
     # A stream that was closed from the start (`>&-`) is None, and print takes that.

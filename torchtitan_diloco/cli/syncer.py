@@ -1,4 +1,4 @@
-"""`torchtitan-diloco syncer`: the hub of a run, on any machine that the islands can dial."""
+"""`torchtitan-diloco syncer`: run the hub on any machine that the islands can connect to."""
 
 import logging
 import os
@@ -25,10 +25,10 @@ from torchtitan_diloco.process import quick_imports
 
 @dataclass(kw_only=True, slots=True)
 class SyncerOptions:
-    """Serve the islands of a run until SIGTERM or SIGINT. It needs no GPU and no model, only the run's TOML.
+    """Serve the islands of a run until SIGTERM or SIGINT. Needs no GPU or model, only the run's TOML file.
 
-    Any setting of FILE can be overridden with --section.key value. It logs on stderr. Started again on the same folder it
-    goes on where it was; islands reconnect by themselves.
+    Any setting of FILE can be overridden with --section.key value. Logs go to stderr. A hub restarted on the same folder
+    resumes from its saved state, and islands reconnect automatically.
     """
 
     file: Annotated[Path, tyro.conf.Positional]
@@ -38,7 +38,7 @@ class SyncerOptions:
     """Write the port here once the hub listens."""
 
     worker: bool = False
-    """Be a worker of a hub on another host, whose syncer.worker_urls has this one's address."""
+    """Run as a worker of a remote hub that lists this address in syncer.worker_urls."""
 
     resume_together: bool = False
     """Resume a stored run only when its islands have joined, by the rule for a new run (semi_sync.found). Use it when all
@@ -46,7 +46,7 @@ class SyncerOptions:
 
 
 def main(argv: Sequence[str]) -> int:
-    """The sub-command; returns the exit code. Raises UserError for wrong usage, Resumable when another hub took over."""
+    """Run the command and return the exit code. Raises UserError for wrong usage, Resumable when another hub took over."""
     own, overrides = split_overrides(argv)
     options = tyro.cli(SyncerOptions, args=own, prog="torchtitan-diloco syncer")
     config = load_config(options.file, overrides).config
@@ -69,7 +69,7 @@ def serve_as_worker(config: RunConfig, port_file: Path | None) -> None:
     syncer = config.syncer
     if not syncer.worker_secret:
         raise UserError(
-            "syncer.worker_secret is empty: it names the file with the secret that the hub has as well"
+            "syncer.worker_secret is empty: set it to the file with the secret shared with the hub"
         )
     host, _, port = syncer.bind.rpartition(":")
     folder = str(folder_of(config) / "parts")

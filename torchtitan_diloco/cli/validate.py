@@ -21,7 +21,7 @@ from torchtitan_diloco.sites.network import broken_transport, sites_of
 USAGE = """usage: torchtitan-diloco validate FILE... [--section.key value ...]
 
 Checks each file with the given settings on top and prints its resolved configuration: every key, its value and where
-the value comes from; then what the [[islands]] have different. All mistakes of all files are reported at once; exit
+the value comes from; then the overrides of each island. All errors in all files are reported at once; exit
 code 2 if there is one. Paths that do not exist here are warnings: the run may start elsewhere. An unset variable
 in an island's path is an error; in a file with [[islands]] it is a warning unless --island.id selects that island."""
 
@@ -68,7 +68,7 @@ def render(resolved: Resolved) -> Iterator[Text]:
 
 
 def render_islands(resolved: Resolved) -> Iterator[Text]:
-    """One line for each setting that an island has for itself, beside the run's."""
+    """Yield one line per island override, with the run's value for comparison."""
     shared = dict(items(resolved.config))
     for i, table in enumerate(resolved.config.islands):
         who = f"island {table.id}" + (f" ({table.name})" if table.name else "")
@@ -95,7 +95,7 @@ def remarks(resolved: Resolved) -> Iterator[Text]:
     for table in config.islands:
         if table.site and table.site not in known:
             yield Text(
-                f'warning: site "{table.site}" of island {table.id} has no profile here, so nobody can tell whether '
+                f'warning: site "{table.site}" of island {table.id} has no profile here, so validate cannot check whether '
                 f"it can exchange with the others; there are {', '.join(known)}",
                 style="bold yellow",
             )

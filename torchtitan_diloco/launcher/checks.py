@@ -1,4 +1,4 @@
-"""What a local run can get wrong and the launcher can tell at once, before any trainer spends seconds on importing."""
+"""Fast checks that the launcher runs before it starts any trainer."""
 
 import errno
 import importlib.util
@@ -13,7 +13,7 @@ from torchtitan_diloco.net.reachability import needs_hub
 
 
 def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
-    """Raises UserError where ``island.port`` cannot be had: taken, or to be shared by several islands on one machine."""
+    """Raise UserError if ``island.port`` is unavailable or several local islands would share it."""
     port, islands = config.island.port, config.semi_sync.num_islands
     if not port or config.semi_sync.traits.standalone:
         return
@@ -28,14 +28,14 @@ def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
             probe.bind((host, port))
             probe.listen(1)
         except OSError as error:
-            why = "taken" if error.errno == errno.EADDRINUSE else f"not to be had ({error.strerror})"
+            why = "taken" if error.errno == errno.EADDRINUSE else f"unavailable ({error.strerror})"
             raise UserError(
                 f"island.port: {port} is {why} on this machine; choose another, or 0 for a free one"
             ) from None
 
 
 def require_hub_files(config: RunConfig, islands: Iterable[int]) -> None:
-    """Raises UserError where one of the islands could not read its token, or the authority that it checks a hub against."""
+    """Raise UserError if an island cannot read its token or CA file."""
     if needs_hub(config):
         for island in islands:
             require_files(for_island(config, island).transport)

@@ -11,13 +11,13 @@ from torchtitan_diloco.process import LAUNCHER_PID
 
 RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
 
-# TORCHFT_* beats arguments in torchft, PET_* is torchrun's own second way to give options: one setting, one place.
+# TORCHFT_* overrides TorchFT's arguments and PET_* sets torchrun options. Remove them so that each setting has one source.
 _REMOVED_PREFIXES = ("TORCHFT_", "PET_", "TORCHELASTIC_")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Launch:
-    """One start of one island."""
+    """Launch parameters of one island incarnation."""
 
     island: int
     ranks: int
@@ -25,11 +25,11 @@ class Launch:
     run_id: str
     config_file: Path
     meeting: tuple[str, ...]
-    """Arguments that say where the islands meet; none where the method needs that not."""
+    """Arguments with the rendezvous address; empty if the method needs none."""
 
 
 def trainer_arguments(launch: Launch) -> list[str]:
-    """What follows the trainer's name on its command line."""
+    """Return the trainer's command-line arguments."""
     own = ["--job.config_file", str(launch.config_file), "--island.id", str(launch.island)]
     return [*own, *launch.meeting]
 
@@ -39,7 +39,7 @@ def torchrun_command(launch: Launch) -> list[str]:
     return [
         *(sys.executable, "-m", "torch.distributed.run"),
         *("--nnodes", "1", "--nproc-per-node", str(launch.ranks), "--max-restarts", "0"),
-        # Port 0: torchrun itself picks a free one, so that two runs never meet.
+        # With port 0 torchrun picks a free port, so concurrent runs do not collide.
         *("--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"),
         *("--rdzv-id", f"{launch.run_id}-{launch.incarnation}"),
         *("-m", "torchtitan_diloco.train", *trainer_arguments(launch)),
@@ -49,9 +49,11 @@ def torchrun_command(launch: Launch) -> list[str]:
 def trainer_environment(
     launch: Launch, base: Mapping[str, str], *, total_ranks: int, loopback_only: bool
 ) -> dict[str, str]:
-    """`base` without what would override our settings, plus the job's identity.
+    """Return ``base`` without conflicting variables, plus the run and incarnation ids.
 
-    `total_ranks` of all islands share this machine's cores; `loopback_only`: every peer is on this machine.
+    Args:
+        total_ranks: Ranks of all islands that share this machine's cores.
+        loopback_only: Whether every peer is on this machine.
     """
     environment = {k: v for k, v in base.items() if not k.startswith(_REMOVED_PREFIXES)}
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

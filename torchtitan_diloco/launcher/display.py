@@ -1,4 +1,4 @@
-"""What a person sees of a local run: one live table on a terminal, plain lines elsewhere, the closing table."""
+"""Progress display of a local run: a live table on a terminal, plain lines elsewhere, and a final summary."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -16,7 +16,7 @@ from torchtitan_diloco.observe.reading import Agreement, anchors
 LIVE_EVERY_S = 0.5
 PLAIN_EVERY_S = 5.0
 SHORT = 10
-"""Characters of a digest that people get to see."""
+"""Number of digest characters shown."""
 PLAIN_WIDTH = 110
 """Columns of a table in a file, where rich would take 80 and cut cells."""
 _STYLE = {
@@ -42,7 +42,7 @@ class View:
         steps: Mapping[int, int],
         now: Callable[[], float] = time.time,
     ) -> None:
-        """steps: of each island, inner steps of its own in the whole run. header: shown above the table."""
+        """Create the view. ``steps`` maps each island to its total inner steps; ``header`` appears above the table."""
         self._console = console
         self._islands = islands
         self._header = header
@@ -66,11 +66,11 @@ class View:
             self._live.stop()
 
     def tell(self, message: str) -> None:
-        """One event, above the live table or as a line of its own."""
+        """Print a message, above the live table if there is one."""
         say(self._console, message)
 
     def refresh(self) -> None:
-        """Bring the picture up to date if it is time; on a plain stream one line per island."""
+        """Redraw if a refresh is due. Without a terminal, print one line per island."""
         if self._now() - self._shown < (LIVE_EVERY_S if self._live is not None else PLAIN_EVERY_S):
             return
         self._shown = self._now()
@@ -125,7 +125,7 @@ class View:
 
 
 def print_closing(console: Console, islands: Sequence[Island], agreement: Agreement, folder: Path) -> None:
-    """The closing table from the islands' events, whether their anchors agree, and where everything lies."""
+    """Print the summary table, whether the anchors agree, and the run folder."""
     table = _table(
         "island",
         "state",
@@ -156,15 +156,15 @@ def print_closing(console: Console, islands: Sequence[Island], agreement: Agreem
         )
     console.print(table)
     if agreement.slot is not None and agreement.equal:
-        say(console, f"anchors are equal at slot {agreement.slot}{_of_whom(all_held, agreement)}")
+        say(console, f"anchors are equal at slot {agreement.slot}{_agreement_scope(all_held, agreement)}")
     elif agreement.slot is not None:
         held = ", ".join(f"island {i}: {digest[:SHORT]}" for i, digest in sorted(agreement.digests.items()))
         say(console, f"anchors DIFFER at slot {agreement.slot}: {held}", style="bold red")
     say(console, f"run folder: {folder}")
 
 
-def _of_whom(all_held: Mapping[int, Mapping[int, str]], agreement: Agreement) -> str:
-    """Nothing where every island ended at that slot: else it would read as if the one that was lost before had, too."""
+def _agreement_scope(all_held: Mapping[int, Mapping[int, str]], agreement: Agreement) -> str:
+    """Return a clause naming the islands compared, or "" if every island ended at that slot."""
     if all(max(digests, default=None) == agreement.slot for digests in all_held.values()):
         return ""
     whole = len(agreement.digests) == len(all_held)
@@ -189,7 +189,7 @@ def _table(*columns: str) -> Table:
 
 
 def say(console: Console, message: str, *, style: str | None = None) -> None:
-    """Print text as it is: no markup, no colouring of its own, no wrapping (a path stays one word to copy)."""
+    """Print text without markup, highlighting or wrapping, so that paths can be copied."""
     console.print(Text(message, style=style or ""), soft_wrap=True)
 
 

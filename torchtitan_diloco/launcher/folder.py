@@ -1,4 +1,4 @@
-"""The run folder as the launcher sees it: its lock, what an earlier run left in it, config.toml and run.json."""
+"""The run folder: locking, detection of a previous run, config.toml and run.json."""
 
 import fcntl
 import hashlib
@@ -25,13 +25,13 @@ RUN = "run.json"
 SERVER_LOGS = ("lighthouse.log", "hub.log")
 HUB_STATE = "syncer"
 
-# What the first minutes of a run need at least: its own small files, logs and the first events.
+# Minimum disk space for the metadata, logs and events of a run's first minutes.
 _PROBE_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataIdentity:
-    """What the run trains on."""
+    """Digests of the training data and tokenizer."""
 
     manifests: list[str] = field(default_factory=list)
     """Digest of each source's manifest, in order."""
@@ -41,19 +41,19 @@ class DataIdentity:
 
 @dataclass(frozen=True, slots=True)
 class PreviousRun:
-    """What an earlier run left behind."""
+    """State of a previous run in the run folder."""
 
     run_id: str
     created: str
     config_file: Path
     data: DataIdentity | None
-    """None where run.json does not say it any more."""
+    """None if run.json is missing or unreadable."""
     states: dict[int, str]
     """Island -> the state it wrote last ("" where it wrote none)."""
     begun: bool = True
     """Whether an island has trained, so that there is something to continue."""
     amended: frozenset[str] = frozenset()
-    """Settings that it has changed on its way: what its file says of them does not count any more."""
+    """Settings amended during the run, whose values in the file no longer apply."""
 
     def unfinished(self, num_islands: int) -> list[int]:
         """Islands of `num_islands` that have not written `done`."""
@@ -64,9 +64,10 @@ class RunFolder:
     """`<job.dump_folder>/<job.name>`, locked by this process from construction to `close` (or its death)."""
 
     def __init__(self, path: Path, *, now: Callable[[], float] = time.time) -> None:
-        """Create the folder if need be and lock it.
+        """Create the folder if needed and lock it.
 
-        Raises UserError where it cannot be written (naming job.dump_folder) or another `run` holds it (naming that).
+        Raises:
+            UserError: The folder is not writable, or another `run` holds the lock.
         """
         self.path = path
         self._now = now
@@ -88,9 +89,10 @@ class RunFolder:
         return all(entry.name == LOCK for entry in self.path.iterdir())
 
     def earlier(self) -> PreviousRun | None:
-        """The run that this folder holds, if any; without run.json one that has trained goes on under a new id.
+        """Return the previous run, if any. A run that has trained but lost its run.json resumes under a new id.
 
-        Raises UserError where islands have left nothing to go on from, and nothing says that they are a run's.
+        Raises:
+            UserError: The folder has neither training progress nor readable run metadata.
         """
         states: dict[int, str] = {}
         amended: set[str] = set()
@@ -101,9 +103,7 @@ class RunFolder:
                 state = read_state(island)
                 states[int(number)] = state.state if state else ""
                 figures = read_island(island)
-                begun |= (
-                    any(island.rglob("*step-*")) or figures.step > 0
-                )  # one that is not finished counts as well
+                begun |= any(island.rglob("*step-*")) or figures.step > 0  # incomplete checkpoints count too
                 amended |= figures.amended
         config = self.path / CONFIG
         try:
@@ -145,7 +145,7 @@ class RunFolder:
         return aside
 
     def clear(self) -> None:
-        """Remove what a run wrote that has not trained. Raises UserError where the disk refuses."""
+        """Remove the files of a run that never trained. Raise UserError on an I/O error."""
         try:
             for entry in self.path.iterdir():
                 if entry.name in (CONFIG, RUN, *SERVER_LOGS):
@@ -156,7 +156,7 @@ class RunFolder:
             raise unwritable(self.path, error) from None
 
     def write(self, config_text: str, run: dict[str, Any]) -> None:
-        """Write config.toml and run.json, each whole or not at all. Raises UserError where the disk refuses."""
+        """Write config.toml and run.json, each atomically. Raise UserError on an I/O error."""
         try:
             write_whole(self.path / CONFIG, [config_text.encode()])
             write_whole(self.path / RUN, [f"{json.dumps(run, indent=2)}\n".encode()])
@@ -165,7 +165,7 @@ class RunFolder:
             raise unwritable(self.path, error) from None
 
     def abandon(self) -> None:
-        """Give up before anything was started: remove what this object made, then unlock."""
+        """Abort before launch: remove the files and folders this object created, then unlock."""
         if self._made:
             for name in (CONFIG, RUN, LOCK):
                 (self.path / name).unlink(missing_ok=True)
@@ -173,7 +173,7 @@ class RunFolder:
                 try:
                     folder.rmdir()
                 except OSError:
-                    break  # somebody else uses it by now, for instance a corpus prepared into it
+                    break  # now in use, for example by a prepared corpus
         self.close()
 
     def close(self) -> None:
@@ -194,10 +194,7 @@ class RunFolder:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                holder = (
-                    os.read(lock, 4096).decode(errors="replace").strip()
-                    or "a process that has not named itself yet"
-                )
+                holder = os.read(lock, 4096).decode(errors="replace").strip() or "unknown process"
                 os.close(lock)
                 self._made.clear()
                 raise UserError(

@@ -38,7 +38,7 @@ from torchtitan_diloco.process import adopt_orphans
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """What the command line asks for."""
+    """A local run as requested on the command line."""
 
     config: RunConfig
     ranks: dict[int, int]
@@ -49,9 +49,13 @@ class Request:
 
 
 def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
-    """Prepare every source that is not there yet, those of single islands included, before islands could race for it.
+    """Prepare all missing sources, including per-island ones, so that islands do not race to do it.
 
-    ranks: island id -> processes. Raises UserError, also where the corpora do not fill a batch.
+    Args:
+        ranks: Number of processes by island id.
+
+    Raises:
+        UserError: A source is invalid, or the corpora do not fill a batch.
     """
     from torchtitan_diloco.data.corpus_size import require_vocabulary
     from torchtitan_diloco.data.samples import open_samples
@@ -66,7 +70,7 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
         ]
         manifests |= {source.path: s.digest for source, s in zip(view.data.sources, samples, strict=True)}
         for source, opened in zip(view.data.sources, samples, strict=True):
-            # Where the size is not written, only TorchTitan knows it, whose import takes seconds.
+            # Check only an explicit size: the default would need TorchTitan, which takes seconds to import.
             require_vocabulary(
                 path=source.path, needed=opened.vocab_size, size=view.model.vocab_size, written=True
             )
@@ -77,28 +81,28 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
 
 
 class RunHooks(Protocol):
-    """Goes along with a run and has its hands on it. All calls come from the launcher's main thread."""
+    """Hooks that observe and control a local run. All are called on the launcher's main thread."""
 
     def route(self, island: int, address: str, folder: Path) -> str:
-        """The address of what all meet at as the island is told it, at each of its starts."""
+        """Return the rendezvous address to give the island. Called for each incarnation."""
         ...
 
     def begin(self, supervisor: Supervisor, server: LocalServer | None, tell: Callable[[str], None]) -> None:
-        """Before the first island is started. server: of our own, if there is one. tell: takes words for people."""
+        """Run before the first island starts. ``server`` is the local server, if any; ``tell`` prints a message."""
         ...
 
     def tick(self) -> None:
-        """Some ten times a second."""
+        """Run about ten times per second."""
         ...
 
     def end(self) -> None:
-        """No island runs any more."""
+        """Run after all islands have exited."""
         ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dependencies:
-    """Where the launcher meets what it does not own; tests put other things there."""
+    """External dependencies of the launcher, which tests replace."""
 
     command: Callable[[Launch], list[str]] = torchrun_command
     prepare: Callable[[RunConfig, dict[int, int]], DataIdentity] = prepare_data
@@ -108,11 +112,11 @@ class Dependencies:
 
 
 def launch(request: Request, edges: Dependencies) -> int:
-    """Run all islands to their end and return the exit code.
+    """Run all islands until they exit and return the exit code.
 
-    Raises UserError for what the user can put right: before anything was started, and nothing is left behind then; or
-    with the reason that an island gave for its end. Raises KeyboardInterrupt for a stop signal before anything was started,
-    with nothing left behind; a later one drains the run.
+    Raises:
+        UserError: A check failed before launch, leaving no files, or an island reported a fatal error.
+        KeyboardInterrupt: A stop signal arrived before launch, leaving no files. A later signal drains the run.
     """
     config, stop = request.config, edges.stop
     stop.check()
@@ -132,26 +136,26 @@ def launch(request: Request, edges: Dependencies) -> int:
         folder.abandon()
         raise
     try:
-        run_id = _settle(folder, request, decision, data, edges.console)
+        run_id = _prepare_folder(folder, request, decision, data, edges.console)
         return _supervise(folder.path, request, run_id, edges)
     finally:
         sweep()
         folder.close()
 
 
-def _settle(
+def _prepare_folder(
     folder: RunFolder, request: Request, decision: Decision, data: DataIdentity, console: Console
 ) -> str:
-    """Make the folder ready, say what becomes of an earlier run, and return the run's id."""
+    """Prepare the run folder, report how a previous run is handled, and return the run id."""
     config = request.config
     if decision.plan is Plan.ASIDE:
-        say(console, f"{decision.why}; moved aside to {folder.move_aside()}, starting anew")
+        say(console, f"{decision.why}; moved aside to {folder.move_aside()}, starting from scratch")
     elif decision.plan is Plan.REPLACE:
         folder.clear()
         say(console, f"{decision.why}; replaced")
     elif decision.plan is Plan.CONTINUE:
         say(console, decision.why)
-        # A hub asks for it where the number of islands changes, lest one with an old file does that; here all have this file.
+        # The hub requires this flag to change the island count, as a guard against stale files. Local islands share one file.
         config.island.amend = True
     config_text = to_toml(config)
     record = run_record(
@@ -162,14 +166,14 @@ def _settle(
         earlier=decision.earlier if decision.plan is Plan.CONTINUE else None,
         now=time.time(),
     )
-    if word := _settle_hub(config, str(record["run_id"]), decision):
+    if word := _prepare_hub(config, str(record["run_id"]), decision):
         say(console, word)
     folder.write(config_text, record)
     return str(record["run_id"])
 
 
-def _settle_hub(config: RunConfig, run_id: str, decision: Decision) -> str:
-    """What an earlier run's hub has left outside of the run folder must not become this run's. Returns words for people."""
+def _prepare_hub(config: RunConfig, run_id: str, decision: Decision) -> str:
+    """Set aside an earlier run's hub state outside the run folder, and return a message for the user."""
     meeting = rendezvous_of(config)
     if meeting is None or meeting.name != "hub":
         return ""
@@ -178,7 +182,7 @@ def _settle_hub(config: RunConfig, run_id: str, decision: Decision) -> str:
             return ""
         return (
             f"the hub at {meeting.address} (transport.urls) knows the run by its name, {config.job.name}: if it has state of "
-            "the earlier one, this one goes on from that; give another --job.name, or start the hub with an empty syncer.dir"
+            "the earlier one, this run resumes from it; give another --job.name, or start the hub with an empty syncer.dir"
         )
     known = {run_id, config.job.name} if decision.plan is Plan.CONTINUE else {run_id}
     return set_aside(folder_of(config), known, time.time())
@@ -195,7 +199,7 @@ def _supervise(folder: Path, request: Request, run_id: str, edges: Dependencies)
             server = LocalServer(folder, meeting.kind(folder), (RUN_ID, run_id))
             address = server.address
         elif meeting.name == "hub":
-            run_id = config.job.name  # one that serves others as well knows the run by its name
+            run_id = config.job.name  # an external hub identifies the run by name
 
     def start(island: Island) -> Child:
         own = companion.route(island.number, address, folder) if companion is not None else address
@@ -257,7 +261,7 @@ def _supervise(folder: Path, request: Request, run_id: str, edges: Dependencies)
         say(console, unsaved)
     for island in islands:
         if island.phase is Phase.FATAL and island.reason:
-            # An island that knows its end gives the reason, and the reason is the user's to put right.
+            # A fatal state with a reason is an error that the user can fix.
             raise UserError(f"island {island.number}: {island.reason}")
     return _exit_code(supervisor, equal=agreement.equal)
 
@@ -267,7 +271,7 @@ def _island(config: RunConfig, number: int, ranks: int, folder: Path) -> Island:
 
 
 def _last_steps(config: RunConfig, ranks: Mapping[int, int]) -> dict[int, int]:
-    """Of each island, inner steps of its own in the whole run."""
+    """Return each island's total number of inner steps."""
     steps, every = config.training.steps, config.semi_sync.sync_every
     if config.semi_sync.traits.standalone:
         return dict.fromkeys(ranks, steps)
@@ -280,7 +284,7 @@ def _exit_code(supervisor: Supervisor, *, equal: bool) -> int:
         return EXIT_FAILED
     if phases == {Phase.DONE}:
         return EXIT_DONE
-    # A run goes on from the checkpoint of any island; from none, all that was trained is lost.
+    # Any island's checkpoint is enough to resume. Without one, all progress is lost.
     lost = any(island.lost for island in supervisor.islands)
     saved = any(island.saved is not None for island in supervisor.islands)
     return EXIT_FAILED if lost and not saved else EXIT_RESUMABLE

@@ -1,4 +1,4 @@
-"""Child processes of the launcher: started so that none outlives it, stopped with everything below them."""
+"""Start and stop child process trees so that none outlives the launcher."""
 
 import contextlib
 import os
@@ -15,7 +15,7 @@ from torchtitan_diloco.process import die_with_parent
 STOP_WAIT_S = 3.0
 
 _own: set[int] = set()
-"""Process ids whose end a `Child` has still to collect."""
+"""Process ids that a `Child` has yet to reap."""
 
 
 class Child:
@@ -62,7 +62,7 @@ class Child:
         return code
 
     def workers(self) -> list[psutil.Process]:
-        """Its direct children that are trainer ranks (`--island.id` on their command line)."""
+        """Return the direct children that are trainer ranks (`--island.id` on their command line)."""
         found = []
         for process in _children(self.pid, recursive=False):
             try:
@@ -84,7 +84,7 @@ class Child:
         tree = _children(self.pid, recursive=True)
         self.signal_group(signal.SIGKILL)
         kill_all([*tree, *(p for p in _children(os.getpid(), recursive=True) if self._carries_mark(p))])
-        # A process stuck in the kernel ends when its call returns; waiting longer for it would help nobody.
+        # A process stuck in the kernel exits when its call returns, so do not wait longer.
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(STOP_WAIT_S)
         self.poll()
@@ -105,7 +105,7 @@ class Child:
 
 
 def _begin(launcher: int) -> None:
-    """In the child. torchrun would die of a warning, and its trainers with it; the launcher is warned too, and tells them."""
+    """Set up the child's signals. Ignore walltime warnings: they would kill torchrun, and the launcher drains on them."""
     die_with_parent(signal.SIGKILL, parent=launcher)
     for number in WARNINGS:
         signal.signal(number, signal.SIG_IGN)
@@ -128,7 +128,7 @@ def sweep() -> None:
 
 
 def _reap_adopted() -> None:
-    """Collect ended processes that became ours by their parent's death: nobody else does, so they stay zombies."""
+    """Reap adopted orphans, which would otherwise remain zombies."""
     for process in _children(os.getpid(), recursive=False):
         if process.pid not in _own:
             with contextlib.suppress(ChildProcessError):

@@ -1,4 +1,4 @@
-"""Where the islands of a local run meet, by method and transport: at a Lighthouse, at a hub, or nowhere."""
+"""Select the rendezvous server of a local run (Lighthouse, hub or none) from its method and transport."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,9 +13,12 @@ from torchtitan_diloco.launcher.checks import require_torchft
 
 @dataclass(frozen=True, slots=True)
 class Rendezvous:
-    """setting: the key that tells islands the address. address: "" where `run` is to start one, of that kind.
+    """A run's rendezvous server.
 
-    check: raises UserError where that, or the address, is of no use.
+    Attributes:
+        setting: Configuration key of the address.
+        address: Server address, or "" if `run` starts a server of ``kind``.
+        check: Raises UserError if the server cannot be started or reached.
     """
 
     name: str
@@ -26,7 +29,7 @@ class Rendezvous:
 
 
 def rendezvous_of(config: RunConfig) -> Rendezvous | None:
-    """None where the islands train on their own."""
+    """Return the run's rendezvous server, or None if islands train independently."""
     if config.semi_sync.traits.standalone:
         return None
     if not config.semi_sync.traits.per_step and config.transport.traits.uses_hub:
@@ -45,7 +48,7 @@ def _hub(config: RunConfig) -> Rendezvous:
                 f"give both one folder, transport.dir and syncer.spools = [the same] (now {folder!r} and "
                 f"{config.syncer.spools})"
             )
-        # Behind a site's proxy, or with another address to fall back on, only the islands' own requests can tell.
+        # A direct probe is inconclusive behind a proxy or with fallback addresses.
         if len(urls) == 1 and not getproxies():
             server.require_reachable(urls[0], "transport.urls", "syncer FILE.toml --syncer.bind")
 
@@ -70,8 +73,8 @@ def _lighthouse(config: RunConfig) -> Rendezvous:
 
 
 def join_timeout_s(config: RunConfig) -> float:
-    """How long a quorum waits for an island that beats and has not asked."""
+    """Return how long a quorum waits for an island that sends heartbeats but has not joined."""
     if not config.semi_sync.traits.per_step:
         return config.lighthouse.join_timeout_s
-    # It is in its inner step, in which the others would wait for it anyway; without it they would leave it behind.
+    # Such an island is still in its inner step. A shorter timeout would drop it from the quorum.
     return max(config.lighthouse.join_timeout_s, config.transport.exchange_timeout_s)

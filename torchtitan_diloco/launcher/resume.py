@@ -1,4 +1,4 @@
-"""What becomes of a run that the folder already holds: continued, moved aside, or refused."""
+"""Decide whether to resume, move aside or reject a previous run in the run folder."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -17,12 +17,12 @@ class Plan(Enum):
     CONTINUE = auto()
     ASIDE = auto()
     REPLACE = auto()
-    """Nothing was trained, so nothing is kept; else every corrected mistake would leave a folder behind."""
+    """Overwrite a run that never trained, so that failed attempts do not accumulate folders."""
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What to do, and one clause for people that says why."""
+    """The chosen action and a reason to show the user."""
 
     plan: Plan
     why: str = ""
@@ -30,9 +30,10 @@ class Decision:
 
 
 def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
-    """Compare the folder's content with what is asked for; changes nothing.
+    """Compare the folder's contents with the requested run, without modifying anything.
 
-    Raises UserError where the earlier run is unfinished, or has fewer steps, and settings that must agree with it do not.
+    Raises:
+        UserError: The previous run is unfinished or is being extended, and its settings are incompatible.
     """
     if folder.is_empty():
         return Decision(Plan.NEW)
@@ -48,12 +49,12 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
         return Decision(
             Plan.REPLACE, f"{folder.path} holds a run that ended before its first inner step", earlier
         )
-    lost = "" if earlier.data else f"; {RUN} cannot be read, so nothing says which data it was trained on"
+    lost = "" if earlier.data else f"; {RUN} cannot be read, so its training data cannot be verified"
     try:
         before = load_config(earlier.config_file).config
-    except UserError:  # a torn file; what islands must agree on they compare themselves
-        before, lost = config, f"{lost}; {CONFIG} cannot be read, so the settings given now count"
-    # Of its own number, not of the one asked for now.
+    except UserError:  # corrupt file; the islands still compare their shared settings
+        before, lost = config, f"{lost}; {CONFIG} cannot be read, so the current settings apply"
+    # Judge completion by the previous island count.
     islands, now = before.semi_sync.num_islands, config.semi_sync.num_islands
     unfinished = earlier.unfinished(islands)
     goes_back = config.checkpoint.load_step >= 0
@@ -93,10 +94,10 @@ def _short(digests: list[str]) -> str:
 
 
 def _require_agreement(before: RunConfig, now: RunConfig, holds: str, but: Collection[str]) -> None:
-    """but: settings that may differ."""
+    """Raise UserError if shared settings have changed, except those in ``but``."""
     old, new = agreement(before), agreement(now)
     differing = differences(old, new, but)
-    # Islands must agree on these with one another, and do: all of them start again with the new ones.
+    # The step count may grow, because all islands restart with the new value.
     if now.training.steps > before.training.steps:
         differing.remove("training.steps")
     if differing:

@@ -1,4 +1,4 @@
-"""What the islands of a local run meet at: a Lighthouse or a hub of our own, as a child on a free port."""
+"""Run a Lighthouse or hub for a local run, as a child process on a free port."""
 
 import os
 import signal
@@ -25,10 +25,14 @@ _MARK = "TORCHTITAN_DILOCO_SERVER"
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A sort of server. command: its sub-command and options, but for address and port file. bind: the option for them.
+    """A server type.
 
-    setting: the key that gives islands its address. saves: whether it has a state to save when it ends.
-    first_options: added at the first start, but not at a restart while the islands train.
+    Attributes:
+        command: Subcommand and options, without the address and port file.
+        bind: Option that sets the listening address.
+        setting: Configuration key that gives islands the address.
+        saves: Whether the server saves state on exit.
+        first_options: Options for the first launch only, not for restarts.
     """
 
     name: str
@@ -49,8 +53,8 @@ def lighthouse(*, join_timeout_s: float, heartbeat_timeout_s: float) -> Kind:
 
 
 def hub(folder: Path) -> Kind:
-    """folder: of the run, which holds its configuration."""
-    # On loopback, under an address that is in no certificate, and among processes of one user.
+    """Describe the hub of the run whose configuration is in ``folder``."""
+    # No TLS or tokens: the hub serves one user's processes on loopback, which no certificate covers.
     open_to_all = [
         word for key in ("cert", "key", "tokens", "worker_urls") for word in (f"--syncer.{key}", "")
     ]
@@ -65,12 +69,12 @@ def hub(folder: Path) -> Kind:
 
 
 class LocalServer:
-    """Our own, a child process; started again on the same port should it die."""
+    """A server child process that is restarted on the same port if it dies."""
 
     def __init__(
         self, folder: Path, kind: Kind, run_id: tuple[str, str], now: Callable[[], float] = time.monotonic
     ) -> None:
-        """run_id: the environment variable for the run's id, and the id."""
+        """Start the server. ``run_id`` is the name and value of the run id's environment variable."""
         self._folder, self._kind, self._run_id = folder, kind, run_id
         self._now = now
         self._start_again_at: float | None = None
@@ -83,7 +87,7 @@ class LocalServer:
         return f"http://127.0.0.1:{self._port}"
 
     def keep_alive(self) -> str | None:
-        """Start it again if it died; returns what happened, for people, or None."""
+        """Restart the server if it died. Return a status message, or None."""
         name = self._kind.name
         if self._start_again_at is not None:
             if self._now() >= self._start_again_at:
@@ -96,32 +100,32 @@ class LocalServer:
         return None
 
     def kill(self, down_s: float) -> None:
-        """SIGKILL; ``keep_alive`` starts it again once so many seconds have passed."""
+        """Kill the server. ``keep_alive`` restarts it after ``down_s`` seconds."""
         self._child.kill_tree()
         self._start_again_at = self._now() + down_s
 
     def signal(self, number: int) -> None:
-        """Send it, and it alone, a signal, if it runs."""
+        """Signal the server, if it is running, but not its children."""
         if self._child.poll() is None:
             os.kill(self._child.pid, number)
 
     def stop(self) -> str | None:
-        """In good order, if it ends in time: a hub saves what it holds. Returns what people should know of that."""
+        """Stop the server gracefully, or kill it after a timeout. Return a warning if its state may be unsaved."""
         ran = self._child.poll() is None
         if ran:
             with suppress(ProcessLookupError):
-                os.kill(self._child.pid, signal.SIGTERM)  # it alone: what it has started ends after it
+                os.kill(self._child.pid, signal.SIGTERM)  # its children must exit after it
         deadline = self._now() + STOP_WAIT_S
         while self._child.poll() is None and self._now() < deadline:
             time.sleep(0.02)
         code = self._child.poll()
         self._child.kill_tree()
-        self._port_file.unlink(missing_ok=True)  # of one that was started again
+        self._port_file.unlink(missing_ok=True)  # left by a restart
         if code == 0 or not ran or not self._kind.saves:
             return None
         how = f"ended with code {code}" if code is not None else f"was killed after {STOP_WAIT_S:.0f} s"
         return (
-            f"the {self._kind.name} {how}, so its last state may not be saved; islands bring theirs when the run goes on; "
+            f"the {self._kind.name} {how}, so its last state may not be saved; islands restore it when the run resumes; "
             f"last line of {self._child.log}:\n{self._child.log_tail(1)}"
         )
 
@@ -166,14 +170,11 @@ class LocalServer:
 
 
 def require_reachable(address: str, setting: str, command: str, wait_s: float = REACH_WAIT_S) -> None:
-    """Raise UserError, naming the setting, unless something accepts connections at http://HOST:PORT.
-
-    command: starts what should be there.
-    """
+    """Raise UserError unless ``address`` accepts connections. The error names ``setting`` and suggests ``command``."""
     place = host_and_port(address)
     if place is None:
         raise UserError(
-            f"{setting}: {address!r} is not an address; give http://HOST:PORT, or nothing for one of our own"
+            f"{setting}: {address!r} is not an address; give http://HOST:PORT, or leave it empty for a local server"
         )
     if why := why_unreachable(address, wait_s):
         host, port = place

@@ -1,6 +1,7 @@
-"""Stop signals of a command that must not be torn apart: counted from before its imports until its end.
+"""Count stop signals from before a command's imports until it exits.
 
-A KeyboardInterrupt that falls into the import of an extension module can be lost in it; a count cannot. Imports nothing slow.
+A KeyboardInterrupt can be lost during the import of an extension module; a counter cannot. This module has no slow
+imports.
 """
 
 import signal
@@ -10,7 +11,7 @@ from contextlib import contextmanager
 from functools import cache
 
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
-"""By these a batch system says that it will soon end the job, often to all of its processes."""
+"""Signals that a scheduler sends shortly before ending a job, often to all its processes."""
 
 
 class StopRequests:
@@ -51,13 +52,13 @@ class StopRequests:
             raise KeyboardInterrupt
 
     def check(self) -> None:
-        """Raises KeyboardInterrupt if there was a request: for places where nothing has been started yet."""
+        """Raise KeyboardInterrupt if a stop was requested. Use this before any process has started."""
         if self.count:
             raise KeyboardInterrupt
 
     @contextmanager
     def interrupting(self) -> Iterator[None]:
-        """Around what takes long and cleans up behind itself: a request ends it at once, by KeyboardInterrupt."""
+        """Raise KeyboardInterrupt as soon as a stop is requested. Use this around slow work that cleans up after itself."""
         self._interrupts = True
         try:
             self.check()
@@ -69,7 +70,7 @@ class StopRequests:
 
 @cache
 def stop_requests() -> StopRequests:
-    """Those of this process, counted since the first call."""
+    """Return the process-wide counter, installing its signal handlers on the first call."""
     requests = StopRequests()
     requests.install()
     return requests
@@ -77,9 +78,9 @@ def stop_requests() -> StopRequests:
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Inside, SIGTERM, SIGHUP and warnings end the command as Ctrl-C does: it cleans up, instead of dying where it stands.
+    """Turn SIGTERM, SIGHUP and walltime warnings into KeyboardInterrupt so that cleanup runs.
 
-    Once only: what a command does to clean up is not interrupted by a second signal of the same kind. Main thread only.
+    A repeat of the same signal is ignored and cannot interrupt the cleanup. Main thread only.
     """
 
     def interrupt(number: int, _: object) -> None:

@@ -1,4 +1,4 @@
-"""Keeps the islands of a local run going: start, bounded restart, drain, stop. It decides; the view speaks."""
+"""Supervise the islands of a local run: launch, bounded restart, drain and kill."""
 
 import contextlib
 import re
@@ -21,14 +21,14 @@ TICK_S = 0.1
 FIRST_RESTART_DELAY_S = 1.0
 LONGEST_RESTART_DELAY_S = 30.0
 FATAL_GRACE_S = 15.0
-"""How long the other islands may take to save once the run is lost."""
+"""Time that the other islands get to save after a fatal error."""
 DRAIN_LIMIT_S = 300.0
-"""How long islands may take by default to finish a step, save and leave: a frozen rank would keep its island for ever."""
+"""Default time to finish a step, save and exit. Without a limit, a hung rank would block forever."""
 SLOW_TO_LEAVE_S = 10.0
-"""After which it is said who has not left yet."""
+"""Delay before reporting islands that are still draining."""
 
 KILLED = re.compile(r"Signal \d+ \((SIG\w+)\) received by PID (\d+)")
-"""What torchrun says of a rank that a signal has ended (torch 2.14.1)."""
+"""torchrun's message for a rank killed by a signal (torch 2.14.1)."""
 
 
 class Phase(StrEnum):
@@ -39,11 +39,11 @@ class Phase(StrEnum):
     RESUME = "resume"
     """Saved its state and left before the end."""
     STOPPED = "stopped"
-    """Ended by a stop before it could save; its last checkpoint counts, if it has one."""
+    """Stopped before saving; resumes from its last checkpoint, if any."""
     FAILED = "failed"
-    """Out of restarts, or of room on the disk."""
+    """Out of restarts or disk space."""
     FATAL = "fatal"
-    """Said itself that another start would end the same way."""
+    """Reported an error that a restart would not fix."""
 
     @property
     def over(self) -> bool:
@@ -65,21 +65,21 @@ class Island:
     reason: str = ""
     restarts: int = 0
     failures: int = 0
-    """Ends in a row without progress."""
+    """Consecutive failures without progress."""
     restart_at: float = 0.0
     launched_at: float = 0.0
     child: Child | None = None
     signalled: set[int] = field(default_factory=set)
-    """Process ids that were told to drain."""
+    """Process ids that were signalled to drain."""
     held_until: float = 0.0
-    """It is not started again before this time."""
+    """Earliest restart time."""
     returns: bool = False
-    """Whether it is started again once it has saved and left, as by a job that follows on one with a walltime."""
+    """Whether to restart after a drain, as the next job of a Slurm chain would."""
     tail: EventTail = field(init=False)
 
     def __post_init__(self) -> None:
         self.tail = EventTail(self.folder / "events.jsonl")
-        # What an earlier incarnation reached is history, not progress of this one.
+        # Events of earlier incarnations do not count as new progress.
         self.figures.add(self.tail.read())
         self.figures.troubles.clear()
 
@@ -90,20 +90,22 @@ class Island:
 
     @property
     def lost(self) -> bool:
-        """Whether it has trained and another start would find nothing of it."""
+        """Whether the island has trained but has no checkpoint."""
         return self.figures.step > 0 and self.saved is None
 
     @property
     def remains(self) -> str:
-        """A clause on what another start would find."""
+        """A message clause describing the state a restart would resume from."""
         if self.saved is not None:
-            return f"its checkpoint of step {self.saved} counts"
+            return f"its checkpoint of step {self.saved} is the latest"
         return (
-            "it has no checkpoint and would begin anew" if self.figures.step else "it has not made a step yet"
+            "it has no checkpoint and would start from scratch"
+            if self.figures.step
+            else "it has not made a step yet"
         )
 
     def state(self) -> IslandState | None:
-        """What the present incarnation wrote into state.json; None while the file is from an earlier one."""
+        """Return the current incarnation's state.json, or None if it has not written one yet."""
         state = read_state(self.folder)
         if state is None or (state.incarnation != self.incarnation and state.t < self.launched_at):
             return None
@@ -126,78 +128,78 @@ class Supervisor:
         now: Callable[[], float] = time.time,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """`start` makes the child of one incarnation, `tell` takes words, `each_tick` runs every `TICK_S`."""
+        """Create a supervisor. `start` launches an incarnation, `tell` prints a message, `each_tick` runs every `TICK_S`."""
         self.islands = list(islands)
         self.draining = False
         self.killed = False
         self._start_child = start
         self._max_restarts = max_restarts
         self._stop = stop
-        self._tell = tell
+        self._notify = tell
         self._each_tick = each_tick
         self._drain_limit_s = drain_limit_s
         self._now = now
         self._sleep = sleep
         self._drain_since = self._limit_s = 0.0
-        self._slow_told = False
+        self._slow_reported = False
         self._given_up = False
 
     def run(self) -> None:
-        """Return when every island is over."""
+        """Supervise until every island has exited."""
         for island in self.islands:
             if self._stop.count:
                 island.phase = Phase.STOPPED
             else:
                 self._start(island)
         while not all(island.phase.over for island in self.islands):
-            self._obey()
+            self._handle_stop()
             for island in self.islands:
-                self._look_after(island)
+                self._poll(island)
             self._each_tick()
             self._sleep(TICK_S)
 
     def kill(self) -> None:
-        """SIGKILL whatever still runs."""
+        """Kill all remaining island processes."""
         for island in self.islands:
             if island.child is not None:
                 island.child.kill_tree()
             if not island.phase.over:
                 island.phase = Phase.STOPPED
 
-    def _obey(self) -> None:
+    def _handle_stop(self) -> None:
         if self._stop.count and not self.draining:
             self._begin_to_drain(self._drain_limit_s)
-            self._tell(
+            self._notify(
                 f"stopping: each island finishes its step and saves, within {self._drain_limit_s:g} s (--drain-limit); "
                 "press Ctrl-C again to kill them now"
             )
         fatal = next((i for i in self.islands if i.phase is Phase.FATAL), None)
         if fatal is not None and not self._given_up:
             self._given_up = True
-            self._tell(
-                f"island {fatal.number} cannot go on: {fatal.reason or 'no reason given'}; stopping the run"
+            self._notify(
+                f"island {fatal.number} cannot continue: {fatal.reason or 'no reason given'}; stopping the run"
             )
             self._begin_to_drain(FATAL_GRACE_S)
         late = self.draining and self._now() >= self._drain_since + self._limit_s
         if late or self._stop.count > 1:
             self.killed = True
-            why = f" has not left within {self._limit_s:g} s:" if late else ""
+            why = f" did not exit within {self._limit_s:g} s:" if late else ""
             for island in self.islands:
                 if not island.phase.over:
-                    self._tell(f"island {island.number}{why} killed; {island.remains}")
+                    self._notify(f"island {island.number}{why} killed; {island.remains}")
             self.kill()
         elif self.draining:
             for island in self.islands:
                 self._drain(island)
-            self._tell_who_is_slow()
+            self._report_slow_islands()
 
-    def _tell_who_is_slow(self) -> None:
+    def _report_slow_islands(self) -> None:
         waited = self._now() - self._drain_since
         slow = [str(island.number) for island in self.islands if not island.phase.over]
-        if slow and waited >= SLOW_TO_LEAVE_S and not self._slow_told:
-            self._slow_told = True
-            self._tell(
-                f"waiting for island{'s' * (len(slow) > 1)} {', '.join(slow)} to save and leave; what has not left is killed "
+        if slow and waited >= SLOW_TO_LEAVE_S and not self._slow_reported:
+            self._slow_reported = True
+            self._notify(
+                f"waiting for island{'s' * (len(slow) > 1)} {', '.join(slow)} to save and exit; remaining islands are killed "
                 f"in {self._limit_s - waited:.0f} s"
             )
 
@@ -215,7 +217,7 @@ class Supervisor:
         for worker in workers:
             if worker.pid not in island.signalled:
                 island.signalled.add(worker.pid)
-                # psutil refuses to signal a pid that was reused; a worker that has ended is what was wanted.
+                # psutil does not signal a reused pid, and an exited worker needs no signal.
                 with contextlib.suppress(psutil.NoSuchProcess):
                     worker.terminate()
         if not workers and not island.signalled:
@@ -226,10 +228,10 @@ class Supervisor:
         if island.figures.add(island.tail.read()):
             island.failures = 0
         for trouble in island.figures.troubles:
-            self._tell(f"island {island.number}: {trouble}")
+            self._notify(f"island {island.number}: {trouble}")
         island.figures.troubles.clear()
 
-    def _look_after(self, island: Island) -> None:
+    def _poll(self, island: Island) -> None:
         self._read(island)
         if island.phase.over:
             return
@@ -242,7 +244,7 @@ class Supervisor:
         code = island.child.poll()
         state = island.state()
         if code is not None:
-            # It may have written between the look at its events and its end.
+            # Read events written between the last poll and the exit.
             self._read(island)
             self._ended(island, code, island.state())
         elif state is not None and island.phase is Phase.STARTING:
@@ -251,58 +253,60 @@ class Supervisor:
     def _ended(self, island: Island, code: int, state: IslandState | None) -> None:
         assert island.child is not None
         island.child.kill_tree()
-        said = state.state if state else ""
+        reported = state.state if state else ""
         island.reason = state.reason if state else ""
         step = state.step if state else 0
-        if said == "running" and code == 0:  # a full disk has refused its last word
-            said, step = "resume", island.saved or 0
-        if said == "fatal":
+        if reported == "running" and code == 0:  # a full disk prevented the final state write
+            reported, step = "resume", island.saved or 0
+        if reported == "fatal":
             island.phase = Phase.FATAL
-        elif said == "done" or island.figures.ended:
+        elif reported == "done" or island.figures.ended:
             island.phase = Phase.DONE
-            # Saved to the last step: dying while taking things down costs nothing, but is not kept quiet.
-            blemish = f", then ended with {_ending(code)}, see {island.child.log}" if code else ""
-            self._tell(f"island {island.number} is done at step {island.figures.step}{blemish}")
-        elif said == "resume" and (code == 0 or self.draining):
+            # The final step is saved, so a crash during teardown is only reported.
+            exit_note = f", then ended with {_ending(code)}, see {island.child.log}" if code else ""
+            self._notify(f"island {island.number} is done at step {island.figures.step}{exit_note}")
+        elif reported == "resume" and (code == 0 or self.draining):
             back = island.returns and not self.draining
             island.phase, island.returns = Phase.RESTARTING if back else Phase.RESUME, False
             if step and island.saved == step:
                 why = f": {island.reason}" if island.reason and not self.draining else ""
-                self._tell(f"island {island.number} saved at step {step} and left{why}")
+                self._notify(f"island {island.number} saved at step {step} and left{why}")
             else:
                 why = f" ({island.reason})" if island.reason else ""
-                self._tell(
+                self._notify(
                     f"island {island.number} left at step {step} without saving{why}; {island.remains}"
                 )
         elif self.draining:
             island.phase = Phase.STOPPED
-            self._tell(f"island {island.number} ended with {_ending(code)} without saving; {island.remains}")
+            self._notify(
+                f"island {island.number} ended with {_ending(code)} without saving; {island.remains}"
+            )
         else:
             self._failed(island, code)
 
     def _failed(self, island: Island, code: int) -> None:
         assert island.child is not None
-        if self._now() < island.held_until:  # somebody has ended it on purpose
+        if self._now() < island.held_until:  # killed on purpose
             island.phase = Phase.RESTARTING
             return
         island.failures += 1
         island.reason = f"ended with {_ending(code)}"
         tail = _cause(island)
-        # Saves on the way cost no start, so this was the last, or none could be begun.
+        # A failed periodic save is not fatal, so either the final save or startup failed.
         if island.figures.disk_full:
             island.phase = Phase.FAILED
-            self._tell(f"island {island.number} {island.reason}, and would do so again: given up; {tail}")
+            self._notify(f"island {island.number} {island.reason}, and would do so again: given up; {tail}")
             return
         if island.failures > self._max_restarts:
             island.phase = Phase.FAILED
-            self._tell(
+            self._notify(
                 f"island {island.number} {island.reason}, {island.failures} times without progress: given up; {tail}"
             )
             return
         delay = min(LONGEST_RESTART_DELAY_S, FIRST_RESTART_DELAY_S * 2 ** (island.failures - 1))
         island.phase = Phase.RESTARTING
         island.restart_at = self._now() + delay
-        self._tell(f"island {island.number} {island.reason}; starting it again in {delay:.0f} s; {tail}")
+        self._notify(f"island {island.number} {island.reason}; starting it again in {delay:.0f} s; {tail}")
 
     def _start(self, island: Island) -> None:
         stamp = time.strftime("%Y%m%dT%H%M%S", time.gmtime(self._now()))
@@ -315,13 +319,13 @@ class Supervisor:
 
 
 def _cause(island: Island) -> str:
-    """Why it has ended, as far as that is known: in its own words, in torchrun's, or the end of its log."""
+    """Return the cause of an exit: the island's error event, torchrun's message, or the log tail."""
     assert island.child is not None
     if island.figures.error:
         return island.figures.error
     lines = island.child.log_tail()
     if killed := KILLED.search(lines):
-        return f"a rank of it (process {killed[2]}) was ended by {killed[1]}; its log is {island.child.log}"
+        return f"a rank (process {killed[2]}) was ended by {killed[1]}; its log is {island.child.log}"
     return f"last lines of {island.child.log}:\n{lines}"
 
 

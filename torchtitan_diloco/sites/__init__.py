@@ -1,4 +1,4 @@
-"""What is known of the clusters: one TOML file per site, and what a site's own and a user's files put in its place."""
+"""Cluster profiles: one bundled TOML file per site, with project and user overrides."""
 
 from torchtitan_diloco.sites.load import Origin, Profile, load_site, site_here, site_names
 from torchtitan_diloco.sites.schema import Folder, Queue, Site

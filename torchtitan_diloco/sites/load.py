@@ -1,10 +1,10 @@
-"""Finds and reads site profiles.
+"""Find and load site profiles.
 
-A value comes from the last of these files, all called NAME.toml, that says it: the one shipped here, the one in the folder
-`sites` beside the run's file (a project's), the one in `~/.config/torchtitan-diloco/sites` (a user's).
+Three files named NAME.toml are merged, with later ones taking precedence: the bundled file, the project's in `sites`
+beside the run's file, and the user's in `~/.config/torchtitan-diloco/sites`.
 
-A file holds keys of `schema.Site`. Those of a shipped one stand in tables that say how sure they are, and since when:
-`[documented.2026-08]` by the site or the maker, `[seen.2026-08]` in public files of runs there, `[unsure.2026-08]`.
+Files contain keys of `schema.Site`. Bundled files group them by confidence and month: `[documented.2026-08]` by the site
+or vendor, `[seen.2026-08]` in public files of runs there, or `[unsure.2026-08]`.
 """
 
 import os
@@ -38,7 +38,7 @@ _MONTH = re.compile(r"\d{4}-(0[1-9]|1[0-2])")
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """Where a value comes from. confidence: one of `CONFIDENCE`, "" where the file does not say; checked: a month."""
+    """The source of a value. ``confidence`` is one of `CONFIDENCE` or ""; ``checked`` is a month."""
 
     place: str
     confidence: str = ""
@@ -57,25 +57,26 @@ class Profile:
     origins: dict[str, Origin]
 
     def sure(self, key: str) -> bool:
-        """Whether somebody may be refused because of this value."""
+        """Return whether the value is reliable enough to reject a job."""
         return self.origins[key].confidence != "unsure"
 
 
 def folders(near: Path | None = None) -> list[Path]:
-    """Where profiles lie, the later ones winning. near: the run's file."""
+    """Return the profile folders in increasing precedence. ``near`` is the run's file."""
     own = Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser()
     return [SHIPPED, *([near.parent / "sites"] if near else []), own / "torchtitan-diloco" / "sites"]
 
 
 def site_names(near: Path | None = None) -> list[str]:
-    """Of all sites that there is a file for."""
+    """Return the names of all sites with a profile."""
     return sorted({path.stem for folder in folders(near) for path in folder.glob("*.toml")})
 
 
 def load_site(name: str, near: Path | None = None) -> Profile:
-    """The profile that the files of this name give together. near: the run's file.
+    """Load and merge a site's profile files. ``near`` is the run's file.
 
-    Raises UserError where there is none, or something is wrong with one.
+    Raises:
+        UserError: The site has no profile, or a file is invalid.
     """
     known = site_names(near)
     if name not in known:
@@ -92,7 +93,7 @@ def load_site(name: str, near: Path | None = None) -> Profile:
 
 
 def site_here(host: str, near: Path | None = None) -> str | None:
-    """Name of the site that a login node belongs to; None where no profile knows it."""
+    """Return the site whose host patterns match ``host``, or None."""
     for name in site_names(near):
         if any(fnmatch(host, pattern) for pattern in load_site(name, near).site.hosts):
             return name
@@ -104,7 +105,7 @@ def _listed(near: Path | None) -> str:
 
 
 def _read(file: Path) -> Iterator[tuple[str, Any, Origin]]:
-    """(key, value, origin) for all that a file says. Raises ConfigError."""
+    """Yield (key, value, origin) for each entry of a file. Raise ConfigError if the file is invalid."""
     shipped = file.parent == SHIPPED
     problems = Problems(f"{SHIPPED.parent.name}/{SHIPPED.name}/{file.name}" if shipped else str(file))
     try:
@@ -136,7 +137,7 @@ def _tables(document: dict[str, Any], reader: Reader) -> Iterator[tuple[KeyPath,
             _MONTH.fullmatch(month) and isinstance(written, dict) for month, written in months.items()
         ):
             reader.problem(
-                (confidence,), f"must hold tables called by a month, such as [{confidence}.2026-08]"
+                (confidence,), f"must hold tables named after a month, such as [{confidence}.2026-08]"
             )
             continue
         for month, written in months.items():
@@ -144,7 +145,7 @@ def _tables(document: dict[str, Any], reader: Reader) -> Iterator[tuple[KeyPath,
 
 
 def _values(written: dict[str, Any], path: KeyPath, reader: Reader) -> dict[str, Any]:
-    """What a table says, checked; what is wrong is reported."""
+    """Validate and return a table's values, reporting problems to ``reader``."""
     tables = {name: kind.item.table for name, kind in kinds(Site).items() if kind.item and kind.item.table}
     plain = {name: value for name, value in written.items() if name not in tables}
     values = reader.fields(Site, plain, path) or {}

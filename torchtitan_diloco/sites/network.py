@@ -1,4 +1,4 @@
-"""Which transport joins islands at the sites of a run."""
+"""Check a run's transport against the network restrictions of its sites."""
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -9,19 +9,19 @@ from torchtitan_diloco.sites.load import Profile, load_site, site_names
 
 
 def sites_of(config: RunConfig, near: Path | None = None) -> dict[int, Profile]:
-    """Island -> site, for each [[islands]] table whose ``site`` there is a profile of. near: the run's file."""
+    """Map island ids to profiles, for [[islands]] tables with a known site. ``near`` is the run's file."""
     known = site_names(near)
     return {table.id: load_site(table.site, near) for table in config.islands if table.site in known}
 
 
 def kind_at(config: RunConfig, site: Profile) -> str:
-    """The transport.kind of an island there: where nothing gets out, a hub is met through files."""
+    """Return the transport.kind to use at a site. A closed site reaches the hub through a spool."""
     closed = site.site.network == "closed" and config.transport.traits.hub_http
     return "spool" if closed else config.transport.kind
 
 
 def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterator[str]:
-    """A sentence for each reason why the islands at these sites could not exchange. Islands of one site always can."""
+    """Yield each reason why islands at these sites cannot communicate. Islands at one site can always connect."""
     method, kind = config.semi_sync.method, config.transport.kind
     if method_traits(method).standalone:
         return
@@ -39,13 +39,13 @@ def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterato
         instead = '"diloco" with transport.kind = "hub"' if method_traits(method).per_step else '"hub"'
         yield (
             f"{what} needs nodes that reach one another, and nothing from outside reaches those of {_named(apart)}; use "
-            f"{instead}, which every island dials"
+            f"{instead}, which needs only outbound connections"
         )
     files = {i: site.name for i, site in sites.items() if kind_at(config, site) != kind}
     if files and not config.transport.dir:
         yield (
-            f"transport.dir is empty, and {_named(files)} reaches no hub, since nothing gets out there; name a folder there, "
-            "and it exchanges files with the hub (docs/spool.md)"
+            f"transport.dir is empty, and {_named(files)} reaches no hub, since the site has no outbound network; set a folder there "
+            "to exchange files with the hub (docs/spool.md)"
         )
 
 

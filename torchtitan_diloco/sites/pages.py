@@ -1,4 +1,4 @@
-"""A page for each site, made of its profile: ``python -m torchtitan_diloco.sites.pages`` writes docs/sites/."""
+"""Generate docs/sites/ from the profiles: ``python -m torchtitan_diloco.sites.pages``."""
 
 import json
 import os
@@ -12,18 +12,18 @@ from torchtitan_diloco.sites.schema import Site
 
 FOLDER = Path(__file__).parents[2] / "docs" / "sites"
 REACH = {
-    "mutual": "other sites, and are reached",
-    "outbound": "the outside",
-    "proxy": "the outside by an HTTP proxy",
+    "mutual": "other sites, in both directions",
+    "outbound": "the internet",
+    "proxy": "the internet through an HTTP proxy",
     "login": "login nodes",
     "closed": "nothing outside",
 }
 _IN_WORDS = {"title", "queues", "folders", "notes"}
-"""Keys that the page tells before its table."""
+"""Keys that have their own section and are omitted from the table."""
 
 
 def page(profile: Profile) -> str:
-    """Markdown."""
+    """Render a site's page as Markdown."""
     site = profile.site
     lines = [
         f"# {site.title}",
@@ -35,7 +35,7 @@ def page(profile: Profile) -> str:
     ]
     if site.queues:
         lines += [
-            "## Limits of a job",
+            "## Job limits",
             "",
             "| Partition | QoS | Walltime | Nodes |",
             "| --- | --- | --- | --- |",
@@ -47,26 +47,28 @@ def page(profile: Profile) -> str:
             lines.append(f"| {queue.partition} | {queue.qos} | {queue.max_time} | {nodes} |")
         lines.append("")
     if site.folders:
-        lines += ["## Where files go", ""]
+        lines += ["## Storage", ""]
         for folder in site.folders:
-            stay = f"files are deleted after {folder.purge_days} days" if folder.purge_days else "files stay"
+            stay = (
+                f"files are deleted after {folder.purge_days} days" if folder.purge_days else "no known purge"
+            )
             lines.append(f"- `{folder.path}` ({folder.holds}): {stay}")
         lines.append("")
     if site.notes:
-        lines += ["## Good to know", "", *(f"- {note}" for note in site.notes), ""]
+        lines += ["## Notes", "", *(f"- {note}" for note in site.notes), ""]
     lines += [
         "## The profile",
         "",
-        "Centres change what they give without notice: check what you rely on, and correct it in a file of your own "
+        "Centres change their configuration without notice. Check these values and override them in your own profile "
         "([how](../sites.md)).",
         "",
     ]
-    lines += ["| Key | Value | How sure |", "| --- | --- | --- |", *_table(profile)]
+    lines += ["| Key | Value | Confidence |", "| --- | --- | --- |", *_table(profile)]
     return "\n".join(lines) + "\n"
 
 
 def _steps(profile: Profile) -> Iterator[str]:
-    """From nothing to a run."""
+    """Yield the setup steps, from installation to submission."""
     site, name = profile.site, profile.name
     yield f"Nodes here have {site.gpus_per_node} GPUs ({site.gpu}) and {site.cpus_per_node} cores ({site.arch})."
     yield ""
@@ -79,9 +81,9 @@ def _steps(profile: Profile) -> Iterator[str]:
     else:
         yield "1. Copy corpora and tokenizer to the site, or prepare them there ([data.md](../data.md))."
     yield f"1. {_network(profile)}"
-    account = " (it has to name a project as `slurm.account`)" if site.account_required else ""
+    account = " (it must set `slurm.account`)" if site.account_required else ""
     yield (
-        f"1. On a login node, try out the run's file{account}: `torchtitan-diloco preflight run.toml --site {name}` "
+        f"1. On a login node, check the configuration{account}: `torchtitan-diloco preflight run.toml --site {name}` "
         "([preflight.md](../preflight.md))."
     )
     yield f"1. `torchtitan-diloco slurm submit run.toml --site {name} --chain 10` ([slurm.md](../slurm.md))."
@@ -89,7 +91,7 @@ def _steps(profile: Profile) -> Iterator[str]:
 
 def _install(site: Site) -> str:
     if site.network == "closed":
-        return "Fetch the packages on a machine with internet, which this site does not reach, and install them here"
+        return "This site has no internet access: download the packages elsewhere and install them here"
     if site.arch == "aarch64":
         return "Make an environment or an image, on a machine with aarch64 processors"
     return "Install the package on a login node, or make an image"
@@ -98,15 +100,15 @@ def _install(site: Site) -> str:
 def _network(profile: Profile) -> str:
     site = profile.site
     return {
-        "mutual": "Nodes reach other sites and are reached: islands exchange directly, or over a [hub](../hub.md).",
-        "outbound": "Compute nodes dial out: islands exchange over a [hub](../hub.md).",
-        "proxy": f"Compute nodes reach the [hub](../hub.md) by way of {site.proxy}, which jobs are told of.",
+        "mutual": "Nodes allow inbound and outbound connections: islands exchange directly, or over a [hub](../hub.md).",
+        "outbound": "Compute nodes allow outbound connections: islands exchange over a [hub](../hub.md).",
+        "proxy": f"Compute nodes reach the [hub](../hub.md) through {site.proxy}, which the job script sets.",
         "login": (
             "Compute nodes reach login nodes only. For the [hub](../hub.md), run `scripts/login_forward.sh HUB:PORT` on one, "
             f"and write the address that it prints as `proxy` into a `{profile.name}.toml` of your own."
         ),
         "closed": (
-            "Nothing gets out: the island exchanges files with the hub, whose machine fetches and brings them with "
+            "There is no outbound network: the island exchanges files with the hub, whose host mirrors them with "
             "`scripts/spool_mirror.sh` ([spool.md](../spool.md))."
         ),
     }[site.network]
@@ -124,15 +126,15 @@ def _plain(value: Any) -> Any:
 
 
 def index(profiles: Sequence[Profile]) -> str:
-    """Markdown."""
+    """Render the list of sites as Markdown."""
     lines = [
         "# Clusters with a profile",
         "",
         "<!-- Generated: python -m torchtitan_diloco.sites.pages -->",
         "",
-        "What a profile is for, and how another cluster gets one: [sites.md](../sites.md).",
+        "To use profiles or add a cluster, see [sites.md](../sites.md).",
         "",
-        "| `--site` | Cluster | GPUs of a node | Jobs reach |",
+        "| `--site` | Cluster | GPUs per node | Jobs reach |",
         "| --- | --- | --- | --- |",
     ]
     for profile in profiles:
@@ -145,13 +147,13 @@ def index(profiles: Sequence[Profile]) -> str:
 
 
 def pages() -> dict[str, str]:
-    """File name -> text, of all shipped profiles and the list of them."""
+    """Return the index and the pages of all bundled profiles, keyed by file name."""
     profiles = [load_site(file.stem) for file in sorted(SHIPPED.glob("*.toml"))]
     return {"README.md": index(profiles), **{f"{profile.name}.md": page(profile) for profile in profiles}}
 
 
 if __name__ == "__main__":
-    os.environ["XDG_CONFIG_HOME"] = os.devnull  # not what this user has put in their place
+    os.environ["XDG_CONFIG_HOME"] = os.devnull  # ignore the user's overrides
     FOLDER.mkdir(exist_ok=True)
     for name, text in pages().items():
         (FOLDER / name).write_text(text, encoding="utf-8")

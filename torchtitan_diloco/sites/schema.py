@@ -1,4 +1,4 @@
-"""What a site profile may say. Every key has a default, so that a new site needs only what differs."""
+"""Schema of a site profile. Every key has a default, so a new site sets only the values that differ."""
 
 from dataclasses import dataclass, field
 from typing import Literal
@@ -8,74 +8,74 @@ Network = Literal["mutual", "outbound", "proxy", "login", "closed"]
 
 @dataclass(kw_only=True, slots=True)
 class Queue:
-    """What one partition and quality of service gives to one job"""
+    """Job limits of one partition and quality of service"""
 
     partition: str = ""
-    """Its name; "" = any."""
+    """Partition name; "" = any."""
     qos: str = ""
-    """Its name; "" = none asked for."""
+    """QoS name; "" = none requested."""
     max_time: str = ""
     """Longest walltime, D-HH:MM:SS; "" = no limit known."""
     min_nodes: int = 1
-    """Fewest nodes of a job."""
+    """Minimum nodes per job."""
     max_nodes: int | None = None
-    """Most nodes of a job; absent = no limit known."""
+    """Maximum nodes per job; absent = no limit known."""
 
 
 @dataclass(kw_only=True, slots=True)
 class Folder:
-    """A place for files that all nodes see"""
+    """A folder shared by all nodes"""
 
     path: str
-    """With variables of the site's shell, such as $SCRATCH."""
+    """Path, which may contain shell variables such as $SCRATCH."""
     holds: Literal["home", "work", "scratch"] = "work"
-    """Whether it is for programs, for what is to stay, or for what may go."""
+    """Purpose: programs, persistent data or temporary data."""
     purge_days: int | None = None
-    """Age at which files are deleted; absent = they stay, as far as is known."""
+    """Age at which files are deleted; absent = no purge known."""
 
 
 @dataclass(kw_only=True, slots=True)
 class Site:
-    """One cluster, as an island's job sees it"""
+    """A cluster's hardware, Slurm settings, network and storage"""
 
     title: str = ""
-    """Name for people, with the centre."""
+    """Display name, including the centre."""
     hosts: list[str] = field(default_factory=list)
-    """Patterns (`login*.example.org`) of its login nodes' names, by which it is found where no site is named."""
+    """Login node hostname patterns (`login*.example.org`), used to detect the site."""
 
     arch: Literal["x86_64", "aarch64"] = "x86_64"
-    """Of the compute nodes' processors."""
+    """CPU architecture of the compute nodes."""
     accelerator: Literal["cuda", "rocm", "none"] = "cuda"
-    """What the GPUs are programmed with."""
+    """GPU platform."""
     gpu: str = ""
     """Model and memory of a GPU."""
     gpus_per_node: int = 1
-    """GPUs that a node shows, each of which gets a process; of an MI250X that is two."""
+    """Visible GPUs per node, with one process each; an MI250X counts as two."""
     cpus_per_node: int = 1
-    """Cores."""
+    """CPU cores per node."""
 
     partition: str = ""
-    """Taken where the run names none; "" = the site's default."""
+    """Partition used if the run sets none; "" = the site's default."""
     qos: str = ""
-    """The same for the quality of service."""
+    """Quality of service used if the run sets none; "" = the site's default."""
     account_required: bool = False
     """Whether jobs are refused without --account."""
     account_suffix: str = ""
-    """What the project's name gets at its end where GPU hours have an account of their own."""
+    """Suffix appended to the project name if GPU hours use a separate account."""
     gpu_directive: Literal["gres", "gpus-per-node", "none"] = "gpus-per-node"
-    """How GPUs are asked for."""
+    """sbatch option that requests GPUs."""
     cpus_per_task: int | None = None
-    """For the one task of a node; absent = not asked for."""
+    """CPUs for each node's single task; absent = not requested."""
     threads_per_core: int | None = None
-    """Hardware threads that count; absent = not asked for."""
+    """Hardware threads per core; absent = not requested."""
     exclusive: bool = False
-    """Whether whole nodes have to be asked for by name."""
+    """Whether to request whole nodes with --exclusive."""
     mem: str = ""
-    """Memory of a node to ask for; "" = what the site gives."""
+    """Memory to request per node; "" = the site's default."""
     constraint: str = ""
     """Features that nodes must have."""
     directives: list[str] = field(default_factory=list)
-    """More options of sbatch, `--name=value` each."""
+    """Extra sbatch options, each `--name=value`."""
     queues: list[Queue] = field(default_factory=list)
     """Limits, by partition and quality of service."""
     requeue: bool | None = None
@@ -88,39 +88,40 @@ class Site:
     setup: list[str] = field(default_factory=list)
     """Shell lines before the launch, such as `module load ...`."""
     srun: list[str] = field(default_factory=list)
-    """More options of srun."""
+    """Extra srun options."""
     address_suffix: str = ""
-    """What a node's name gets at its end to mean its address in the fast network."""
+    """Hostname suffix that selects a node's address on the high-speed network."""
     nccl_ifname: str = ""
-    """Interfaces that NCCL (or RCCL) meets over; "" = it chooses."""
+    """Socket interfaces for NCCL or RCCL; "" = automatic."""
     nccl_ib_hca: str = ""
-    """InfiniBand adapters that it uses; "" = it chooses."""
+    """InfiniBand adapters for NCCL; "" = automatic."""
     gloo_ifname: str = ""
-    """The one interface that gloo uses inside the island; "" = the one by which its nodes reach the first."""
+    """Interface for gloo within the island; "" = the interface that routes to the first node."""
     env: list[str] = field(default_factory=list)
-    """More variables, `NAME=value` each."""
+    """Extra environment variables, each `NAME=value`."""
     node_local_dir: str = "/tmp"
-    """Fast storage of each node, for caches of compiled kernels; may hold variables that jobs have."""
+    """Fast node-local storage for compiled kernels; may contain the job's environment variables."""
 
     container: Literal["none", "apptainer", "edf", "pyxis", "podman-hpc"] = "none"
-    """How images are run there: Apptainer or Singularity, the Container Engine's EDF files, enroot by pyxis, podman-hpc."""
+    """Container runtime: Apptainer or Singularity, the Container Engine (EDF files), enroot with pyxis, or podman-hpc."""
     binds: list[str] = field(default_factory=list)
-    """Folders that containers have to be told of, besides `node_local_dir`; may hold variables that jobs have."""
+    """Folders to mount in containers besides `node_local_dir`; may contain the job's environment variables."""
 
     network: Network = "outbound"
-    """What compute nodes reach outside: "mutual" = other sites' nodes and these them; "outbound" = they dial out; "proxy" =
-    HTTP through `proxy` only; "login" = their login nodes, which dial out; "closed" = nothing."""
+    """External connectivity of compute nodes: "mutual" = to and from other sites' nodes; "outbound" = outbound only;
+    "proxy" = HTTP through `proxy` only; "login" = through login nodes only; "closed" = none.
+    """
     proxy: str = ""
     """HTTP proxy for compute nodes."""
     offline: bool = True
-    """Whether Hugging Face and W&B are told that there is no network, since asking in vain takes minutes."""
+    """Whether to run Hugging Face and W&B in offline mode, which avoids minutes of connection timeouts."""
     ssh_port: int = 22
-    """Of the login nodes."""
+    """SSH port of the login nodes."""
     transfer_hosts: list[str] = field(default_factory=list)
     """Hosts for large copies, best first."""
     folders: list[Folder] = field(default_factory=list)
-    """Where files go."""
+    """Shared storage locations."""
     login_cpu_minutes: int | None = None
     """CPU time after which processes on login nodes are killed; absent = no limit known."""
     notes: list[str] = field(default_factory=list)
-    """What people should know, a sentence each."""
+    """Notes for users, one sentence each."""

@@ -1,6 +1,6 @@
-"""Copies files to a site with rsync, over several connections at once, since a single one is far slower than the line.
+"""Copy files to a site over parallel rsync connections, because one connection cannot saturate the link.
 
-At many centres the hosts for this have no shell. rsync is all that is asked of them.
+Transfer hosts often have no shell, so only rsync is run on them.
 """
 
 import re
@@ -22,14 +22,14 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.sites.load import Profile
 
 TRIES, PAUSE_S = 6, 5.0
-"""Of one connection; the pause doubles each time."""
+"""Attempts per connection and initial retry delay, which doubles each time."""
 PASSING = {10, 12, 30, 35, 255}
-"""Exit codes of rsync for connections that broke, and of ssh."""
+"""Exit codes of rsync and ssh that indicate a transient connection failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A folder at a site. hosts: [USER@]HOST each, which take turns."""
+    """A destination folder at a site. ``hosts`` are [USER@]HOST entries, used round-robin."""
 
     hosts: tuple[str, ...]
     port: int
@@ -37,12 +37,12 @@ class Place:
 
     @classmethod
     def at(cls, profile: Profile, folder: str, hosts: Sequence[str] = ()) -> "Place":
-        """hosts: instead of the profile's. Raises UserError."""
+        """Build a destination; ``hosts`` overrides the profile's. Raise UserError for an invalid host or folder."""
         found = tuple(hosts or profile.site.transfer_hosts)
         if not found:
             raise UserError(f"--host: the profile of {profile.name} names no host for transfers; name one")
         if not folder.startswith("/"):
-            raise UserError(f"--to {folder}: give an absolute path, as {profile.name} has it")
+            raise UserError(f"--to {folder}: give an absolute path on {profile.name}")
         # Older versions of rsync pass the folder to the remote shell unquoted.
         if CONTROL.search(folder) or re.search(r"[;&|<>`]|\$\(", folder):
             raise UserError(f"--to {folder!r}: give a path without control characters or shell operators")
@@ -54,7 +54,7 @@ class Place:
 
 @dataclass(frozen=True, slots=True)
 class Files:
-    """What is copied: names below ``root``, which become names below ``below`` in the place's folder."""
+    """Files to copy from ``root`` to the subfolder ``below`` of the destination."""
 
     root: Path
     below: str
@@ -63,7 +63,7 @@ class Files:
 
     @classmethod
     def of(cls, path: Path) -> "Files":
-        """A folder with all that is in it, a file, or both files of a Megatron corpus. Raises UserError."""
+        """List a folder tree, a file, or both files of a Megatron corpus. Raise UserError if a file is missing."""
         if path.is_dir():
             found = [file for file in sorted(path.rglob("*")) if file.is_file()]
             return cls(
@@ -76,7 +76,7 @@ class Files:
         return cls(path.parent, "", {file.name: file.stat().st_size for file in files})
 
     def shares(self, count: int) -> list[list[str]]:
-        """Names in ``count`` parts of about the same size; the manifest, which vouches for all, in none of them."""
+        """Split the files, except the manifest, into at most ``count`` groups of similar size."""
         shares: list[tuple[int, list[str]]] = [(0, []) for _ in range(count)]
         for name, size in sorted(self.names.items(), key=lambda item: -item[1]):
             if name != FILE_NAME:
@@ -86,52 +86,52 @@ class Files:
 
 
 class Transfer:
-    """Between files here and a place, over ``streams`` connections."""
+    """A copy or comparison of local and remote files over ``streams`` connections."""
 
     def __init__(self, files: Files, place: Place, streams: int) -> None:
         self._files, self._place, self._streams = files, place, streams
         self._stopped = threading.Event()
 
     def push(self, moved: Callable[[int], None]) -> None:
-        """Copy what is not there yet; what was broken off goes on where it was. moved: told the bytes of each file that came.
+        """Copy missing files, resuming partial ones, and call ``moved`` with the size of each.
 
-        rsync compares a hash of each file with what was written at the other end. Raises UserError.
+        rsync verifies each file's checksum at the destination. Raises UserError on failure.
         """
-        # The folder first: several that make it at once are in each other's way.
+        # Create the folder first, so that parallel connections do not race for it.
         self._rsync(0, [], ["--recursive", "--exclude=*"])
         options = ["--times", "--partial-dir=.partial", "--out-format=%l"]
         self._all(options, lambda line: moved(int(line)))
 
     def differing(self) -> list[str]:
-        """Names of what is missing there or has another content; all of it is read at both ends. Raises UserError."""
+        """Return the files that are missing or different remotely, reading both sides in full. Raises UserError."""
         found: list[str] = []
         self._all(["--checksum", "--dry-run", "--out-format=%n"], found.append)
         return sorted(found)
 
-    def _all(self, options: Sequence[str], said: Callable[[str], None]) -> None:
-        """The manifest comes last: a corpus without one is no corpus yet."""
+    def _all(self, options: Sequence[str], on_line: Callable[[str], None]) -> None:
+        """Run rsync on all files. The manifest goes last, because it marks the corpus as complete."""
         shares = self._files.shares(self._streams)
         with ThreadPoolExecutor(max(1, len(shares))) as pool:
-            calls = [pool.submit(self._rsync, i, names, options, said) for i, names in enumerate(shares)]
+            calls = [pool.submit(self._rsync, i, names, options, on_line) for i, names in enumerate(shares)]
             try:
                 for call in as_completed(calls):
                     call.result()
-            except BaseException:  # an error, or Ctrl-C: nobody waits for the others
+            except BaseException:  # on an error or Ctrl-C, stop the other connections
                 self._stopped.set()
                 for child in psutil.Process().children():
                     child.terminate()
                 raise
         if FILE_NAME in self._files.names:
-            self._rsync(0, [FILE_NAME], options, said)
+            self._rsync(0, [FILE_NAME], options, on_line)
 
     def _rsync(
         self,
         number: int,
         names: list[str],
         options: Sequence[str],
-        said: Callable[[str], None] = lambda _: None,
+        on_line: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """One connection. names: none = the folder itself. said: called with each line that rsync prints."""
+        """Run one rsync with retries, passing its output to ``on_line``. Empty ``names`` selects the folder itself."""
         place, files = self._place, self._files
         host, pause = place.hosts[number % len(place.hosts)], PAUSE_S
         shell = f"ssh -p {place.port} -o BatchMode=yes -o ConnectTimeout=30 -o ServerAliveInterval=30"
@@ -141,22 +141,22 @@ class Transfer:
             *(f"{files.root}/", f"{host}:{place.folder}{files.below}/"),
         ]
         for left in reversed(range(TRIES)):
-            code, errors = _run(command, names, said)
+            code, errors = _run(command, names, on_line)
             if code == 0:
                 return
             if code not in PASSING or not left:
                 why = (errors.strip() or f"exit code {code}").splitlines()[0]
                 login = shlex.join(["ssh", "-p", str(place.port), host])
                 raise UserError(
-                    f"--host: {host} refuses: {why}; see whether `{login}` lets you in without a question"
+                    f"--host: {host} refuses: {why}; see whether `{login}` logs in without a prompt"
                 )
             if self._stopped.wait(pause):
                 return
             pause *= 2
 
 
-def _run(command: Sequence[str], names: list[str], said: Callable[[str], None]) -> tuple[int, str]:
-    """(exit code, errors)"""
+def _run(command: Sequence[str], names: list[str], on_line: Callable[[str], None]) -> tuple[int, str]:
+    """Run rsync and return its exit code and stderr."""
     with TemporaryFile("w+") as given, TemporaryFile("w+") as errors:
         given.write("\n".join(names))
         given.seek(0)
@@ -166,7 +166,7 @@ def _run(command: Sequence[str], names: list[str], said: Callable[[str], None]) 
             raise UserError("rsync, which makes the copy, is not installed here; install it") from None
         assert process.stdout is not None
         for line in process.stdout:
-            said(line.rstrip("\n"))
+            on_line(line.rstrip("\n"))
         code = process.wait()
         errors.seek(0)
         return code, errors.read()

@@ -1,1 +1,1 @@
-"""Islands as Slurm jobs: what a site gives, the script of a job, and the calls to Slurm."""
+"""Run islands as Slurm jobs: site limits, job scripts and Slurm commands."""

@@ -15,16 +15,22 @@ LONGEST_S = 120.0
 AWAY = re.compile(
     r"unable to contact slurm|timed out|zero bytes were transmitted|connection refused", re.IGNORECASE
 )
-"""How Slurm's commands say that the controller does not answer (slurm/src/common/slurm_errno.c)."""
+"""Messages that indicate an unreachable controller (slurm/src/common/slurm_errno.c)."""
 
 
 class Refused(UserError):
-    """Slurm has answered, and does not do it."""
+    """Slurm rejected the request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Queued:
-    """A job that has not ended. state: as ``squeue`` says it; left: of its walltime; why: it waits; start: or "N/A"."""
+    """An unfinished job as reported by ``squeue``.
+
+    Attributes:
+        left: Remaining walltime.
+        why: Reason the job is pending.
+        start: Start time, or "N/A".
+    """
 
     number: int
     name: str
@@ -35,12 +41,12 @@ class Queued:
 
 
 def submit(script: str) -> int:
-    """The new job's number. Raises UserError with Slurm's words where it refuses."""
+    """Submit a script and return the job id. Raise UserError with Slurm's message on failure."""
     return int(_call(["sbatch", "--parsable"], script, for_script(script)).stdout.strip().partition(";")[0])
 
 
 def try_out(script: str) -> str:
-    """What Slurm says of a job that is not submitted: when it would start, and where. Raises UserError as `submit` does."""
+    """Return the start time and nodes estimated by ``sbatch --test-only``. Raises as `submit` does."""
     return (
         _call(["sbatch", "--test-only"], script, for_script(script)).stderr.strip().removeprefix("sbatch: ")
     )
@@ -58,7 +64,7 @@ def queued() -> list[Queued]:
 
 
 def cancel(jobs: Iterable[Queued]) -> None:
-    """End them at once; those that run have the site's grace to save."""
+    """Cancel jobs. Running jobs get the site's grace period to save."""
     if numbers := [str(job.number) for job in jobs]:
         _call(["scancel", *numbers])
 
@@ -70,9 +76,9 @@ def signal_script(jobs: Iterable[Queued], signal: str) -> None:
 
 
 def for_script(script: str, environment: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """An environment in which the script's directives hold: sbatch would heed SBATCH_ACCOUNT and the like more.
+    """Return ``environment`` without the SBATCH_* variables that would override the script's directives.
 
-    From within a job its own variables would go along as well, and srun refuses some of them together.
+    Inside a job, also drop that job's SLURM_* variables, because srun rejects some combinations of them.
     """
     given = {
         option.removeprefix("no-") for option in re.findall(r"^#SBATCH --([a-z-]+)", script, re.MULTILINE)
@@ -108,8 +114,12 @@ def _call(
     except subprocess.TimeoutExpired:
         raise UserError(f"{command[0]} has not answered within {LONGEST_S:g} s; try again later") from None
     if done.returncode != 0:
-        said = " ".join(done.stderr.split()) or f"exit code {done.returncode}"
-        if AWAY.search(said):
-            raise UserError(f"{command[0]} does not reach Slurm ({said}); try again later, or ask the site")
-        raise Refused(f"{command[0]} refuses: {said.removeprefix(f'{command[0]}: ').removeprefix('error: ')}")
+        message = " ".join(done.stderr.split()) or f"exit code {done.returncode}"
+        if AWAY.search(message):
+            raise UserError(
+                f"{command[0]} does not reach Slurm ({message}); try again later, or ask the site"
+            )
+        raise Refused(
+            f"{command[0]} refuses: {message.removeprefix(f'{command[0]}: ').removeprefix('error: ')}"
+        )
     return done

@@ -1,7 +1,7 @@
-"""For ``slurm/island.sbatch``: prints the folder of an island and that of its checkpoints, given the trainer's arguments.
+"""Print the island and checkpoint folders for ``slurm/island.sbatch``, given the trainer's arguments.
 
-Exits with 2 and a sentence where the configuration is wrong, before any node has started anything; with 1 where files are not
-there, which another job may find.
+Runs before any node starts a trainer. Exits with 2 for an invalid configuration, and with 1 for missing files, which a
+later job may find.
 """
 
 import os
@@ -15,13 +15,13 @@ from torchtitan_diloco.errors import UserError, may_pass
 
 
 def folders_of(config: RunConfig) -> tuple[str, str]:
-    """Of the island of this configuration: its folder, and its checkpoints'."""
+    """Return the island folder and the checkpoint folder."""
     folder = island_folder(config)
     return str(folder), str(folder / config.checkpoint.folder)
 
 
 def main(arguments: Sequence[str]) -> int:
-    """The exit code."""
+    """Print both folders and return the exit code."""
     path = None
     try:
         path, overrides = take_config_file(list(arguments))

@@ -1,4 +1,4 @@
-"""One island's job at a site: the run's [slurm] settings over the site's profile, and whether the site takes it."""
+"""Combine a run's [slurm] settings with a site profile, and check the job against the site's limits."""
 
 import hashlib
 import os
@@ -17,7 +17,7 @@ from torchtitan_diloco.sites.schema import Queue, Site
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What is asked of Slurm. config: the island's; ranks: on each node."""
+    """A Slurm job request. ``config`` is the island's configuration; ``ranks`` is per node."""
 
     config: RunConfig
     profile: Profile
@@ -26,9 +26,9 @@ class Job:
 
     @classmethod
     def of_island(cls, config: RunConfig, profile: Profile) -> "Job":
-        """As large as the island's [[islands]] table says, or else the [slurm] section, or else a node with all its GPUs.
+        """Size the job from the island's [[islands]] table, or else from [slurm].
 
-        Where nodes have none, with one rank.
+        The default is one node with one rank per GPU, or one rank if there are no GPUs.
         """
         size = next((table for table in config.islands if table.id == config.island.id), config.slurm)
         return cls(config, profile, size.nodes or 1, size.ranks or profile.site.gpus_per_node or 1)
@@ -56,27 +56,27 @@ class Job:
 
     @property
     def qos(self) -> str:
-        """The site's is meant for the site's partition."""
+        """The QoS to request. The site's default applies only to its default partition."""
         elsewhere = self.wanted.partition not in ("", self.site.partition)
         return self.wanted.qos or ("" if elsewhere else self.site.qos)
 
     @property
     def time(self) -> str:
-        """ "" where neither the run nor the profile says one."""
+        """The walltime to request, or "" if neither the run nor the profile sets one."""
         return self.wanted.time or _longest(self._fitting())
 
     def refusals(self) -> Iterator[tuple[str, bool]]:
-        """(sentence, whether it is sure) for each reason why the site would not take it, or never start it."""
+        """Yield (message, is certain) for each reason why the site would reject or never start the job."""
         name, sure = self.profile.name, self.profile.sure
         if self.site.account_required and not self.account:
             yield (
-                f"slurm.account is empty, and {name} takes no job without a project; name yours",
+                f"slurm.account is empty, and {name} requires an account; set it to your project",
                 sure("account_required"),
             )
         if self.wanted.image and self.site.container == "none":
             *most, last = (f'"{kind}"' for kind in kinds(Site)["container"].choices if kind != "none")
             yield (
-                f"slurm.image: the profile of {name} does not say how images are run there; set container in "
+                f"slurm.image: the profile of {name} specifies no container runtime; set container in "
                 f"sites/{name}.toml, beside the run's file, to {', '.join(most)} or {last}, or leave slurm.image out",
                 True,
             )
@@ -91,7 +91,7 @@ class Job:
             yield f"{why} that a job gets in {self._place()}{self._instead()}", sure("queues")
 
     def _beyond_limits(self) -> str:
-        """The first part of a sentence; "" where the job is within them."""
+        """Return a clause naming the exceeded limit, or "" if there is none."""
         named, fitting = self._named(), self._fitting()
         if named and not fitting:
             most = max(queue.max_nodes or 0 for queue in named)
@@ -108,7 +108,7 @@ class Job:
         return f"{where} on {self.profile.name} ({self.profile.origins['queues']})"
 
     def _instead(self) -> str:
-        """Where the job would fit."""
+        """Return a clause suggesting a queue that fits the job."""
         wanted_s = seconds(self.wanted.time) or 0
         for queue in filter(self._fits, self.site.queues):
             if not queue.max_time or wanted_s <= (seconds(queue.max_time) or 0):
@@ -117,7 +117,7 @@ class Job:
         return "; ask for less"
 
     def _named(self) -> list[Queue]:
-        """What the profile knows of the partition and quality of service that were chosen."""
+        """Return the profile's queues for the chosen partition and QoS."""
         return [q for q in self.site.queues if q.partition in ("", self.partition) and q.qos == self.qos]
 
     def _fitting(self) -> list[Queue]:
@@ -128,15 +128,15 @@ class Job:
 
 
 def _longest(queues: Iterable[Queue]) -> str:
-    """Their longest walltime; "" where one has no limit, or there are none."""
+    """Return the longest walltime limit, or "" if a queue is unlimited or there are no queues."""
     times = [queue.max_time for queue in queues]
     return max(times, key=lambda time: seconds(time) or 0) if times and all(times) else ""
 
 
 def job_name(run: Path, island: int | str) -> str:
-    """The same for all jobs of an island, so that Slurm runs one of them at a time (``--dependency=singleton``).
+    """Return the name shared by an island's jobs, which ``--dependency=singleton`` runs one at a time.
 
-    run: its folder, of which some digits tell it from another run whose name is the same, or is once Slurm can bear it.
+    A hash of the run folder distinguishes runs whose sanitized names are equal.
     """
     folder = run.resolve()
     digits = hashlib.sha256(os.fsencode(folder)).hexdigest()[:6]

@@ -1,6 +1,6 @@
-"""Nodes that a job has found broken: a file for each, which later jobs go by. To take one back, delete its file.
+"""Record faulty nodes, one file each, for later jobs to exclude. Delete a node's file to use the node again.
 
-``python -m torchtitan_diloco.slurm.nodes FOLDER`` prints them for ``slurm/island.sbatch``, as sbatch takes them.
+``python -m torchtitan_diloco.slurm.nodes FOLDER`` prints them as a Slurm node list for ``slurm/island.sbatch``.
 """
 
 import re
@@ -11,25 +11,25 @@ from pathlib import Path
 from torchtitan_diloco.config.schema.run import RunConfig
 
 DAYS = 7
-"""After which a node is tried again: sites mend them."""
+"""Days until an excluded node is tried again, since sites repair nodes."""
 MOST = 16
-"""Of the latest: a small cluster would run dry."""
+"""Maximum number of excluded nodes, so that a small cluster does not run out."""
 _NODE_NAME = re.compile(r"\w[\w.,\[\]-]*", re.ASCII)
 
 
 def folder_of(config: RunConfig) -> Path:
-    """For all runs with this dump folder."""
+    """Return the folder of faulty nodes, shared by all runs in the dump folder."""
     return Path(config.job.dump_folder) / "bad-nodes"
 
 
 def note(folder: Path, node: str, why: str) -> None:
-    """Raises OSError."""
+    """Record a faulty node. Raises OSError."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / node).write_text(f"{why}\n")
 
 
 def left_out(folder: Path, now: float | None = None) -> list[str]:
-    """Names, the latest first. now: epoch seconds."""
+    """Return the nodes to exclude, most recent first. ``now`` is in epoch seconds."""
     now = time.time() if now is None else now
     files = folder.iterdir() if folder.is_dir() else ()
     # The names go into job scripts, and the folder may hold other files.

@@ -1,4 +1,4 @@
-"""Writes the script of a job: directives and settings of the site over what is common to all, ``slurm/island.sbatch``."""
+"""Render a job script: the site's directives and settings, followed by the common part of ``slurm/island.sbatch``."""
 
 import re
 import shlex
@@ -17,9 +17,9 @@ from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.nodes import folder_of, left_out
 
 TEMPLATE = Path(assets.__file__).parent / "slurm" / "island.sbatch"
-"""The file for people, which a link here leads to, so that an installed package has it."""
+"""Link to ``slurm/island.sbatch``, so that the installed package includes the script."""
 LOG = (
-    "# Slurm ends a job whose log it cannot open, and then the next one, and so on; this script can wait.",
+    "# Open the log here: if Slurm could not open it, every job in the chain would fail in turn.",
     'exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1',
     "",
 )
@@ -27,7 +27,7 @@ COMMON = "# ---- From here on the same in every job"
 
 
 def common() -> str:
-    """What all scripts end with."""
+    """Return the part that all job scripts share."""
     text = TEMPLATE.read_text(encoding="utf-8")
     return text[text.index(COMMON) :]
 
@@ -44,12 +44,15 @@ def script_paths(job: Job) -> list[str]:
 
 
 def script_of(job: Job, file: Path, overrides: Sequence[str], expanded: Collection[str] = ()) -> str:
-    """The whole text. It holds the run's file as it is now: what is changed there later does not reach jobs that wait.
+    """Render the script. It embeds the run's file, so later edits do not affect pending jobs.
 
-    file, overrides: as given on the command line, settings of the island included.
-    expanded: `Resolved.expanded`.
+    Args:
+        file: The run's TOML file, as given on the command line.
+        overrides: Command-line settings, including the island's.
+        expanded: `Resolved.expanded`.
 
-    Raises UserError for a control character in a comment or directive, where no quoting can contain it.
+    Raises:
+        UserError: A comment or directive contains a control character, which cannot be quoted there.
     """
     if (
         DUMP_FOLDER in expanded
@@ -80,7 +83,7 @@ def script_of(job: Job, file: Path, overrides: Sequence[str], expanded: Collecti
         f"requeue={'yes' if job.wanted.requeue else ''}",
         f"suffix={shlex.quote(job.site.address_suffix)}",
         *launch(job),
-        # Compiled kernels are many small files: not for a file system that all nodes share.
+        # Compiled kernels are many small files, so keep them off the shared file system.
         "caches=" + double_quoted(f"{_with_home(job.site.node_local_dir)}/diloco-$SLURM_JOB_ID"),
         "",
         *([] if any(option.startswith("--output=") for option in job.wanted.directives) else LOG),
@@ -100,7 +103,7 @@ def script_of(job: Job, file: Path, overrides: Sequence[str], expanded: Collecti
 
 
 def directives(job: Job) -> Iterator[str]:
-    """Options of sbatch, one a line; of one that comes twice the last wins."""
+    """Yield the sbatch options. If an option is repeated, the last one wins."""
     site = job.site
     yield f"--job-name={job.name}"
     yield "--output=/dev/null"
@@ -129,17 +132,17 @@ def directives(job: Job) -> Iterator[str]:
     if bad := left_out(folder_of(job.config)):
         yield f"--exclude={','.join(bad)}"
     whole_s = seconds(job.time) or 4 * site.signal_margin_s
-    yield f"--signal=B:USR1@{min(site.signal_margin_s, whole_s // 4)}"  # or a short job is told to leave at its start
+    yield f"--signal=B:USR1@{min(site.signal_margin_s, whole_s // 4)}"  # capped, or a short job would drain at startup
     yield from ["--requeue"] if job.wanted.requeue else ["--no-requeue", "--dependency=singleton"]
     yield from site.directives
     yield from job.wanted.directives
 
 
 def launch(job: Job) -> Iterator[str]:
-    """How Python is started on the nodes: in the site's kind of container, or as it is."""
+    """Yield the script lines that select Python, the container command and srun options."""
     site, image = job.site, job.wanted.image
     srun, container = list(site.srun), ""
-    # That of the node for $caches and temporary files; /tmp a container has anyway.
+    # Mount the node-local folder for $caches and temporary files. Containers already have /tmp.
     folders = [*site.binds, *([site.node_local_dir] if site.node_local_dir != "/tmp" else [])]
     folders = [_with_home(folder) for folder in folders]
     if image and site.container == "apptainer":
@@ -190,7 +193,7 @@ def environment(job: Job) -> Iterator[tuple[str, str]]:
 
 
 def _expanding(option: str) -> str:
-    """A word of the script in which the job's variables still count."""
+    """Quote a shell word so that the job's variables still expand."""
     return double_quoted(option) if "$" in option or "\\" in option else shlex.quote(option)
 
 
@@ -200,7 +203,7 @@ def _with_home(folder: str) -> str:
 
 
 def _unused(text: str) -> str:
-    """A line that the text does not have."""
+    """Return a here-document delimiter that is not a line of ``text``."""
     end = "END_OF_TOML"
     while end in text.splitlines():
         end += "_"

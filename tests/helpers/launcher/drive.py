@@ -1,4 +1,4 @@
-"""Runs the real launcher over the fake trainer, in a process of its own: it takes signals and may be killed."""
+"""Run the real launcher with the fake trainer in a separate process, which tests can signal or kill."""
 
 import sys
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`torchtitan-diloco lighthouse`: wrong usage in one sentence, the port in a file, an end on SIGTERM."""
+"""`torchtitan-diloco lighthouse`: usage errors, the port file and shutdown on SIGTERM."""
 
 import signal
 import socket
@@ -59,7 +59,7 @@ def test_a_bind_that_is_no_host_and_port_is_refused_naming_it(bind: str) -> None
         lighthouse.main(["--bind", bind])
 
 
-def test_without_torchft_it_says_what_to_use_instead(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_torchft_the_error_gives_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lighthouse.importlib.util, "find_spec", lambda name: None)
     with pytest.raises(UserError, match=r"no aarch64 wheel.*lighthouse\.address"):
         lighthouse.main([])

@@ -58,7 +58,7 @@ training.local_batch_size = 3
 """
 
 
-def test_islands_and_their_ranks_come_from_the_tables_and_each_trainer_is_told_which_one_it_is(
+def test_islands_and_their_ranks_come_from_the_tables_and_each_trainer_gets_its_id(
     start_run: Start,
 ) -> None:
     run = start_run("--training.gc_freq", "9", tables=TABLES)
@@ -169,7 +169,7 @@ def test_an_island_that_dies_without_progress_is_given_up_and_the_others_finish(
     assert len(incarnations(run, 1)) == 3 - 1 and run.state(0)["state"] == "done"
 
 
-def test_an_island_that_dies_after_its_end_is_done_and_the_death_is_told(start_run: Start) -> None:
+def test_an_island_that_dies_after_its_end_is_done_and_the_death_is_reported(start_run: Start) -> None:
     run = start_run(dies_late=[1])
     assert run.end() == 0, run.output
     assert "island 1 is done at step 10, then ended with exit code 1, see " in run.output
@@ -178,7 +178,7 @@ def test_an_island_that_dies_after_its_end_is_done_and_the_death_is_told(start_r
 def test_a_fatal_island_stops_the_run_with_its_reason_and_is_not_restarted(start_run: Start) -> None:
     run = start_run(fatal={"1": "data.sources: manifests differ"}, steps=1000)
     assert run.end() == 2, run.output
-    assert "island 1 cannot go on: data.sources: manifests differ" in run.output
+    assert "island 1 cannot continue: data.sources: manifests differ" in run.output
     assert logs(run, 1).count("fake trainer") == 1
 
 
@@ -264,7 +264,7 @@ def test_a_lighthouse_that_does_not_answer_is_refused_before_anything_is_written
     assert not run.folder.exists()
 
 
-def test_a_run_starts_its_own_lighthouse_tells_the_trainers_and_takes_it_down(start_run: Start) -> None:
+def test_a_run_starts_its_own_lighthouse_passes_its_address_and_takes_it_down(start_run: Start) -> None:
     run = start_run("--semi_sync.method", "diloco", steps=5000)
     run.wait_for_step(1)
     (lighthouse,) = run.matching("torchtitan_diloco lighthouse")

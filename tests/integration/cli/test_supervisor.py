@@ -84,7 +84,7 @@ def test_restart_delays_double_from_one_second_to_thirty(tmp_path: Path) -> None
     assert island.phase is Phase.FAILED and island.restarts == 7
 
 
-def test_progress_starts_the_count_of_restarts_anew(tmp_path: Path) -> None:
+def test_progress_resets_the_restart_count(tmp_path: Path) -> None:
     island, starts = supervise(tmp_path, max_restarts=2, progress_at_start={2, 4})
     assert len(starts) == 6, "start 2 and start 4 got further, then two restarts in vain"
     assert island.phase is Phase.FAILED
@@ -132,7 +132,7 @@ def test_an_island_whose_last_word_a_full_disk_has_refused_has_left_all_the_same
     assert (island.phase, said) == (Phase.RESUME, ["island 0 saved at step 6 and left"])
 
 
-def test_what_goes_wrong_and_ends_nothing_is_said_once(tmp_path: Path) -> None:
+def test_a_nonfatal_error_is_reported_once(tmp_path: Path) -> None:
     def refused(step: int) -> str:
         message = f"step {step} is not saved: the disk is full"
         return json.dumps({"t": 1, "event": "error", "kind": "checkpoint", "message": message}) + "\n"
@@ -162,7 +162,7 @@ def test_other_ranks_are_refused_naming_the_option(text: str) -> None:
         parse_ranks(text, 3)
 
 
-def test_settings_are_told_from_the_commands_own_options() -> None:
+def test_settings_are_split_from_the_commands_own_options() -> None:
     own, overrides = split_overrides(
         [
             "--training.steps",
@@ -209,12 +209,12 @@ def why(folder: Path, log: str, *events: dict[str, object], max_restarts: int = 
     return words
 
 
-def test_an_island_that_ended_is_told_with_its_own_word_the_signal_or_its_log(tmp_path: Path) -> None:
+def test_an_island_that_ended_is_reported_with_its_error_the_signal_or_its_log(tmp_path: Path) -> None:
     killed = "  exitcode  : -9 (pid: 71)\n  traceback : Signal 9 (SIGKILL) received by PID 71\n=====\n"
     full = {"event": "error", "kind": "disk", "message": "job.dump_folder: the disk is full"}
     fork = {"event": "error", "kind": "fork", "message": "a history of its own"}
     assert why(tmp_path / "a", killed).endswith(
-        "a rank of it (process 71) was ended by SIGKILL; its log is island.log"
+        "a rank (process 71) was ended by SIGKILL; its log is island.log"
     )
     assert why(tmp_path / "b", killed, full).endswith("given up; job.dump_folder: the disk is full")
     assert why(tmp_path / "c", "boom").endswith("last lines of island.log:\nboom")

@@ -1,4 +1,4 @@
-"""`torchtitan-diloco amend`: what it asks islands for, what it refuses, and when it says that a change holds."""
+"""`torchtitan-diloco amend`: requests, validation and waiting for agreement."""
 
 import json
 import threading
@@ -53,7 +53,7 @@ def test_every_island_that_is_here_is_asked_under_one_name(
     wanted = {"semi_sync.sync_every": 50, "semi_sync.outer.lr": 0.5, "data.sources.weight": [3.0, 1.0]}
     assert list(asked(run / "island-0").values()) == [wanted]
     assert asked(run / "island-0") == asked(run / "island-2")
-    assert "asked for: semi_sync.sync_every = 50, semi_sync.outer.lr = 0.5" in capsys.readouterr().out
+    assert "requested: semi_sync.sync_every = 50, semi_sync.outer.lr = 0.5" in capsys.readouterr().out
 
 
 def test_of_changes_that_are_typed_one_after_the_other_the_last_one_holds(run: Path) -> None:
@@ -78,10 +78,10 @@ def test_a_run_is_found_by_its_file_and_a_job_name_beside_it(run: Path) -> None:
 @pytest.mark.parametrize(
     "arguments, words",
     [
-        ((), "say what is to change, as --section.key value; semi_sync.sync_every, .* can, and --weights"),
+        ((), "specify the changes as --section.key value; semi_sync.sync_every, .* can, and --weights"),
         (
             ("--training.steps", "9"),
-            "^training.steps cannot be changed while a run goes on; semi_sync.sync_every, ",
+            "^training.steps cannot be changed in a live run; semi_sync.sync_every, ",
         ),
         (("--semi_sync.sync_evry", "9"), "sync_evry: unknown key"),
         (("--semi_sync.sync_every", "0"), "semi_sync.sync_every: must be at least 1"),
@@ -115,7 +115,7 @@ def test_a_method_that_has_no_use_for_a_setting_is_named(run: Path, method: str,
         main([str(run), f"--{key}", "1"])
 
 
-def test_it_waits_until_an_island_says_that_all_have_agreed(
+def test_it_waits_until_an_island_reports_that_all_have_agreed(
     run: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     earlier = {"event": "amend", "id": "another", "slot": 3, "changes": {}}
@@ -129,15 +129,18 @@ def test_it_waits_until_an_island_says_that_all_have_agreed(
 
     threading.Thread(target=agree, daemon=True).start()
     assert main([str(run), *H]) == 0
-    assert capsys.readouterr().out.splitlines()[1] == "all islands have agreed: it holds from slot 12 on"
+    assert (
+        capsys.readouterr().out.splitlines()[1]
+        == "all islands have agreed: the change applies from slot 12 on"
+    )
 
 
-def test_of_a_run_that_is_stopped_or_done_it_says_so(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_stopped_or_finished_run_is_reported(run: Path, capsys: pytest.CaptureFixture[str]) -> None:
     state(run / "island-0", "done")
     state(run / "island-2", "resume")
     assert main([str(run), *H]) == 0
     assert (
-        "no island of the run is at work here; they will agree on it once one goes on"
+        "no island of the run is running here; the change stays pending until one resumes"
         in capsys.readouterr().out
     )
     state(run / "island-2", "done")
@@ -145,7 +148,7 @@ def test_of_a_run_that_is_stopped_or_done_it_says_so(run: Path, capsys: pytest.C
         main([str(run), *H])
 
 
-def test_what_the_end_of_the_run_has_made_void_does_not_hold_when_it_goes_on(
+def test_a_change_aborted_by_the_end_of_the_run_does_not_apply_on_resume(
     run: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def end() -> None:

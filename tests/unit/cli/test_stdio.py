@@ -1,4 +1,4 @@
-"""A command whose reader goes away: nothing raises, nothing is complained about when the interpreter ends."""
+"""A closed output pipe causes no exception and no warning at exit."""
 
 import errno
 import io

@@ -1,4 +1,4 @@
-"""What the launcher refuses before it starts anything."""
+"""The launcher's checks before it starts any process."""
 
 import socket
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Words of the tables."""
+"""Text of the progress and summary tables."""
 
 import io
 from pathlib import Path
@@ -22,7 +22,7 @@ from torchtitan_diloco.observe.reading import anchor_agreement
         ),
     ],
 )
-def test_equal_anchors_are_not_said_of_islands_that_ended_elsewhere(
+def test_equal_anchors_are_not_reported_for_islands_that_ended_elsewhere(
     slots: list[range], said: str, tmp_path: Path
 ) -> None:
     islands = [Island(i, 1, tmp_path / f"island-{i}") for i in range(len(slots))]
@@ -43,7 +43,7 @@ def test_equal_anchors_are_not_said_of_islands_that_ended_elsewhere(
     ],
     ids=["not for long", "frozen", "waits for others", "started again"],
 )
-def test_an_island_that_makes_no_steps_and_does_not_say_why_is_called_silent(
+def test_an_island_that_makes_no_steps_and_gives_no_reason_is_called_silent(
     after_s: float, more: list[dict[str, object]], said: str, tmp_path: Path
 ) -> None:
     island = Island(0, 1, tmp_path, phase=Phase.RUNNING)

@@ -1,4 +1,4 @@
-"""The run folder: writable or refused in one sentence, locked, never half-written, moved aside whole."""
+"""The run folder: write errors, locking, atomic writes and handling of previous runs."""
 
 import errno
 import json
@@ -92,10 +92,10 @@ def test_islands_without_a_readable_record_are_refused_with_the_remedy(tmp_path:
 @pytest.mark.parametrize(
     ("damage", "said"),
     [
-        ({"run.json": b"\0" * 99}, "run.json cannot be read, so nothing says which data"),
-        ({"run.json": None}, "run.json cannot be read, so nothing says which data"),
-        ({"config.toml": None}, "config.toml cannot be read, so the settings given now count"),
-        ({"config.toml": b"[model]\nna"}, "config.toml cannot be read, so the settings given now count"),
+        ({"run.json": b"\0" * 99}, "run.json cannot be read, so its training data cannot be verified"),
+        ({"run.json": None}, "run.json cannot be read, so its training data cannot be verified"),
+        ({"config.toml": None}, "config.toml cannot be read, so the current settings apply"),
+        ({"config.toml": b"[model]\nna"}, "config.toml cannot be read, so the current settings apply"),
         ({"config.toml": None, "run.json": None}, "run.json cannot be read"),
     ],
 )
@@ -191,7 +191,7 @@ def test_a_checkpoint_or_a_step_is_training(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("every", [100, 50, 7], ids=["as it began", "as it is now", "another"])
-def test_a_run_that_has_changed_a_setting_is_continued_whatever_the_file_says_of_it(
+def test_a_run_that_has_changed_a_setting_is_continued_regardless_of_the_file(
     tmp_path: Path, every: int
 ) -> None:
     config = "[model]\nname = 'llama3'\nflavor = 'debugmodel'\n[semi_sync]\nsync_every = {}\nfragments = {}\n"
@@ -220,7 +220,7 @@ def test_a_run_that_has_changed_a_setting_is_continued_whatever_the_file_says_of
         (("done", "resume"), 3, 20, Plan.CONTINUE),
     ],
 )
-def test_whether_a_run_is_finished_is_told_by_its_own_number_of_islands(
+def test_whether_a_run_is_finished_is_decided_by_its_own_number_of_islands(
     tmp_path: Path, states: tuple[str, ...], islands: int, steps: int, answer: Plan
 ) -> None:
     def config(number: int, steps: int) -> str:

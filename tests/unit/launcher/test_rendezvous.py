@@ -1,4 +1,4 @@
-"""Where the islands of a local run meet."""
+"""Selection of a local run's rendezvous server."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Layers of site profiles, with the origin of every value, and what is said of a wrong one."""
+"""Site profile layering, value origins and validation errors."""
 
 from pathlib import Path
 
@@ -67,8 +67,8 @@ def test_a_site_that_nobody_knows_is_refused_with_the_nearest_name() -> None:
         ),
         ('gpus_per_node = "4"', r":1: gpus_per_node: must be an integer, .*without quotes"),
         ('network = "mutal"', r":1: network: must be .*did you mean \"mutual\""),
-        ('[seen.lately]\nqos = "x"', r":1: seen: must hold tables called by a month, such as \[seen\.2026-08\]"),
-        ("seen = 3", r":1: seen: must hold tables called by a month"),
+        ('[seen.lately]\nqos = "x"', r":1: seen: must hold tables named after a month, such as \[seen\.2026-08\]"),
+        ("seen = 3", r":1: seen: must hold tables named after a month"),
         ('qos = "x"\n[seen.2026-08]\nqos = "y"', r":3: seen\.2026-08\.qos: is given a second time, see .*:1"),
         ('[[queues]]\nmax_time = "soon"', r':2: queues\[0\]\.max_time: must be D-HH:MM:SS, got "soon"'),
         ('[[queues]]\nmax_tme = "1:0:0"', r":2: queues\[0\]\.max_tme: unknown key; did you mean queues\[0\]\.max_time"),
@@ -76,7 +76,7 @@ def test_a_site_that_nobody_knows_is_refused_with_the_nearest_name() -> None:
         ("qos = ", r":1: is not valid TOML"),
     ],
 )  # fmt: skip
-def test_a_mistake_is_said_with_its_line(write, tmp_path: Path, text: str, said: str) -> None:
+def test_a_mistake_is_reported_with_its_line(write, tmp_path: Path, text: str, said: str) -> None:
     file = write("project", "ours", text)
     with pytest.raises(UserError, match=said) as refused:
         load_site("ours", tmp_path / "run.toml")

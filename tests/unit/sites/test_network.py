@@ -54,6 +54,6 @@ def test_where_nothing_gets_out_a_hub_needs_a_folder(validate) -> None:
     assert re.search(r"transport\.dir is empty, and marenostrum \(island 1\) reaches no hub", said)
 
 
-def test_a_site_without_a_profile_is_told(validate) -> None:
+def test_a_site_without_a_profile_is_reported(validate) -> None:
     code, shown, _ = validate(["leonardo", "attic"])
     assert code == 0 and 'warning: site "attic" of island 1 has no profile here' in shown

@@ -1,4 +1,4 @@
-"""Pages about clusters: made of the profiles, and with examples that work."""
+"""The site pages match the profiles, and their examples work."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The shipped site profiles: whole, dated, and in themselves consistent."""
+"""The bundled site profiles are complete, dated and consistent."""
 
 from pathlib import Path
 

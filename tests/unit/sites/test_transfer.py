@@ -76,7 +76,7 @@ def test_a_corpus_goes_over_all_hosts_of_the_site_and_its_manifest_last(
     assert max(times, key=lambda name: times[name]) == "manifest.json"
 
 
-def test_what_broke_off_goes_on_and_what_is_there_stays(log: Path, corpus: Path, tmp_path: Path) -> None:
+def test_partial_transfers_resume_and_existing_files_stay(log: Path, corpus: Path, tmp_path: Path) -> None:
     there = tmp_path / "there"
     log.with_name("log.cut").touch()
     assert push(corpus, there) == 0 and same(corpus, there / corpus.name)
@@ -96,7 +96,9 @@ def test_verify_names_what_is_not_there_as_it_is_here(log: Path, corpus: Path, t
     damaged.write_bytes(bytes(times.st_size))
     os.utime(damaged, ns=(times.st_atime_ns, times.st_mtime_ns))  # size and time say nothing
     (there / corpus.name / "more" / "notes").unlink()
-    with pytest.raises(UserError, match=r"data-2.arrow, more/notes not as here; run `data push` again"):
+    with pytest.raises(
+        UserError, match=r"data-2.arrow, more/notes missing or different; run `data push` again"
+    ):
         data.main(arguments)
 
 
@@ -110,12 +112,12 @@ def test_both_files_of_a_megatron_corpus_are_copied(log: Path, tmp_path: Path) -
 @pytest.mark.parametrize(
     "more, words",
     [
-        (("--host", "closed"), "Permission denied .*`ssh -p 22 closed` lets you in"),
+        (("--host", "closed"), "Permission denied .*`ssh -p 22 closed` logs in without a prompt"),
         (("--to", "relative"), "--to relative: give an absolute path"),
         (("--site", "clariden"), "clariden names no host for transfers"),
     ],
 )
-def test_what_cannot_be_is_said_in_a_sentence(
+def test_invalid_transfers_raise_user_errors(
     log: Path, corpus: Path, tmp_path: Path, more: tuple[str, ...], words: str
 ) -> None:
     with pytest.raises(UserError, match=words):

@@ -1,4 +1,4 @@
-"""`torchtitan-diloco slurm` with Slurm's commands replaced on PATH: what is refused, what is called."""
+"""`torchtitan-diloco slurm` with fake Slurm commands on PATH."""
 
 import json
 import os
@@ -95,7 +95,7 @@ def test_of_a_chain_that_is_too_long_what_slurm_takes_is_kept(
 @pytest.mark.parametrize(
     "site, settings, said",
     [
-        ("marenostrum", [], "slurm.account is empty, and marenostrum takes no job without a project"),
+        ("marenostrum", [], "slurm.account is empty, and marenostrum requires an account"),
         ("bare", ["image=x.sif"], 'beside the run\'s file, to "apptainer", "edf", "pyxis" or "podman-hpc"'),
         ("leonardo", ["account=p", "nodes=100"], 'slurm.nodes (100) is more than the 64 that a job gets in boost_usr_prod'),
         ("leonardo", ["account=p", "nodes=100"], 'take slurm.partition = "boost_usr_prod" and slurm.qos = "boost_qos_bprod"'),
@@ -132,7 +132,7 @@ def test_what_the_profile_does_not_know_or_is_not_sure_of_is_a_warning(slurm: Ca
 @pytest.mark.parametrize(
     "arguments, said",
     [
-        (("run.toml",), "--site: this machine's name does not tell its site; give one of "),
+        (("run.toml",), "--site: cannot detect the site from the hostname; give one of "),
         (("run.toml", "--site", "leonrdo"), 'did you mean "leonardo"?'),
         (("islands.toml", "--site", "leonrdo"), 'did you mean "leonardo"?'),
         (
@@ -149,7 +149,7 @@ def test_what_the_profile_does_not_know_or_is_not_sure_of_is_a_warning(slurm: Ca
         ),
         (
             ("run.toml", "--site", "lumi", "--slurm.requeue", "--chain", "2"),
-            "with slurm.requeue one job does it all",
+            "with slurm.requeue a single job requeues itself",
         ),
         (
             ("run.toml", "--site", "cloud", "--transport.urls", "[]"),
@@ -167,7 +167,7 @@ def test_wrong_usage_is_refused_in_one_sentence(slurm: Call, arguments: tuple[st
     assert said in error and submitted() == 0
 
 
-def test_an_island_is_submitted_where_the_file_says_that_it_is(
+def test_an_island_is_submitted_at_its_configured_site(
     slurm: Call, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Path("sites/bare.toml").write_text('hosts = ["login*.bare"]\n')
@@ -186,12 +186,12 @@ def test_an_island_is_submitted_where_the_file_says_that_it_is(
     assert slurm("submit", "--island", "0", "--site", "leonardo", "far.toml")[0] == 0
 
 
-def test_of_several_islands_it_is_said_which(slurm: Call) -> None:
+def test_one_of_several_islands_must_be_selected(slurm: Call) -> None:
     several = ("--semi_sync.method", "diloco", "--semi_sync.num_islands", "3")
     arguments = ("submit", "--site", "bare", "run.toml", *several)
     assert slurm(*arguments)[::2] == (
         2,
-        "error: --island: say which island this is, 0 to 2 (semi_sync.num_islands)\n",
+        "error: --island: specify which island this is, 0 to 2 (semi_sync.num_islands)\n",
     )
     assert slurm(*arguments, "--island", "2")[0] == 0
 
@@ -215,9 +215,7 @@ def test_where_nodes_have_no_gpus_a_node_has_one_rank(slurm: Call) -> None:
     assert "\nranks=1\n" in Path("script").read_text()
 
 
-def test_what_the_run_says_counts_more_than_variables_of_the_shell(
-    slurm: Call, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_run_settings_override_variables_of_the_shell(slurm: Call, monkeypatch: pytest.MonkeyPatch) -> None:
     """For sbatch it is the other way round; LUMI's users are told to export SBATCH_ACCOUNT."""
     sbatch = Path("bin/sbatch")
     sbatch.write_text(sbatch.read_text().replace("\n", "\nenv >environment\n", 1))
@@ -232,20 +230,20 @@ def test_what_the_run_says_counts_more_than_variables_of_the_shell(
     assert kept & shell.keys() == {"SBATCH_RESERVATION", "SLURM_CONF"}
 
 
-def test_data_that_is_not_there_is_told_before_days_in_a_queue(slurm: Call) -> None:
+def test_data_that_is_not_there_is_reported_before_days_in_a_queue(slurm: Call) -> None:
     arguments = ("submit", "--site", "lumi", "run.toml", "--slurm.account", "p")
     code, _, warned = slurm(*arguments, "--data.sources", '[{"path": "nowhere"}]')
     assert code == 0 and 'warning: data.sources[0].path: folder "nowhere" does not exist' in warned
 
 
-def test_a_site_that_does_not_exist_is_told_by_preflight_before_the_island(
+def test_a_site_that_does_not_exist_is_reported_by_preflight_before_the_island(
     slurm: Call, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert dispatch(["preflight", "--site", "leonrdo", "islands.toml"]) == 2
     assert 'did you mean "leonardo"?' in capsys.readouterr().err
 
 
-def test_without_slurm_it_says_where_to_go(slurm: Call) -> None:
+def test_without_slurm_the_error_gives_a_remedy(slurm: Call) -> None:
     Path("bin/squeue").unlink()
     os.environ["PATH"] = f"{Path.cwd()}/bin"
     code, _, said = slurm("submit", "--site", "leonardo", "run.toml", "--slurm.account", "p")
@@ -256,21 +254,21 @@ def test_drain_and_cancel_end_what_waits_first(slurm: Call) -> None:
     Path("outputs/run/island-0").mkdir(parents=True)
     queue("8 run 0 PENDING", "7 run 0 RUNNING", "9 running 0 RUNNING")
     code, said, _ = slurm("drain", "--run", "run")
-    assert code == 0 and said == "island 0: 1 running told to save and leave, 1 waiting cancelled\n"
+    assert code == 0 and said == "island 0: 1 running signalled to drain, 1 waiting cancelled\n"
     assert Path("outputs/run/island-0/stop").read_text() == "drained by its user\n"  # a signal may be lost
     calls = [line for line in Path("calls").read_text().splitlines() if line.startswith("scancel")]
     assert calls == ["scancel 8", "scancel --batch --signal=USR2 7"]
     assert slurm("cancel", "--run", "run")[0] == 0
     assert Path("calls").read_text().endswith("scancel 8\nscancel 7\n")
     code, _, said = slurm("submit", "--site", "leonardo", "run.toml", "--slurm.account", "mine", "--add")
-    assert code == 2 and submitted() == 0 and "is told to stop" in said  # or the stop would be forgotten
+    assert code == 2 and submitted() == 0 and "is stopping" in said  # or the stop would be forgotten
     code, _, said = slurm("cancel", "--run", "run", "--island", "4")
     assert code == 2 and "--island 4: of this run there are islands 0 here" in said
     code, _, said = slurm("drain", "--run", "walk")
     assert code == 2 and "--run walk: there is neither a job nor a folder of it here" in said
 
 
-def test_status_says_when_a_job_that_was_put_off_starts(slurm: Call) -> None:
+def test_status_reports_when_a_job_that_was_put_off_starts(slurm: Call) -> None:
     Path("outputs/run/island-0").mkdir(parents=True)
     queue("8 run 0 PENDING")
     waiting = Path("queue")

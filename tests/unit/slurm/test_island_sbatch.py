@@ -1,4 +1,4 @@
-"""``slurm/island.sbatch``, which every rendered script ends with, with Slurm replaced at the edge."""
+"""``slurm/island.sbatch``, the common part of every job script, with fake Slurm commands."""
 
 import contextlib
 import os
@@ -175,7 +175,7 @@ def test_after_a_second_crash_the_next_job_is_put_off(job: FakeSlurm) -> None:
 def test_what_a_file_system_or_a_host_has_refused_is_tried_again_later_and_not_for_ever(
     job: FakeSlurm,
 ) -> None:
-    """fr_20 all the same: after three starts the chain ends with the reason."""
+    """The chain still ends with the reason after three attempts."""
     away = 'state fatal "no corpus" "$TORCHTITAN_DILOCO_INCARNATION" access'
     for minutes in (10, 20):
         code, said = job.run(rank=away)
@@ -200,7 +200,7 @@ def test_a_job_that_finds_its_file_system_gone_waits_in_the_queue(job: FakeSlurm
         settings = {"PYTHON": "/not/mounted/python"}
     for starts, minutes in (("0", 10), ("3", 80), ("40", 320)):
         code, said = job.run(SLURM_RESTART_COUNT=starts, **settings)
-        assert code == 1 and "is its file system there" in said
+        assert code == 1 and "check that the file system is mounted" in said
         assert job.calls("scontrol")[-1] == f"update JobId=40123 StartTime=now+{minutes}minutes"
     job.run(SLURM_RESTART_COUNT="100", **settings)
     assert job.calls("scontrol") == job.calls("srun") == job.calls("scancel") == []
@@ -211,7 +211,7 @@ def test_a_mistyped_file_ends_the_chain_instead_of_waiting_for_weeks(job: FakeSl
         assert job.run(file, "0", WRONG="1")[0] == 2
         assert job.calls("srun") == job.calls("scontrol") == [] and job.calls("scancel") == ["40124"]
     code, said = job.run("/not/mounted/trial.toml", "0", WRONG="1")
-    assert code == 1 and "is its file system there" in said
+    assert code == 1 and "check that the file system is mounted" in said
 
 
 def requeueing(job: FakeSlurm) -> str:
@@ -226,7 +226,7 @@ def test_a_job_that_cannot_be_counted_does_not_train(job: FakeSlurm) -> None:
     job.island.mkdir()
     (job.island / "starts").symlink_to("/dev/null")
     code, said = job.run(script=requeueing(job))
-    assert code == 1 and "cannot write to" in said and "has it room?" in said
+    assert code == 1 and "cannot write to" in said and "has free space" in said
     assert job.calls("srun") == [] and "StartTime" in job.calls("scontrol")[-1]
 
 
@@ -258,7 +258,7 @@ def test_a_warning_may_come_at_any_moment(job: FakeSlurm) -> None:
         (job.island / "starts").unlink()
 
 
-def test_a_reason_is_told_as_it_was_meant(job: FakeSlurm) -> None:
+def test_a_reason_is_reported_as_it_was_meant(job: FakeSlurm) -> None:
     job.run(rank=r"""state fatal '\"a\" is\nno C:\\new'""")
     assert job.state()["reason"] == '"a" is\nno C:\\new'
     assert (job.island / "stop").read_text() == '"a" is\nno C:\\new\n'
@@ -294,7 +294,7 @@ def test_who_is_refused_leaves_the_others_chain_alone(job: FakeSlurm) -> None:
         ("40100 of another", "", False),  # which this Slurm does not know
     ],
 )
-def test_what_slurm_has_given_up_is_told_to_the_trainer(
+def test_a_stale_incarnation_is_passed_to_the_trainer(
     job: FakeSlurm, holder: str, squeue: str, over: bool
 ) -> None:
     """For it to relieve a start that lives on, where it would be refused otherwise."""
@@ -355,7 +355,7 @@ def test_a_job_requeues_itself_exactly_once(
     assert job.calls("scontrol").count("requeue 40123") == requeued
 
 
-def test_the_end_of_the_job_is_asked_for_where_slurm_does_not_say_it(job: FakeSlurm) -> None:
+def test_the_end_of_the_job_is_asked_for_where_slurm_does_not_set_it(job: FakeSlurm) -> None:
     tell = 'state fatal "$SLURM_JOB_END_TIME"'
     assert job.run(rank=tell, END="2026-08-20T12:00:00", TZ="UTC")[0] == 2
     assert job.state()["reason"] == "1787227200"

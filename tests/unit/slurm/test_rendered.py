@@ -70,12 +70,12 @@ def test_options_of_sbatch_that_are_given_one_by_one_all_count(render: Render) -
     assert "#SBATCH --nice=5\n#SBATCH --comment=x\n" in script
 
 
-def test_a_log_goes_where_the_run_says(render: Render) -> None:
+def test_a_log_goes_where_the_run_specifies(render: Render) -> None:
     assert "exec >>" in render("leonardo").removesuffix(common())
     assert "exec >>" not in render("leonardo", "--slurm.directives=--output=mine-%j").removesuffix(common())
 
 
-def test_a_short_job_is_not_told_to_leave_at_its_start(render: Render) -> None:
+def test_a_short_job_is_not_drained_at_its_start(render: Render) -> None:
     assert "#SBATCH --signal=B:USR1@75\n" in render("leonardo", "--slurm.time", "0:05:00")
 
 
@@ -109,7 +109,7 @@ def test_the_plain_file_is_the_template() -> None:
     assert TEMPLATE.resolve() == plain and plain.read_text().endswith(common())
 
 
-def test_the_plain_file_is_told_a_wrong_configuration_from_one_that_is_not_there(
+def test_the_plain_file_distinguishes_a_wrong_configuration_from_one_that_is_not_there(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Only the first ends a chain."""

@@ -1,4 +1,4 @@
-"""Brings the faults of a plan upon the islands of a local run, and writes down which and when."""
+"""Inject a plan's faults into a local run and record them."""
 
 import contextlib
 import json
@@ -32,13 +32,21 @@ class _Active:
 
 
 class FaultInjector:
-    """The clock of the plan starts when every island has committed a slot. A fault that is due waits until its island trains
-    and nothing else is the matter with it. ``done``: what has happened; ``began``, ``ended``: epoch seconds, None before."""
+    """Run hooks that inject faults on schedule.
+
+    The plan starts once every island has committed a slot. A due fault waits until its island is training and has no other
+    active fault.
+
+    Attributes:
+        done: Faults injected so far.
+        began: Start of the plan in epoch seconds, or None.
+        ended: End of the plan in epoch seconds, or None.
+    """
 
     def __init__(
         self, plan: Plan, folder: Path, stop: StopRequests, now: Callable[[], float] = time.time
     ) -> None:
-        """folder: of the run."""
+        """Create an injector for the run in ``folder``."""
         self._plan, self._folder, self._stop, self._now = plan, folder, stop, now
         self.done: list[InjectedFault] = []
         self.began: float | None = None
@@ -50,7 +58,7 @@ class FaultInjector:
 
     @property
     def left_over(self) -> int:
-        """Faults whose turn has not come."""
+        """Number of faults not yet injected."""
         return len(self._due)
 
     def route(self, island: int, address: str, folder: Path) -> str:
@@ -67,7 +75,7 @@ class FaultInjector:
         return self._wires[island].address
 
     def begin(self, supervisor: Supervisor, server: LocalServer | None, tell: Callable[[str], None]) -> None:
-        self._supervisor, self._server, self._tell = supervisor, server, tell
+        self._supervisor, self._server, self._notify = supervisor, server, tell
 
     def tick(self) -> None:
         now = self._now()
@@ -78,7 +86,7 @@ class FaultInjector:
             if not all(island.figures.committed for island in islands):
                 return
             self.began = now
-            self._tell(
+            self._notify(
                 f"every island has committed a slot: {len(self._due)} faults in the next {self._plan.duration_s:g} s"
             )
         for active in [a for a in self._active if now >= a.until]:
@@ -92,7 +100,7 @@ class FaultInjector:
         if self.ended is not None:
             return
         for fault in [f for f in self._due if now >= self.began + f.at_s]:
-            if self._can_have(fault):
+            if self._can_inject(fault):
                 self._due.remove(fault)
                 self._begin(fault, now)
 
@@ -106,7 +114,7 @@ class FaultInjector:
     def _island(self, fault: Fault) -> Island:
         return next(i for i in self._supervisor.islands if i.number == fault.island)
 
-    def _can_have(self, fault: Fault) -> bool:
+    def _can_inject(self, fault: Fault) -> bool:
         if any(a.happened.island == fault.island for a in self._active):
             return False
         if fault.kind in EVERYBODY:
@@ -121,14 +129,14 @@ class FaultInjector:
         until = now + fault.lasts_s
         happened = InjectedFault(now, fault.kind, fault.island, until)
         self.done.append(happened)
-        lift = self._bring(fault)
+        lift = self._inject(fault)
         self._active.append(_Active(happened, lift, until))
         where = "" if fault.island is None else f" of island {fault.island}"
-        self._tell(f"chaos: {fault.kind}{where}, {fault.lasts_s:.1f} s")
+        self._notify(f"chaos: {fault.kind}{where}, {fault.lasts_s:.1f} s")
         self._write({"t": now, "kind": fault.kind, "island": fault.island, "until": until})
 
-    def _bring(self, fault: Fault) -> Callable[[], None]:
-        """Do it; returns what undoes it."""
+    def _inject(self, fault: Fault) -> Callable[[], None]:
+        """Inject a fault and return a function that reverts it."""
         if fault.kind == "meeting":
             assert self._server is not None
             self._server.kill(fault.lasts_s)
@@ -166,7 +174,7 @@ class FaultInjector:
         self._write({"t": now, "kind": active.happened.kind, "island": active.happened.island, "over": True})
 
     def _end_plan(self, now: float) -> None:
-        """Whatever is still the matter ends, so that all can save and leave."""
+        """Revert all active faults and drain the run."""
         self.ended = now
         for active in list(self._active):
             self._lift(active, now)
@@ -191,7 +199,7 @@ def _to_each(processes: list[psutil.Process], do: Callable[[psutil.Process], Non
 
 
 def _limit_files(process: psutil.Process, size: int | None) -> None:
-    """How long the process may make a file (prlimit(2), RLIMIT_FSIZE); None: as long as it could before."""
+    """Set the process's RLIMIT_FSIZE. None restores the hard limit."""
     _, hard = process.rlimit(psutil.RLIMIT_FSIZE)
     process.rlimit(psutil.RLIMIT_FSIZE, (hard if size is None else size, hard))
 

@@ -1,12 +1,19 @@
-"""The sorts of faults."""
+"""Fault kinds."""
 
 from typing import Literal
 
 Kind = Literal["kill", "freeze", "walltime", "meeting", "cut", "slow", "nan", "disk_full"]
-"""kill: SIGKILL to all processes of an island. freeze: SIGSTOP. walltime: SIGTERM to its trainers, which save and leave.
-meeting: SIGKILL to what all meet at, Lighthouse or hub. cut: nothing passes between an island and the hub, and nobody is
-told. slow: little passes. nan: a weight of an island becomes NaN. disk_full: no file of an island's trainers can grow."""
+"""Fault to inject:
+    kill: SIGKILL to all processes of an island.
+    freeze: SIGSTOP to its trainers.
+    walltime: SIGTERM to its trainers, which save and exit.
+    meeting: SIGKILL to the Lighthouse or hub.
+    cut: Silently block traffic between an island and the hub.
+    slow: Throttle that traffic.
+    nan: Set one weight of an island to NaN.
+    disk_full: Prevent an island's trainers from growing any file.
+"""
 
 EVERYBODY = ("meeting",)
 NEED_HUB = ("cut", "slow")
-"""Each island's way to the hub leads through a process of its own, which can be stopped; gloo islands dial one another."""
+"""Faults that act on the proxy between an island and the hub. Gloo islands connect directly and have no proxy."""

@@ -1,4 +1,4 @@
-"""What a chaos run does to its islands, and when: faults as plain values, scripted or drawn from a seed."""
+"""Fault schedules, scripted or drawn from a seed."""
 
 import tomllib
 from collections.abc import Collection, Mapping, Sequence
@@ -12,13 +12,18 @@ from torchtitan_diloco.launcher.chaos.kinds import EVERYBODY, NEED_HUB, Kind
 
 KINDS: tuple[str, ...] = get_args(Kind)
 SHORTEST_S, LONGEST_S = 2.0, 15.0
-"""How long a drawn fault lasts where the plan does not say."""
+"""Default duration range of a random fault."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Fault:
-    """at_s: seconds after every island has committed a slot. lasts_s: until it is lifted, or until who died is started
-    again. island: None for what all of them meet at."""
+    """A scheduled fault.
+
+    Attributes:
+        at_s: Seconds after every island has committed a slot.
+        island: Target island, or None for the Lighthouse or hub.
+        lasts_s: Seconds until the fault is reverted or the killed process restarts.
+    """
 
     at_s: float
     kind: Kind
@@ -28,7 +33,12 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """duration_s: after which the run is stopped in good order. slow_mbit: what a slow link carries, each way."""
+    """A fault schedule.
+
+    Attributes:
+        duration_s: Seconds until the run is drained.
+        slow_mbit: Bandwidth of a throttled link in each direction.
+    """
 
     faults: tuple[Fault, ...]
     duration_s: float
@@ -41,14 +51,14 @@ class Plan:
 
 
 def load_plan(path: Path, islands: Collection[int], *, seed: int | None = None) -> Plan:
-    """seed: in place of the file's. Raises UserError, naming the key, for a file that is no plan for these islands."""
+    """Load a plan; ``seed`` overrides the file's seed. Raise UserError naming any invalid key."""
     try:
         text = path.read_text(encoding="utf-8")
         data = tomllib.loads(text)
     except OSError as error:
         raise UserError(f"--plan {path}: cannot be read: {error.strerror}") from None
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise UserError(f"--plan {path}: is no TOML: {error}") from None
+        raise UserError(f"--plan {path}: is not valid TOML: {error}") from None
     reader = _Reader(str(path))
     reader.known(data, ("duration_s", "seed", "slow_mbit", "faults", "random"), "")
     duration_s = reader.number(data, "duration_s", "")
@@ -84,17 +94,19 @@ def draw(
 
 
 class _Reader:
-    """Reads tables of a plan; what is wrong is an error that names file and key."""
+    """Parser for a plan's tables. Errors name the file and key."""
 
     def __init__(self, path: str) -> None:
         self._path = path
 
     def known(self, table: Any, keys: Sequence[str], where: str) -> None:
         if not isinstance(table, Mapping):
-            raise UserError(f"--plan {self._path}: {where or 'it'} is no table")
+            raise UserError(f"--plan {self._path}: {where or 'the plan'} is not a table")
         for key in table:
             if key not in keys:
-                raise UserError(f"--plan {self._path}: {where}{key} is no key; there are {', '.join(keys)}")
+                raise UserError(
+                    f"--plan {self._path}: {where}{key} is not a valid key; choose from {', '.join(keys)}"
+                )
 
     def number(
         self, table: Mapping[str, Any], key: str, where: str, default: float | None = None
@@ -130,7 +142,9 @@ class _Reader:
                 )
             island = table.get("island")
             if kind in EVERYBODY and island is not None:
-                raise UserError(f"--plan {self._path}: {where}island: {kind} is no island's; leave it out")
+                raise UserError(
+                    f"--plan {self._path}: {where}island: {kind} does not target an island; leave it out"
+                )
             if kind not in EVERYBODY and (isinstance(island, bool) or island not in islands):
                 raise UserError(
                     f"--plan {self._path}: {where}island = {island!r}: give one of {sorted(islands)}"

@@ -1,7 +1,6 @@
-"""The way of one island to the hub, as a process that a chaos run can cut (SIGSTOP) or make slow (SIGUSR1; SIGUSR2 ends it).
+"""TCP proxy between an island and the hub. SIGSTOP cuts the link, SIGUSR1 throttles it and SIGUSR2 ends throttling.
 
-A stopped process goes on being connected to, by its kernel, and passes nothing on: as a link does over which packets are
-lost, without a reset that would tell either side.
+The kernel still accepts connections for a stopped process, so a cut resembles packet loss: neither side sees a reset.
 """
 
 import argparse
@@ -17,23 +16,23 @@ PIECE = 16 << 10
 
 
 class Proxy:
-    """Passes every connection on to one target. slow: bytes a second that all together carry each way while it is slow."""
+    """Forward connections to one target. ``slow`` is the total throttled rate per direction, in bytes per second."""
 
     def __init__(self, host: str, port: int, slow: float) -> None:
         self._target, self._slow = (host, port), slow
         self.is_slow = False
-        self._free = {"up": 0.0, "down": 0.0}  # when the link has sent what it was given
+        self._free = {"up": 0.0, "down": 0.0}  # time at which each direction becomes idle
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            far_reader, far_writer = await asyncio.open_connection(*self._target)
+            upstream_reader, upstream_writer = await asyncio.open_connection(*self._target)
         except OSError:
             writer.close()
             return
-        both = (writer, far_writer)
+        both = (writer, upstream_writer)
         async with asyncio.TaskGroup() as pumps:
-            pumps.create_task(self._pump(reader, far_writer, "up", both))
-            pumps.create_task(self._pump(far_reader, writer, "down", both))
+            pumps.create_task(self._pump(reader, upstream_writer, "up", both))
+            pumps.create_task(self._pump(upstream_reader, writer, "down", both))
         for end in both:
             end.close()
 
@@ -44,10 +43,10 @@ class Proxy:
         way: str,
         both: tuple[asyncio.StreamWriter, ...],
     ) -> None:
-        """An end of one way is passed on, and the other goes on; a reset ends both."""
+        """Forward one direction. EOF closes only this direction; a reset closes both."""
         try:
             while piece := await source.read(PIECE):
-                await self._pass_on(len(piece), way)
+                await self._throttle(len(piece), way)
                 sink.write(piece)
                 await sink.drain()
             sink.write_eof()
@@ -55,7 +54,7 @@ class Proxy:
             for end in both:
                 end.close()
 
-    async def _pass_on(self, nbytes: int, way: str) -> None:
+    async def _throttle(self, nbytes: int, way: str) -> None:
         if not self.is_slow:
             return
         now = asyncio.get_running_loop().time()
@@ -77,7 +76,7 @@ async def _run(options: argparse.Namespace) -> None:
 
 
 def main(argv: Sequence[str]) -> int:
-    """``chaos wire``: started by the chaos command, not by people."""
+    """Run ``chaos wire``, an internal subcommand of ``chaos``."""
     parser = argparse.ArgumentParser("torchtitan-diloco chaos wire")
     parser.add_argument("--target", required=True)
     parser.add_argument("--bind", required=True)

@@ -1,4 +1,4 @@
-"""When faults are brought and lifted: scripted islands and clock, no process."""
+"""Timing of fault injection and reversal, with fake islands and a fake clock."""
 
 import json
 from pathlib import Path
@@ -140,7 +140,7 @@ def test_a_nan_is_asked_for_in_the_islands_folder(tmp_path: Path) -> None:
     assert (stage.islands[1].folder / INJECT).exists() and not (stage.islands[0].folder / INJECT).exists()
 
 
-def test_the_place_where_all_meet_is_killed_for_as_long_as_the_plan_says(tmp_path: Path) -> None:
+def test_the_rendezvous_server_is_killed_for_as_long_as_the_plan_specifies(tmp_path: Path) -> None:
     stage = Stage(tmp_path, Fault(1.0, "meeting", None, 7.0))
     stage.at(1000.0)
     stage.at(1001.0)
@@ -184,6 +184,6 @@ def test_an_island_that_is_over_ends_the_plan(tmp_path: Path) -> None:
     assert stage.chaos.ended == 1001.0 and stage.stop.count == 1
 
 
-def test_without_wires_islands_are_told_the_address_itself(tmp_path: Path) -> None:
+def test_without_proxies_islands_get_the_address_itself(tmp_path: Path) -> None:
     stage = Stage(tmp_path, Fault(5.0, "kill", 0, 2.0))
     assert stage.chaos.route(0, "http://127.0.0.1:5", tmp_path) == "http://127.0.0.1:5"

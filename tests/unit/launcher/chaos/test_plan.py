@@ -1,4 +1,4 @@
-"""What a plan may say, and what is said about one that is wrong."""
+"""Parsing and validation of fault plans."""
 
 from pathlib import Path
 
@@ -42,7 +42,7 @@ def test_a_seed_draws_the_same_faults_and_another_seed_others(tmp_path: Path) ->
     assert all((f.island is None) == (f.kind == "meeting") for f in plan.faults)
 
 
-def test_drawn_faults_are_of_every_kind_that_is_asked_for_and_befall_every_island() -> None:
+def test_drawn_faults_are_of_every_kind_that_is_asked_for_and_hit_every_island() -> None:
     faults = draw(500, list(KINDS), (1.0, 2.0), [3, 5], 100.0, 1)  # type: ignore[arg-type]
     assert {f.kind for f in faults} == set(KINDS)
     assert {f.island for f in faults} == {None, 3, 5}
@@ -58,15 +58,15 @@ def test_a_cut_needs_a_hub(tmp_path: Path, kind: str) -> None:
 
 
 WRONG = [
-    ("duration_s = ", "is no TOML"),
+    ("duration_s = ", "is not valid TOML"),
     ("seed = 3", "duration_s is missing"),
     ("duration_s = -1", "duration_s = -1: give a number above 0"),
     ("duration_s = true", "duration_s = True"),
     ("duration_s = inf", "duration_s = inf: give a number above 0 and below 10,000,000"),
     ("duration_s = 9\nseed = 1.5", "seed = 1.5: give a whole number"),
-    ("duration_s = 9\nfault = 1", "fault is no key; there are duration_s, seed"),
+    ("duration_s = 9\nfault = 1", "fault is not a valid key; choose from duration_s, seed"),
     ("duration_s = 9\nfaults = 1", r"write \[\[faults\]\]"),
-    ("duration_s = 9\nfaults = [1]", r"faults\[0\]. is no table"),
+    ("duration_s = 9\nfaults = [1]", r"faults\[0\]. is not a table"),
     ('duration_s = 9\n[[faults]]\nkind = "kill"\nisland = 0', r"faults\[0\].at_s = None"),
     ('duration_s = 9\n[[faults]]\nat_s = 9\nkind = "kill"\nisland = 0', r"from 0 to duration_s \(9\)"),
     (
@@ -78,14 +78,14 @@ WRONG = [
     ('duration_s = 9\n[[faults]]\nat_s = 1\nkind = "kill"', "island = None"),
     (
         'duration_s = 9\n[[faults]]\nat_s = 1\nkind = "meeting"\nisland = 0',
-        "meeting is no island's; leave it out",
+        "meeting does not target an island; leave it out",
     ),
     (
         'duration_s = 9\n[[faults]]\nat_s = 1\nkind = "kill"\nisland = 0\nlasts_s = 0',
         r"lasts_s = 0: give a number",
     ),
-    ('duration_s = 9\n[[faults]]\nat_s = 1\nwhen = 2\nkind = "kill"', r"faults\[0\].when is no key"),
-    ("duration_s = 9\nrandom = 4", "random. is no table"),
+    ('duration_s = 9\n[[faults]]\nat_s = 1\nwhen = 2\nkind = "kill"', r"faults\[0\].when is not a valid key"),
+    ("duration_s = 9\nrandom = 4", "random. is not a table"),
     ("duration_s = 9\n[random]\ncount = 0", "random.count = 0: give a whole number from 1"),
     ("duration_s = 9\n[random]\ncount = 1\nkinds = []", r"random.kinds = \[\]"),
     ('duration_s = 9\n[random]\ncount = 1\nkinds = ["x"]', "random.kinds = 'x'"),

@@ -1,4 +1,4 @@
-"""The process through which an island reaches the hub: passes on, passes on little."""
+"""Forwarding and throttling in the chaos proxy."""
 
 import asyncio
 import contextlib

@@ -30,7 +30,7 @@ container=("$(type -P apptainer || type -P singularity)" exec --nv --bind /leona
 srun=()
 caches="/tmp/diloco-$SLURM_JOB_ID"
 
-# Slurm ends a job whose log it cannot open, and then the next one, and so on; this script can wait.
+# Open the log here: if Slurm could not open it, every job in the chain would fail in turn.
 exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1
 
 export NCCL_IB_TIMEOUT=22

@@ -29,7 +29,7 @@ container=()
 srun=()
 caches="/tmp/diloco-$SLURM_JOB_ID"
 
-# Slurm ends a job whose log it cannot open, and then the next one, and so on; this script can wait.
+# Open the log here: if Slurm could not open it, every job in the chain would fail in turn.
 exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1
 
 export NCCL_SOCKET_IFNAME=hsn0,hsn1,hsn2,hsn3

@@ -78,15 +78,18 @@ class StoppedRun:
         assert self.t < self.began + 600, "it goes on for ever"
 
 
-def test_a_failed_save_without_any_checkpoint_says_that_all_is_lost_and_fails(tmp_path: Path) -> None:
+def test_a_failed_save_without_any_checkpoint_reports_that_all_is_lost_and_fails(tmp_path: Path) -> None:
     run = StoppedRun(tmp_path, (1, 7, ["step-7/outer.json"]))
-    assert "ended with exit code 1 without saving; it has no checkpoint and would begin anew" in run.words
+    assert (
+        "ended with exit code 1 without saving; it has no checkpoint and would start from scratch"
+        in run.words
+    )
     assert run.code == EXIT_FAILED
 
 
 def test_a_failed_save_names_the_checkpoint_that_counts(tmp_path: Path) -> None:
     run = StoppedRun(tmp_path, (1, 7, ["step-5/complete.json", "step-7/outer.json"]))
-    assert "ended with exit code 1 without saving; its checkpoint of step 5 counts" in run.words
+    assert "ended with exit code 1 without saving; its checkpoint of step 5 is the latest" in run.words
     assert run.code == EXIT_RESUMABLE
 
 
@@ -102,11 +105,11 @@ def test_stopped_before_the_first_step_nothing_is_lost(tmp_path: Path) -> None:
     assert run.code == EXIT_RESUMABLE
 
 
-def test_an_island_that_is_frozen_is_killed_after_the_limit_which_is_told_before(tmp_path: Path) -> None:
+def test_an_island_that_is_frozen_is_killed_after_the_limit_which_is_reported_before(tmp_path: Path) -> None:
     run = StoppedRun(tmp_path, (0, 7, ["step-7/complete.json"]), (None, 7, ["step-5/complete.json"]))
     assert "stopping: each island finishes its step and saves, within 60 s (--drain-limit); " in run.words
-    assert "waiting for island 1 to save and leave; what has not left is killed in 50 s\n" in run.words
-    assert "island 1 has not left within 60 s: killed; its checkpoint of step 5 counts" in run.words
+    assert "waiting for island 1 to save and exit; remaining islands are killed in 50 s\n" in run.words
+    assert "island 1 did not exit within 60 s: killed; its checkpoint of step 5 is the latest" in run.words
     assert 60 <= run.t - run.began < 61
     assert run.children[1].killed and run.phases[1] is Phase.STOPPED
     assert run.code == EXIT_FAILED
