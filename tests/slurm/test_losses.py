@@ -75,7 +75,7 @@ def test_what_lives_on_saves_and_leaves_before_the_next_job_trains(losses: Losse
     """The trainer outlives its job, once with its node's daemon gone, once without anybody to read what it says."""
     for job, saved in zip(losses.jobs, losses.saved[:2], strict=False):
         assert saved == losses.run.reached(job), losses.run.log(job + 1)[-3000:]
-        assert "lives on although Slurm has ended that job" in losses.run.log(job + 1)
+        assert "is still running although Slurm has ended that job" in losses.run.log(job + 1)
 
 
 def test_a_power_cut_costs_the_steps_since_the_last_checkpoint(losses: Losses) -> None:

@@ -96,7 +96,7 @@ Command = (
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the command and return the exit code. Raises UserError for wrong usage or configuration, and where Slurm refuses."""
+    """Run the command and return the exit code. Raises UserError for wrong usage or configuration, or if Slurm fails."""
     own, overrides = split_overrides(argv)
     command = tyro.cli(Command, args=own, prog="torchtitan-diloco slurm", description=__doc__)  # type: ignore[arg-type]
     if isinstance(command, Submit):

@@ -44,8 +44,8 @@ def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterato
     files = {i: site.name for i, site in sites.items() if kind_at(config, site) != kind}
     if files and not config.transport.dir:
         yield (
-            f"transport.dir is empty, and {_named(files)} reaches no hub, since the site has no outbound network; set a folder there "
-            "to exchange files with the hub (docs/spool.md)"
+            f"transport.dir is empty, and {_named(files)} reaches no hub, since the site has no outbound network; "
+            "set a folder there to exchange files with the hub (docs/spool.md)"
         )
 
 
