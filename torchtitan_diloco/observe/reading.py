@@ -240,7 +240,7 @@ class IslandFigures:
         if str(event.get("incarnation")) in self._inner_since:  # else before the time that is counted
             self.stall_s += float(event.get("stall_s") or 0.0)
         if not event.get("committed"):
-            self.failed += 1
+            self.failed += not event.get("empty")
             return
         if self.slot not in self._applied:
             self.committed += 1

@@ -8,8 +8,6 @@ from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
     IslandTable,
     LighthouseConfig,
-    MergeConfig,
-    OuterConfig,
     SemiSyncConfig,
     SlurmConfig,
     SyncerConfig,
@@ -23,6 +21,7 @@ from torchtitan_diloco.config.schema.monitoring import (
     ProfilingConfig,
     ValidationConfig,
 )
+from torchtitan_diloco.config.schema.outer import MergeConfig, OuterConfig
 from torchtitan_diloco.config.schema.quantize import QuantizeConfig
 from torchtitan_diloco.config.schema.titan import (
     ActivationCheckpointConfig,

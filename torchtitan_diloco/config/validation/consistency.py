@@ -1,6 +1,8 @@
 """The settings every island of a run must share, compared when an island joins."""
 
+import json
 from collections.abc import Iterator
+from dataclasses import asdict
 from typing import Any
 
 from torchtitan_diloco.config.schema.fields import get, keys
@@ -28,6 +30,14 @@ AGREED: dict[str, str] = {
     "semi_sync": "islands must agree on what is sent when and on how it is merged",
 }
 """Key or section -> why islands must agree on it; compared when an island joins."""
+
+OMITTED_AT_DEFAULT = (
+    "semi_sync.decoupled.",
+    "semi_sync.gossip.",
+    "semi_sync.merge.rules",
+    "semi_sync.optimizer_state.",
+)
+"""Prefixes of agreed keys that release 0.1 lacks. Omitting their defaults lets its jobs and hub states match."""
 
 _UPDATE = "every island makes the same optimizer step"
 _SHARDS = "rank r of every island holds the same shards"
@@ -94,7 +104,13 @@ def agreement(config: RunConfig) -> dict[str, Any]:
     Raises:
         UserError: the tokenizer is missing.
     """
-    values = {key: get(config, key) for key in keys() if must_agree(key)}
+    defaults = RunConfig()
+    values = {
+        key: json.loads(json.dumps(get(config, key), default=asdict))
+        for key in keys()
+        if must_agree(key)
+        and not (key.startswith(OMITTED_AT_DEFAULT) and get(config, key) == get(defaults, key))
+    }
     values["model.tokenizer"] = tokenizer_digest(config.model.hf_assets_path)
     return dict(sorted(values.items()))
 
