@@ -86,7 +86,7 @@ class MemoryNet:
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
         self._epochs = itertools.count()
-        self._told: dict[Member, int] = {}  # last epoch delivered; never decreases
+        self._delivered_epoch: dict[Member, int] = {}  # last epoch delivered; never decreases
         self._bulks: dict[Meeting, dict[Member, Transfer]] = {}
         self.on_crash: Callable[[int], None] = lambda island: None
 
@@ -127,8 +127,8 @@ class MemoryNet:
 
     def _enter(self, member: Member, epoch: Epoch, number: int) -> None:
         node = self.nodes.get(member.island)
-        if node is not None and node.me == member and number > self._told.get(member, -1):
-            self._told[member] = number
+        if node is not None and node.me == member and number > self._delivered_epoch.get(member, -1):
+            self._delivered_epoch[member] = number
             node.perform(node.protocol.enter(epoch))
 
     def crash(self, island: int) -> None:
@@ -237,10 +237,10 @@ class MemoryTransport(Transport):
         self.state, self.step, self.clock = state, hello.step, hello.clock
         with self.net.door:
             if self.net.patience_s is not None and not hello.finished:
-                self._await_founders(hello, self.net.patience_s)
+                self._await_bootstrap(hello, self.net.patience_s)
             return self._come_in(hello, state)
 
-    def _await_founders(self, hello: Hello, patience_s: float) -> None:
+    def _await_bootstrap(self, hello: Hello, patience_s: float) -> None:
         """Wait until the run exists or this island must bootstrap it. Raises Resumable."""
         net, rule, islands = self.net, hello.found, hello.num_islands
         what = awaited(rule, islands, patience_s)

@@ -60,7 +60,8 @@ def distrust(error: BaseException | None, url: str, ca_file: str) -> UserError |
         if isinstance(error, ssl.SSLCertVerificationError):
             checked = ca_file or "the system's authorities"
             return UserError(
-                f"transport.ca_file: the certificate of {url} failed verification against {checked} ({error.verify_message}); give "
+                f"transport.ca_file: the certificate of {url} failed verification against {checked} "
+                f"({error.verify_message}); give "
                 "the file of the authority that signed the hub's certificate, and an address that is named in it"
             )
         error = error.__cause__ or error.__context__

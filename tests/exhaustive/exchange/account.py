@@ -1,4 +1,4 @@
-"""What entered the anchor, kept beside the simulated islands: which inner steps, of whom, in which history."""
+"""Track which inner steps of which island entered the anchor in each simulated lineage."""
 
 from dataclasses import dataclass, field
 

@@ -1,4 +1,4 @@
-"""Schedules of faults as plain values: drawn from a seed, run, and made smaller while they still fail."""
+"""Fault schedules as plain values: generated from a seed, executed, and shrunk while they still fail."""
 
 import random
 import time

@@ -1,4 +1,4 @@
-"""One fault of every kind at every message of a run: headers, bulk and confirmations of slots that overlap."""
+"""Inject each kind of fault at every header, payload and confirmation of overlapping slots."""
 
 from collections import Counter
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Schedules of faults see planted faults of the protocol, and a failing one gets smaller; so does the account beside them."""
+"""Fault schedules and step accounting detect planted protocol bugs, and failing schedules shrink."""
 
 import pytest
 import torch
@@ -59,7 +59,7 @@ def test_a_planted_fault_is_seen(planted, monkeypatch):
     assert isinstance(error, AssertionError) and what in str(error)
 
 
-def test_a_failing_schedule_gets_as_small_as_it_can_be_and_is_told_in_words(monkeypatch):
+def test_a_failing_schedule_gets_as_small_as_it_can_be_and_is_described(monkeypatch):
     plant(SILENT_CONFIRM, monkeypatch)
     seed = 48
     small = shrunk(drawn(seed))
@@ -75,7 +75,7 @@ def test_a_failing_schedule_gets_as_small_as_it_can_be_and_is_told_in_words(monk
     assert f"message {number}: drop; Confirm of slot" in told
 
 
-def test_an_error_that_is_no_assertion_is_told_as_well(monkeypatch):
+def test_an_error_that_is_no_assertion_is_reported_as_well(monkeypatch):
     commits_too_early = Planted(
         "",
         protocol,

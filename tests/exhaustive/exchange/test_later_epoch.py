@@ -1,4 +1,4 @@
-"""Islands hear of a new epoch one after the other; what is late, or of members that are gone, counts for nothing."""
+"""Islands receive a new epoch at different times; late messages and those of departed members are ignored."""
 
 import torch
 
@@ -44,7 +44,7 @@ def test_the_epoch_that_another_member_is_in_already_is_waited_for() -> None:
     assert [type(effect) for effect in effects] == [Send, Transfer]
 
 
-def test_an_epoch_that_never_comes_is_asked_for_anew() -> None:
+def test_an_epoch_that_never_comes_is_requested_again() -> None:
     """The view that the other member had was gone again before this island saw it, and so may be its request."""
     protocol = left_for_the_second()
     assert [protocol.tick() for _ in range(3)] == [[], [Renew()], [Renew()]]
@@ -59,7 +59,7 @@ def test_what_a_member_that_is_gone_has_known_counts_for_nothing() -> None:
     assert protocol.receive(Member(1, "before"), Answer("older", 0, "failed")) == []
 
 
-def test_an_island_that_is_behind_says_so_to_those_in_the_bulk_with_it() -> None:
+def test_an_island_that_is_behind_reports_it_to_those_in_the_transfer_with_it() -> None:
     protocol = in_its_bulk()
     abandon, told, asked, finished = protocol.receive(MEMBERS[1], Answer("older", 0, "behind"))
     assert abandon == Abandon((0, "first"))

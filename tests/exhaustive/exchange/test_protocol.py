@@ -98,7 +98,7 @@ def test_beyond_four_islands_slices_have_owners_and_float32_keeps_its_bits(islan
     }
 
 
-def test_a_run_founded_by_few_gathers_whole_payloads_when_a_fifth_island_comes() -> None:
+def test_a_run_bootstrapped_by_few_gathers_whole_payloads_when_a_fifth_island_comes() -> None:
     """The cut is the run's: what was encoded in one piece is sent in one piece."""
     seen: set[str | None] = set()
     simulation = Simulation(4, 6, seed=0, script=lambda b: seen.add(b.stage) or Delivery())

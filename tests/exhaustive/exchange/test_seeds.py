@@ -1,4 +1,4 @@
-"""A seed that fails is named, whatever way it fails in."""
+"""Every kind of failure reports its seed."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Two histories of one run over real Lighthouses: islands that cannot see one another, and that meet again."""
+"""Diverged lineages over real Lighthouses: islands are partitioned and then reconnect."""
 
 import time
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ import torch
 from tests.helpers.cuts import Proxy
 from tests.helpers.histories import BOTH, Learner, go_on, network, sides_of_a_fork
 from tests.integration.exchange.conftest import serve
-from tests.integration.exchange.test_gloo_founding import with_history
+from tests.integration.exchange.test_gloo_bootstrap import with_history
 from tests.integration.exchange.test_gloo_transport import Gateway, leave, together
 from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.config.schema.diloco import (
@@ -41,7 +41,7 @@ def alone(gateway: Gateway, slots: int, steps: int = 4) -> OuterState:
     return gateway.state.copy()
 
 
-def test_islands_that_ask_two_lighthouses_both_end_and_say_who_is_there(
+def test_islands_that_ask_two_lighthouses_both_end_and_report_who_is_there(
     lighthouse: LighthouseConfig, another_lighthouse: LighthouseConfig
 ) -> None:
     """Neither founds a run of its own: the number of islands is the run's, and each sees one."""
@@ -56,7 +56,7 @@ def test_islands_that_ask_two_lighthouses_both_end_and_say_who_is_there(
 
 
 @pytest.mark.parametrize("steps", [(4, 6), (6, 4)], ids=["newcomer-has-more", "run-has-more"])
-def test_when_islands_meet_that_have_gone_on_apart_all_take_the_history_with_more_tokens(
+def test_when_islands_meet_that_have_diverged_all_take_the_history_with_more_tokens(
     steps: tuple[int, int], lighthouse: LighthouseConfig, another_lighthouse: LighthouseConfig
 ) -> None:
     """The run goes on at one Lighthouse; the other island, which has committed three slots elsewhere, comes to it."""
@@ -134,7 +134,7 @@ def test_over_real_sockets_the_loser_keeps_its_history_and_names_it(
         island.method.leave("drain")
 
 
-def test_an_island_that_went_on_alone_without_its_lighthouse_joins_the_others_again_at_their_slot(
+def test_an_island_that_continued_alone_without_its_lighthouse_joins_the_others_again_at_their_slot(
     lighthouse: LighthouseConfig, tmp_path: Path
 ) -> None:
     """It has more slots and fewer tokens. Nobody would get past the slots that it has behind it."""
@@ -195,7 +195,7 @@ def test_an_island_that_has_trained_on_its_side_of_a_fork_takes_the_side_with_mo
         learner.method.leave("drain")
 
 
-def test_islands_that_have_ended_a_run_apart_say_so_once_they_are_started_together(
+def test_islands_that_have_ended_a_run_apart_report_it_once_they_are_started_together(
     lighthouse: LighthouseConfig, tmp_path: Path
 ) -> None:
     """Each has a final model of its own, and nothing is left to exchange."""

@@ -117,7 +117,7 @@ def test_without_another_source_the_island_waits_and_keeps_what_it_had(
         assert bulk.dying.wait(20)
         kill(a.transport)
         began = time.monotonic()
-        with pytest.raises(Resumable, match=r"no state to be had from island 0|waited 6 s"):
+        with pytest.raises(Resumable, match=r"cannot download the state from island 0|waited 6 s"):
             joining.result(timeout=30)
         assert time.monotonic() - began < 10
     assert joiner.state.describe()["fragments"][0]["version"] == 0

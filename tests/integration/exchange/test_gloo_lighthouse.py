@@ -1,4 +1,4 @@
-"""FR-38: the Lighthouse dies, and is started again on the same address, or never."""
+"""The Lighthouse dies and either restarts on the same address or stays down."""
 
 import itertools
 import signal
@@ -110,7 +110,7 @@ def test_an_island_frozen_while_the_lighthouse_comes_back_is_gone_without_and_jo
 
 
 @pytest.mark.parametrize("peer_dies", [False, True], ids=["both live", "and the peer dies"])
-def test_without_a_lighthouse_islands_end_after_their_patience_resumable_and_go_on_later(
+def test_without_a_lighthouse_islands_end_after_their_timeout_resumable_and_resume_later(
     tmp_path: Path, peer_dies: bool
 ) -> None:
     patience_s = 6.0

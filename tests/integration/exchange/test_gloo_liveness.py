@@ -1,4 +1,4 @@
-"""FR-39: an island that dies, freezes or is cut off in the middle of an exchange costs the others no time-out of gloo."""
+"""A crash, stall or partition during an exchange does not cost peers a gloo timeout."""
 
 import itertools
 import signal
@@ -77,7 +77,7 @@ def transfer_s(rate: float = RATE, others: int = 1) -> float:
 
 
 @pytest.mark.parametrize("islands", [2, 3])
-def test_a_peer_killed_in_the_middle_of_the_bulk_costs_a_heartbeat_window(
+def test_a_peer_killed_in_the_middle_of_the_transfer_costs_a_heartbeat_window(
     tmp_path: Path, islands: int
 ) -> None:
     with LighthouseProcess(tmp_path) as lighthouse:

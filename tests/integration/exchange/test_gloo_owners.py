@@ -1,4 +1,4 @@
-"""Five gateways on real sockets, whose slices have owners: what arrives, what it costs, and what a lost owner does."""
+"""Sliced merging among five gateways on real sockets: results, traffic and loss of an owner."""
 
 import time
 from functools import partial

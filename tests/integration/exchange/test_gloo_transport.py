@@ -128,7 +128,7 @@ def leave(*gateways: Gateway, reason: str = "drain") -> None:
     together(*(partial(gateway.transport.leave, reason) for gateway in gateways))
 
 
-def test_islands_with_equal_weights_found_without_a_heal_and_commit_the_same_bits(
+def test_islands_with_equal_weights_bootstrap_without_a_heal_and_commit_the_same_bits(
     patient_lighthouse: LighthouseConfig,
 ) -> None:
     gateways = founded(patient_lighthouse, 3)
@@ -159,7 +159,7 @@ def test_whatever_the_host_is_called_peers_are_given_the_advertised_address(
     leave(a, b)
 
 
-def test_islands_with_different_weights_found_from_the_lowest_id(
+def test_islands_with_different_weights_bootstrap_from_the_lowest_id(
     patient_lighthouse: LighthouseConfig,
 ) -> None:
     a, b = Gateway(patient_lighthouse, 0, value=1.0), Gateway(patient_lighthouse, 1, value=2.0)
@@ -172,7 +172,7 @@ def test_islands_with_different_weights_found_from_the_lowest_id(
 
 
 def test_the_longest_history_wins_whatever_the_id(patient_lighthouse: LighthouseConfig) -> None:
-    """FR-06: an island with history and a fresh one start together."""
+    """An island with history and a fresh one start together."""
     a, b = Gateway(patient_lighthouse, 0, value=2.0), Gateway(patient_lighthouse, 1, value=1.0)
     b.state.commit(
         0, 0, b.state.outer_step(0, 0)(Merged.of(torch.zeros(SIZE))), [1], 100, {"a/1": 5}, {1: {"a": "0-7"}}
@@ -224,7 +224,7 @@ def test_a_peer_that_dies_while_others_wait_for_its_header_is_left_out(
 
 
 @pytest.mark.parametrize("broke", [0, 1])
-def test_an_island_that_stood_still_is_met_over_new_connections(
+def test_an_island_that_stalled_is_met_over_new_connections(
     lighthouse: LighthouseConfig, broke: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     """One side of an exchange may have broken by that, and have given up its connections, and the other not."""
@@ -243,7 +243,7 @@ def test_an_island_that_stood_still_is_met_over_new_connections(
         gateway.offer(1.0)
     for gateway in gateways:
         assert gateway.settle().participants == (0, 1)
-    assert "bulk of slot" not in caplog.text, "no attempt at it broke"
+    assert "payload transfer of slot" not in caplog.text, "no attempt at it broke"
     leave(a, b)
 
 
@@ -325,7 +325,7 @@ def test_finished_islands_that_come_back_together_wait_for_nobody(lighthouse: Li
     leave(a, b, reason="done")
 
 
-def test_a_finished_island_waits_for_the_others_as_long_as_its_patience(lighthouse: LighthouseConfig) -> None:
+def test_a_finished_island_waits_for_the_others_as_long_as_its_timeout(lighthouse: LighthouseConfig) -> None:
     a, _ = started_again(lighthouse, 2, slots=1)
     # Longer than the lost one may still count as alive.
     a.transport._lighthouse = replace(lighthouse, patience_s=3.0)
@@ -411,7 +411,7 @@ def test_islands_whose_settings_differ_refuse_naming_the_keys(lighthouse: Lighth
     [(2, "island 2 and island 0"), (0, r"island 0 and island \d")],
     ids=["who comes to the founder", "the founder"],
 )
-def test_of_three_founders_the_one_that_disagrees_ends_and_the_others_wait_for_it_to_come_back(
+def test_of_three_initial_members_the_one_that_disagrees_ends_and_the_others_wait_for_it_to_come_back(
     lighthouse: LighthouseConfig, odd: int, pair: str
 ) -> None:
     right, wrong = {"codec": "fp32"}, {"codec": "int4"}
@@ -455,7 +455,7 @@ def test_a_second_island_with_the_same_id_is_refused_and_the_first_one_stays(
     leave(zero, one)
 
 
-def test_an_island_that_was_replaced_while_it_stood_still_ends_when_it_moves_again(
+def test_an_island_that_was_replaced_while_it_stalled_ends_when_it_moves_again(
     lighthouse: LighthouseConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     zero, one, second = Gateway(lighthouse, 0), Gateway(lighthouse, 1), Gateway(lighthouse, 1)
@@ -465,7 +465,7 @@ def test_an_island_that_was_replaced_while_it_stood_still_ends_when_it_moves_aga
     monkeypatch.setattr(Rendezvous, "_answers", lambda entry, peer: False)
     second.join(2)
     one.offer(1.0)
-    with pytest.raises(UserError, match=r"another start of this island, at http.*, has taken its place"):
+    with pytest.raises(UserError, match=r"another incarnation of this island, at http.*, replaced this one"):
         one.settle()
     one.transport.leave("failure")
     for gateway in (zero, second):
@@ -474,7 +474,7 @@ def test_an_island_that_was_replaced_while_it_stood_still_ends_when_it_moves_aga
     leave(zero, second)
 
 
-def test_no_lighthouse_is_said_in_one_sentence_within_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_lighthouse_is_reported_in_one_sentence_within_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torchtitan_diloco.exchange.gloo.transport.REACH_S", 1.0)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
@@ -501,7 +501,7 @@ def test_a_taken_port_is_named() -> None:
             transport.join(Hello(0, "x", 0.0, "run", 1, {}, 0), state)
 
 
-def test_patience_ends_a_wait_for_missing_islands_with_who_is_missing(lighthouse: LighthouseConfig) -> None:
+def test_timeout_ends_a_wait_for_missing_islands_with_who_is_missing(lighthouse: LighthouseConfig) -> None:
     lighthouse.patience_s = 1.0
     gateway = Gateway(lighthouse, 0)
     with pytest.raises(

@@ -1,4 +1,4 @@
-"""FR-66, FR-57, FR-07: islands that are slow, or whose links are, are waited for, and it can be seen why."""
+"""Peers wait for slow islands and slow links, and report the reason."""
 
 import re
 import time
@@ -52,7 +52,7 @@ def test_an_island_five_times_slower_meets_no_time_out_and_the_wait_is_counted_a
             )
 
 
-def test_a_slow_transfer_is_told_with_how_far_it_has_come_and_its_rate(tmp_path: Path) -> None:
+def test_a_slow_transfer_is_reported_with_how_far_it_has_come_and_its_rate(tmp_path: Path) -> None:
     size, rate = 1_250_000, 4.0  # 5 MB at 0.5 MB/s each way
     with LighthouseProcess(tmp_path) as lighthouse:
         orders = [
@@ -77,7 +77,7 @@ def test_a_slow_transfer_is_told_with_how_far_it_has_come_and_its_rate(tmp_path:
             assert began < event["since"] < event["t"]
 
 
-def test_whoever_waits_for_the_others_to_found_names_them(tmp_path: Path) -> None:
+def test_whoever_waits_for_the_others_to_bootstrap_names_them(tmp_path: Path) -> None:
     with LighthouseProcess(tmp_path) as lighthouse:
         order = Order(folder=str(tmp_path), island=1, islands=3, settings=lighthouse.settings())
         with gateways([GatewayProcess(order)]) as (alone,):

@@ -1,4 +1,4 @@
-"""A finished island that stays for a lost one says so: it would look hung."""
+"""A finished island logs its wait for a lost peer, so that it does not appear hung."""
 
 import logging
 from types import SimpleNamespace
@@ -30,7 +30,7 @@ def gateway(known: set[int], monkeypatch: pytest.MonkeyPatch) -> GlooTransport:
     return transport
 
 
-def test_gloo_says_once_whom_it_stays_for(
+def test_gloo_reports_once_whom_it_stays_for(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     gateway(set(), monkeypatch)._linger()
@@ -39,7 +39,7 @@ def test_gloo_says_once_whom_it_stays_for(
     assert len(caplog.messages) == 1 and caplog.messages[0].startswith(SAID)
 
 
-def test_sync_says_whom_it_stays_for(
+def test_sync_reports_whom_it_stays_for(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     alone = Quorum.__new__(Quorum)

@@ -1,11 +1,11 @@
-"""FR-66: how far a transfer has come, in words."""
+"""Transfer progress messages."""
 
 from torchtitan_diloco.exchange.traffic import Traffic
 
 MB = 1_000_000
 
 
-def test_the_latest_transfer_of_a_slot_is_told_with_its_rate_and_with_how_long_nothing_has_come() -> None:
+def test_the_latest_transfer_of_a_slot_is_reported_with_its_rate_and_with_how_long_nothing_has_come() -> None:
     now = [100.0]
     traffic = Traffic(clock=lambda: now[0])
     traffic.open(3)

@@ -1,4 +1,4 @@
-"""Questions that are said again over another connection: the first answer counts, whichever line brings it."""
+"""Hedged requests return the first response from any connection."""
 
 import threading
 
@@ -47,7 +47,7 @@ def test_no_answer_from_one_line_is_not_the_end_while_another_is_asked():
     wire.let_go.set()
 
 
-def test_when_all_that_were_asked_have_no_answer_that_is_said():
+def test_when_all_that_were_asked_have_no_answer_that_is_reported():
     wire, hedge = Wire(broken="abc"), Hedge("abc", LONG)
     with pytest.raises(Unreachable, match=r"^a$"):
         hedge.ask(wire)

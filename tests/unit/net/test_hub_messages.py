@@ -1,4 +1,4 @@
-"""What a hub merges by: whatever it could not merge by is refused when an island comes with it."""
+"""Run specs round-trip through JSON, and invalid ones are rejected."""
 
 import json
 import math
@@ -10,7 +10,7 @@ from tests.helpers.hub_words import terms_of
 from torchtitan_diloco.net.hub_messages import RunSpec
 
 
-def test_terms_survive_json() -> None:
+def test_run_specs_survive_json() -> None:
     terms = terms_of()
     assert RunSpec.from_json(json.loads(json.dumps(terms.to_json()))) == terms
 
@@ -30,7 +30,7 @@ def test_terms_survive_json() -> None:
         ("semi_sync.outer.momentum", "much"),
     ],
 )
-def test_terms_that_no_hub_could_merge_by_are_refused(key: str, value: Any) -> None:
+def test_run_specs_that_no_hub_could_merge_by_are_refused(key: str, value: Any) -> None:
     with pytest.raises(ValueError, match=r"\w"):
         RunSpec.from_json(terms_of(**{key: value}).to_json())
 
@@ -47,7 +47,7 @@ def test_terms_that_no_hub_could_merge_by_are_refused(key: str, value: Any) -> N
         {"settings": {}},
     ],
 )
-def test_malformed_terms_are_refused(changed: dict[str, Any]) -> None:
+def test_malformed_run_specs_are_refused(changed: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"\w"):
         RunSpec.from_json(terms_of().to_json() | changed)
 

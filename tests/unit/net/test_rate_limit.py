@@ -1,4 +1,4 @@
-"""The token bucket on a clock of its own."""
+"""The token bucket on a fake clock."""
 
 from torchtitan_diloco.net.rate_limit import TokenBucket
 

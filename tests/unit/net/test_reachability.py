@@ -1,4 +1,4 @@
-"""Whether a Lighthouse is there is asked and said before anything slow is imported."""
+"""Lighthouse reachability is checked and reported before any slow import."""
 
 import os
 import socket
@@ -45,7 +45,7 @@ def test_one_that_is_there_costs_no_word(config: RunConfig) -> None:
 
 
 @pytest.mark.parametrize("patience_s, limit_s", [(600.0, 30), (4.0, 4)])
-def test_one_that_is_not_there_is_said_at_once_and_refused_in_time(
+def test_one_that_is_not_there_is_reported_at_once_and_refused_in_time(
     config: RunConfig, patience_s: float, limit_s: int
 ) -> None:
     config.lighthouse.patience_s = patience_s

@@ -1,4 +1,4 @@
-"""Bulk may come in any chunks and any order; the hub always knows exactly what is missing."""
+"""The receive buffer tracks missing ranges for any chunk size and order."""
 
 from itertools import pairwise
 

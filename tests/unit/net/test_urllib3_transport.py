@@ -1,4 +1,4 @@
-"""Bulk by urllib3: how long a slow link may take, and which connections are used again."""
+"""Payload transfers over urllib3: timeouts on slow links and connection reuse."""
 
 import socket
 import ssl

@@ -119,7 +119,7 @@ class GlooDataPlane:
         self._bucket = TokenBucket(max_rate)
         self._traffic = traffic
         self._streams = streams
-        self._stood_still = stood_still
+        self._stalled = stood_still
         # By lane: slot that used the groups last, epoch, groups; attempt that has a stage to come, groups; latest attempt.
         self._kept: dict[int, tuple[int, str, list[Any]]] = {}
         self._between: dict[int, tuple[tuple[int, str], list[Any]]] = {}
@@ -237,7 +237,7 @@ class GlooDataPlane:
                 going = [(rank, p) for rank, p in zip(others, pieces, strict=True) if p is not None]
                 size = sum(piece.nbytes for _, piece in going)
                 self._bucket.take(size)  # may block for seconds, so check the state afterwards
-                if bulk.attempt in self._abandoned or self._stood_still():
+                if bulk.attempt in self._abandoned or self._stalled():
                     raise RuntimeError("given up")
                 self._traffic.add(slot, sent=size)
                 group = groups[number % len(groups)]

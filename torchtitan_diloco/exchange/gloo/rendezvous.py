@@ -82,8 +82,8 @@ class Rendezvous:
         self._note = note
         self._last_received = float("-inf")
         self._deadline = Deadline(patience_s, lambda: max(self._last_received, last_served()))
-        self._taker = StateDownloader()
-        self._founding = False
+        self._downloader = StateDownloader()
+        self._bootstrapping = False
         self._overdue = False  # bootstrapping with fewer islands than configured
 
     def join(self, state: OuterState) -> Joined:
@@ -92,7 +92,7 @@ class Rendezvous:
         self._claim()
         joined: Joined | None = None
         while joined is None:
-            is_founder = self._is_founder(state)
+            is_founder = self._is_initial_member(state)
             joined = self._found(state) if is_founder else self._take(state, whole=True)
         self._adopted(state, joined.step)  # from now on it answers only for slots before this state
         self._membership.update(phase="ready")
@@ -112,7 +112,7 @@ class Rendezvous:
             caught_up = self._catch_up(state, joined)
             if caught_up.heals or state.slot != slot:
                 joined = caught_up
-        elif self._founding:
+        elif self._bootstrapping:
             # Peers request again only after processing the view that includes us, so the next quorum proves they have.
             seen = self._membership.quorums
             self._wait("admission", lambda peers: self._membership.quorums > seen)
@@ -209,7 +209,7 @@ class Rendezvous:
 
     def progress(self) -> str:
         """Describe the progress of the state download; "" if there is none."""
-        return self._taker.progress()
+        return self._downloader.progress()
 
     def heal(self, state: OuterState) -> Joined:
         """Update ``state`` from the most advanced member, waiting for one if necessary."""
@@ -243,7 +243,7 @@ class Rendezvous:
 
     # ---- bootstrap -------------------------------------------------------------------------------------------------
 
-    def _is_founder(self, state: OuterState) -> bool:
+    def _is_initial_member(self, state: OuterState) -> bool:
         """Wait until the run exists or can be bootstrapped; return whether this island provides the initial state.
 
         Raises UserError if this island's settings differ from the initial member's.
@@ -253,7 +253,7 @@ class Rendezvous:
             awaited(hello.found, hello.num_islands, self._patience_s),
             self._is_decided,
             lambda peers: self._missing(founders(peers)),
-            self._press,
+            self._request_bootstrap,
         )
         if holders(peers):
             return False
@@ -284,7 +284,7 @@ class Rendezvous:
         overdue = bool(in_phase(peers, "due"))
         return bool(holders(peers)) or may_bootstrap(hello.found, hello.num_islands, present, overdue)
 
-    def _press(self, peers: View) -> bool:
+    def _request_bootstrap(self, peers: View) -> bool:
         """After the timeout, request a bootstrap with the present islands if there are enough."""
         hello, present = self._hello, len(founders(peers))
         if self._membership.seen_as("due") or not may_bootstrap(
@@ -310,7 +310,7 @@ class Rendezvous:
     def _found(self, state: OuterState) -> Joined | None:
         """Bootstrap the run from this island's state. Return None if another island is lost meanwhile.
 
-        Islands with different settings exit (see ``_is_founder``), and this island waits for their return. Raises
+        Islands with different settings exit (see ``_is_initial_member``), and this island waits for their return. Raises
         UserError if no island agrees with it, or a larger group agrees on other settings.
         """
         others = [p for p in self._membership.peers if p.island != self._hello.island]
@@ -392,7 +392,7 @@ class Rendezvous:
         )
         if source is None:
             return None
-        self._founding = source.phase == "founder"  # then all begin at its step
+        self._bootstrapping = source.phase == "founder"  # then all begin at its step
         last_received = self._last_received
         try:
             self._check_settings(source, state)
@@ -424,14 +424,14 @@ class Rendezvous:
         self._note(Waiting((source.island,), time.time(), f"its state, from {source.url}"))
         with PeerClient(source.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
             offered = client.state()
-            received = self._taker.take(
+            received = self._downloader.take(
                 state,
                 offered,
                 partial(client.fetch, offered["key"], moved=self._received),
                 whole,
                 self._hello.clock,
             )
-        self._taker.done()
+        self._downloader.done()
         self._note(None)
         step = int(offered["step"])
         self._adopted(state, step)

@@ -71,7 +71,7 @@ class GlooTransport(Transport):
             lighthouse.heartbeat_timeout_s - 2 * lighthouse.heartbeat_interval_s,
             lighthouse.heartbeat_timeout_s / 2,
         )
-        self._pulse = PauseDetector(noticed_s, self._stood_still, awake=lambda: self.awake())
+        self._pulse = PauseDetector(noticed_s, self._stalled, awake=lambda: self.awake())
         self._bulk = GlooDataPlane(
             self._host,
             transport.exchange_timeout_s,
@@ -90,7 +90,7 @@ class GlooTransport(Transport):
         self._confirming = False
         self._offered: dict[int, tuple[float, Header]] = {}
         self._ending = self._left = False
-        self._parting = DrainDelay()
+        self._drain_delay = DrainDelay()
         self._gave_up: float | None = None
         self._cut_off = False
         self._away = ""  # why the others may have continued without this island
@@ -110,8 +110,8 @@ class GlooTransport(Transport):
             self._host, self._port, hello.run_id, hello.settings, self._deliver, self._first_with
         )
         self._server.step = hello.step
-        self._front = PublishedState(self._server.publish)
-        self._front.hold(state)
+        self._committed_state = PublishedState(self._server.publish)
+        self._committed_state.hold(state)
         self._outbox = Outbox(self._me, hello.run_id, PEER_TIMEOUT_S)
         # The final state needs no bootstrap agreement and is served immediately.
         phase = "ready" if hello.finished else "joining"
@@ -132,7 +132,7 @@ class GlooTransport(Transport):
         threading.Thread(target=self._run, daemon=True, name="exchange").start()
         self._pulse.start()
 
-        self._entry = Rendezvous(
+        self._rendezvous = Rendezvous(
             hello,
             self._members,
             self._lighthouse.patience_s,
@@ -144,13 +144,13 @@ class GlooTransport(Transport):
         if hello.finished:
             self.publish(state)
             everybody = set(range(hello.num_islands))
-            return self._entry.serve(lambda: self._behind(everybody))
-        return self._entry.join(state)
+            return self._rendezvous.serve(lambda: self._behind(everybody))
+        return self._rendezvous.join(state)
 
     def heal(self, state: OuterState) -> Joined:
         if self._outranked:
             raise LineageSuperseded("the others continued from a history with more tokens")
-        return self._entry.heal(state)
+        return self._rendezvous.heal(state)
 
     def _last_served(self) -> float:
         assert self._server is not None
@@ -164,17 +164,17 @@ class GlooTransport(Transport):
         self._waiting = waiting
 
     def reached(self) -> int:
-        return self._entry.reached()
+        return self._rendezvous.reached()
 
     def progress(self, step: int) -> None:
         assert self._server is not None
         self._server.step = step
-        self._parting.stepped()
+        self._drain_delay.stepped()
 
     def publish(self, state: OuterState) -> None:
         assert self._members is not None
         self._held, self._published = (state.slot, state.tokens_total), state
-        self._front.hold(state)
+        self._committed_state.hold(state)
         self._members.update(slot=state.slot, tokens_total=state.tokens_total)
         self._events.put(partial(self._protocol.skip_to, state.slot))
 
@@ -217,7 +217,7 @@ class GlooTransport(Transport):
     def _finished(self, outcome: Outcome) -> None:
         sent, received = self._traffic.close(outcome.slot)
         began, header = self._offered.pop(outcome.slot)
-        self._front.settle(header, outcome)
+        self._committed_state.settle(header, outcome)
         outcome = replace(
             outcome,
             exchange_s=time.monotonic() - began,
@@ -234,7 +234,7 @@ class GlooTransport(Transport):
     def waiting(self) -> Waiting | None:
         if (waiting := self._waiting) is None:
             return None
-        return waiting.more(self._traffic.progress(waiting.slot) or self._entry.progress())
+        return waiting.more(self._traffic.progress(waiting.slot) or self._rendezvous.progress())
 
     @property
     def confirming(self) -> bool:
@@ -318,7 +318,7 @@ class GlooTransport(Transport):
         self._protocol.offers.clear()
         self._outcomes.clear()
 
-    def _stood_still(self, seconds: float) -> None:
+    def _stalled(self, seconds: float) -> None:
         self._interrupt(f"this island stalled for {seconds:.1f} s")
 
     def _interrupt(self, why: str) -> None:
@@ -447,15 +447,15 @@ class GlooTransport(Transport):
         if self._members is not None:
             self._outbox.flush(PEER_TIMEOUT_S)
             if reason == "drain":
-                self._parting.stay(lambda: len(self._fellows()) > 1)
+                self._drain_delay.stay(lambda: len(self._fellows()) > 1)
             elif reason == "done":
                 self._linger()
-                ends = self._entry.several_ends(self._published) if self._published is not None else ""
+                ends = self._rendezvous.several_ends(self._published) if self._published is not None else ""
             self._members.close("lost" if reason == "failure" else "left")
         self._left = True
         self._pulse.stop()
         if self._server is not None:
-            self._front.close()
+            self._committed_state.close()
             self._outbox.close()
             self._server.close()
         self._bulk.close()

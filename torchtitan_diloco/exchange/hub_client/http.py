@@ -185,7 +185,7 @@ class HubLink:
             self._leave(at)
             raise Unreachable(f"{url}{path} returned {response.status_code} and is not a hub")
         # Not the exception itself: in a local variable it would form a reference cycle that holds the chunk.
-        refusal = None if response.is_success else self._refusal(url + path, response)
+        refusal = None if response.is_success else self._parse_error(url + path, response)
         if refusal is not None and refusal[0] in ("refused", "forbidden"):
             self._leave(at)
             # The response may be from another run's hub, whose incarnation numbers are not comparable.
@@ -202,7 +202,7 @@ class HubLink:
         return response
 
     @staticmethod
-    def _refusal(url: str, response: httpx.Response) -> tuple[Kind, str]:
+    def _parse_error(url: str, response: httpx.Response) -> tuple[Kind, str]:
         """Parse the hub's error response. Raises Unreachable if the request is retryable."""
         try:
             answer = response.json()

@@ -27,7 +27,7 @@ class RetryPolicy:
     ) -> None:
         self._island, self._token_file, self._patience_s, self._now = island, token_file, patience_s, now
         self._since: float | None = None
-        self._said = ""
+        self._last_rejection = ""
 
     def over(self) -> None:
         """Record a successful request."""
@@ -43,12 +43,14 @@ class RetryPolicy:
         sentence = self._sentence(refusal)
         if refusal.kind == "unseated" or not member:
             raise UserError(sentence) from refusal
-        self._said = (
+        self._last_rejection = (
             f"{sentence}. The hub accepted this island earlier; restart the hub with its previous settings"
         )
         if self._since is None:
             self._since = self._now()
-            logger.warning("%s; waiting %g s (lighthouse.patience_s) for that", self._said, self._patience_s)
+            logger.warning(
+                "%s; waiting %g s (lighthouse.patience_s) for that", self._last_rejection, self._patience_s
+            )
         return self.beside("")
 
     def beside(self, why: str) -> str:
@@ -60,9 +62,9 @@ class RetryPolicy:
             return why
         if self._now() - self._since > self._patience_s:
             raise Resumable(
-                f"waited {self._patience_s:g} s (lighthouse.patience_s) for the hub: {self._said}"
+                f"waited {self._patience_s:g} s (lighthouse.patience_s) for the hub: {self._last_rejection}"
             )
-        return f"{why}; before that, {self._said}" if why else self._said
+        return f"{why}; before that, {self._last_rejection}" if why else self._last_rejection
 
     def _sentence(self, refusal: RequestError) -> str:
         if refusal.kind == "untrusted":

@@ -106,11 +106,11 @@ class HubTransport(Transport):
         self._step = 0
         self._link: Link | None = None
         self._joined = False
-        self._parting = DrainDelay()
+        self._drain_delay = DrainDelay()
         self._overdue = False  # timed out, and the bootstrap rule allows fewer islands
         self._state = StateDownloader()
-        self._doubt = WithdrawalTimeout(self.withdraw_s)
-        self._refusals = RetryPolicy(island.id, transport.token_file, self._patience_s)
+        self._withdrawal = WithdrawalTimeout(self.withdraw_s)
+        self._retry_policy = RetryPolicy(island.id, transport.token_file, self._patience_s)
 
     def _require_address(self) -> None:
         if not self._config.urls:
@@ -134,21 +134,21 @@ class HubTransport(Transport):
         sizes = tuple(fragment.numel for fragment in state.fragments)
         # Connection settings may differ between islands.
         settings = {key: value for key, value in hello.settings.items() if not key.startswith("transport.")}
-        self._terms = RunSpec(hello.run_id, settings, sizes, state.hand_over)
+        self._spec = RunSpec(hello.run_id, settings, sizes, state.hand_over)
         deadline = self._deadline()
         threading.Thread(target=self._beat, daemon=True, name="hub-beat").start()
-        self._insist(lambda: self._enter(state, deadline), deadline)
+        self._retry(lambda: self._enter(state, deadline), deadline)
         taken: list[DownloadedState] = []
         while len(taken) < self.passes and (not taken or taken[-1].joined.heals):
-            taken.append(self._insist(lambda: self._take(state, whole=True), deadline))
+            taken.append(self._retry(lambda: self._take(state, whole=True), deadline))
         admit = lambda: self._ask("POST", "/admit", {"slot": state.slot})
-        admitted = self._insist(admit, deadline)
+        admitted = self._retry(admit, deadline)
         self._joined = True
         # Peers wait for this island from now on. Slots in progress without it finish before its first offer.
         while self.passes > 1:
-            taken.append(self._insist(lambda: self._take(state, whole=True), deadline))
+            taken.append(self._retry(lambda: self._take(state, whole=True), deadline))
             if taken[-1].settled:
-                admitted = self._insist(admit, deadline)  # the others have trained on
+                admitted = self._retry(admit, deadline)  # the others have trained on
                 break
             self._note(Waiting("the others", time.time(), "a slot began before this island came"))
             self._pause(RETRY_S)
@@ -177,12 +177,12 @@ class HubTransport(Transport):
                     path = reply.get("at", {}).get(name) or f"/state/{name}"
                     self._put(path, tensors[name].view(torch.uint8), ranges)
                 continue
-            self._note(Waiting(str(reply["why"]), began, "requested by the hub"))
+            self._note(Waiting(str(reply["why"]), began, "reported by the hub"))
             if reply.get("uploaded", 0) > uploaded:  # by the island that this one waits for
                 self._last_progress = time.monotonic()
             uploaded = reply.get("uploaded", 0)
             if deadline.expired:
-                if not self._can_press(reply.get("founders")):
+                if not self._can_request_bootstrap(reply.get("founders")):
                     raise Resumable(
                         f"waited {self._patience_s:g} s (lighthouse.patience_s) for {reply['why']}"
                     )
@@ -191,10 +191,10 @@ class HubTransport(Transport):
                 continue
             self._pause(ASK_AGAIN_S)
 
-    def _can_press(self, founders: int | None) -> bool:
+    def _can_request_bootstrap(self, founders: int | None) -> bool:
         """Whether reporting a timeout could let the hub bootstrap with the present islands.
 
-        True at most once. Over a spool the hub does not report which islands are present.
+        The timeout is reported only once. Over a spool the hub does not report how many islands are present.
         """
         hello = self._hello
         present = hello.num_islands if founders is None else founders
@@ -203,7 +203,7 @@ class HubTransport(Transport):
 
     def _introduction(self, state: OuterState) -> dict[str, Any]:
         return {
-            "terms": self._terms.to_json(),
+            "terms": self._spec.to_json(),
             "step": self._step,
             "state": state.describe(),
             "overdue": self._overdue,
@@ -259,7 +259,7 @@ class HubTransport(Transport):
 
     def progress(self, step: int) -> None:
         self._step = step
-        self._parting.stepped()
+        self._drain_delay.stepped()
         self._live()
 
     def reached(self) -> int:
@@ -277,7 +277,7 @@ class HubTransport(Transport):
         if self._left.is_set():
             return ""
         if reason == "drain" and self._joined and self._hello.num_islands > 1:
-            self._parting.stay()
+            self._drain_delay.stay()
         self._left.set()
         if self._link is not None:
             notify_leave(
@@ -290,8 +290,8 @@ class HubTransport(Transport):
 
     def heal(self, state: OuterState) -> Joined:
         deadline = self._deadline()
-        taken = self._insist(lambda: self._take(state, whole=False), deadline)
-        self._insist(lambda: self._ask("POST", "/admit", {"slot": state.slot}), deadline)
+        taken = self._retry(lambda: self._take(state, whole=False), deadline)
+        self._retry(lambda: self._ask("POST", "/admit", {"slot": state.slot}), deadline)
         self._state.done()
         self._note(None)
         return taken.joined
@@ -329,10 +329,10 @@ class HubTransport(Transport):
             self._news.wait_for(lambda: slot in self._outcomes or self._fault is not None, timeout=timeout_s)
             if self._fault is not None:
                 raise self._fault
-            return self._outcomes.pop(slot, None) or self._doubt.give_up(slot, self._waiting)
+            return self._outcomes.pop(slot, None) or self._withdrawal.give_up(slot, self._waiting)
 
     def withdraw(self) -> None:
-        self._doubt.begin()
+        self._withdrawal.begin()
         for offer in list(self._offers.values()):
             offer.withdrawn = True
 
@@ -344,7 +344,7 @@ class HubTransport(Transport):
     def _run(self, offer: Offer) -> None:
         """Run a slot's thread. A failure also ends training, which would otherwise wait forever."""
         try:
-            outcome = self._insist(lambda: self._carry(offer), None)
+            outcome = self._retry(lambda: self._carry(offer), None)
             self._note(None)
             self._finish(offer, outcome)
         except BaseException as error:  # noqa: BLE001 - raised in ``result``
@@ -422,7 +422,7 @@ class HubTransport(Transport):
 
     # ---- requests --------------------------------------------------------------------------------------------------
 
-    def _insist(self, call: Callable[[], T], deadline: Deadline | None) -> T:
+    def _retry(self, call: Callable[[], T], deadline: Deadline | None) -> T:
         """Retry with backoff until success or ``deadline``. Slot threads pass no deadline and retry indefinitely.
 
         Raises Resumable, and UserError as ``RetryPolicy`` does.
@@ -441,13 +441,13 @@ class HubTransport(Transport):
                     self._rejoin()
                     continue
             except Unreachable as error:
-                why = self._refusals.beside(str(error))
+                why = self._retry_policy.beside(str(error))
                 if deadline is not None and deadline.expired:
                     raise Resumable(
                         f"waited {self._patience_s:g} s (lighthouse.patience_s) for the hub: {error}"
                     ) from error
             except RequestError as refusal:
-                why = self._refusals.hear(refusal, self._joined)
+                why = self._retry_policy.hear(refusal, self._joined)
             self._note(Waiting(f"the hub at {self._url}", since, why))
             self._pause(pause)
             pause = min(2 * pause, SLOWEST_RETRY_S)
@@ -473,7 +473,7 @@ class HubTransport(Transport):
     ) -> dict[str, Any]:
         assert self._link is not None
         answer = self._link.ask(method, path, body, wait_s=wait_s, **query)
-        self._refusals.over()
+        self._retry_policy.over()
         return answer
 
     def _put(self, path: str, data: torch.Tensor, ranges: Any, slot: int | None = None, **query: int) -> None:

@@ -111,7 +111,7 @@ class SlotProtocol:
         )
         offer.phase = Phase.CONFIRM
         offer.confirms[self.me.island] = offer.digest
-        return [*self._tell(offer, Confirm(attempt[1], attempt[0], offer.digest)), *self._settle(offer)]
+        return [*self._tell(offer, Confirm(attempt[1], attempt[0], offer.digest)), *self._finalize(offer)]
 
     def bulk_failed(self, attempt: tuple[int, str], reason: str) -> list[Effect]:
         """The payloads could not be exchanged; this island has not confirmed, so nobody can have committed."""
@@ -119,7 +119,7 @@ class SlotProtocol:
         if offer is None or offer.phase is not Phase.BULK:
             return []
         told = self._tell(offer, Confirm(attempt[1], attempt[0], None, reason))
-        return [*told, *self._void(offer, reason)]
+        return [*told, *self._abort(offer, reason)]
 
     def lost_touch(self, reason: str) -> list[Effect]:
         """This island was frozen or cut off for so long that the others may have continued without it.
@@ -131,7 +131,7 @@ class SlotProtocol:
                 effects += self._resolve(offer)
             elif offer.epoch is not None:
                 left = Confirm(offer.epoch.id, offer.slot, None, reason)
-                effects += [*self._tell(offer, left), *self._void(offer, reason)]
+                effects += [*self._tell(offer, left), *self._abort(offer, reason)]
         return effects
 
     def withdraw(self) -> list[Effect]:
@@ -237,9 +237,9 @@ class SlotProtocol:
             settled = slot in self.committed or slot in self.failed or attempt in self.void
             return [Send(sender, self._answer(slot, message.epoch))] if settled and message.digest else []
         if message.digest is None:
-            return self._void(offer, message.reason)
+            return self._abort(offer, message.reason)
         offer.confirms[sender.island] = message.digest
-        return self._settle(offer) if offer.phase is Phase.CONFIRM else []
+        return self._finalize(offer) if offer.phase is Phase.CONFIRM else []
 
     def _on_ask(self, sender: Member, message: Ask) -> list[Effect]:
         attempt = (message.slot, message.epoch)
@@ -249,7 +249,7 @@ class SlotProtocol:
             return [Send(sender, self._answer(*attempt)), *effects]
         effects = []
         if offer is not None:  # not confirmed yet: promise never to
-            effects = self._void(offer, f"island {sender.island} lost a member")
+            effects = self._abort(offer, f"island {sender.island} lost a member")
         elif message.slot not in self.committed and message.slot not in self.failed:
             self.void.add(attempt)
         return [Send(sender, self._answer(*attempt)), *effects]
@@ -268,7 +268,7 @@ class SlotProtocol:
                 heard = self.headers.get((offer.slot, message.epoch), {}).values()
                 empty = not offer.header.steps and not any(each.header.steps for each in heard)
                 return self._fail(offer, IDLE if empty else f"given up by island {sender.island}")
-            return self._void(offer, f"given up by island {sender.island}")
+            return self._abort(offer, f"given up by island {sender.island}")
         if offer.epoch is None or message.epoch != offer.epoch.id:
             return []
         if offer.phase is Phase.HEADERS and message.status in ("void", "committed"):
@@ -280,7 +280,7 @@ class SlotProtocol:
         if message.status == "committed":
             return self._commit(offer, message.digest)
         if message.status == "void":
-            return self._void(offer, f"island {sender.island} did not confirm")
+            return self._abort(offer, f"island {sender.island} did not confirm")
         offer.answers.add(sender.island)
         return self._resolve(offer) if offer.phase is Phase.RESOLVE and self._coordinates(offer) else []
 
@@ -353,7 +353,7 @@ class SlotProtocol:
             for i in offer.roll.contributors
         ]
 
-    def _settle(self, offer: Offer) -> list[Effect]:
+    def _finalize(self, offer: Offer) -> list[Effect]:
         """Commit when every participant has confirmed. The lowest island's digest is the reference."""
         assert offer.roll is not None
         if any(island not in offer.confirms for island in offer.roll.members):
@@ -390,7 +390,7 @@ class SlotProtocol:
         present = self.epoch.islands() if self.epoch is not None else (self.me.island,)
         return [Finished(replace(outcome, present=present))]
 
-    def _void(self, offer: Offer, reason: str) -> list[Effect]:
+    def _abort(self, offer: Offer, reason: str) -> list[Effect]:
         """Abort the current attempt, then retry under another epoch or fail the slot."""
         if offer.phase is not Phase.HEADERS and offer.attempt is not None:
             self._broke(offer.attempt)
@@ -451,4 +451,4 @@ class SlotProtocol:
         missing = [m for m in survivors if m.island not in offer.answers]
         if missing:
             return [Send(member, ask) for member in missing]
-        return self._void(offer, "a member was lost before all had confirmed")
+        return self._abort(offer, "a member was lost before all had confirmed")

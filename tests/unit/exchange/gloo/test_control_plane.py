@@ -1,4 +1,4 @@
-"""The states that an island offers to those who heal: the last, and one that somebody is reading."""
+"""Snapshots served to healing peers: the latest, and one that is still being read."""
 
 import weakref
 from collections.abc import Iterator
@@ -125,7 +125,7 @@ def test_what_has_come_of_a_tensor_that_is_cut_off_is_not_fetched_again(server, 
     assert len(served) == 6 and len(set(served)) == 5
 
 
-def test_an_exchange_that_is_busy_says_so_and_one_that_is_not_names_the_first_slot_for_a_member(
+def test_an_exchange_that_is_busy_reports_it_and_one_that_is_not_names_the_first_slot_for_a_member(
     server: ControlServer, exchange: Exchange, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control_plane, "BUSY_S", 0.05)

@@ -1,4 +1,4 @@
-"""Links for lock step, over TorchFT: whom they connect, and that no connection is taken for another."""
+"""Per-step collectives over TorchFT: group membership and connection reuse."""
 
 import threading
 from collections.abc import Callable
@@ -101,7 +101,7 @@ def test_a_quorum_number_that_comes_again_names_another_connection(groups):
         assert together(*(lambda group=group: total(group) for group in pair)) == [2.0, 2.0]
 
 
-def test_the_same_quorum_keeps_its_connection_wherever_its_store_is_said_to_be(groups):
+def test_the_same_quorum_keeps_its_connection_wherever_its_store_is_advertised(groups):
     pair, want = groups
     want(1)
     together(*(group.connect for group in pair))

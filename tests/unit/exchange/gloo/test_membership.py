@@ -1,4 +1,4 @@
-"""Who is in a view, which epoch it stands for, and FR-38: which views of a Lighthouse that was away are believed."""
+"""Membership views, their epochs, and which views are accepted after a Lighthouse outage."""
 
 import time
 from dataclasses import replace
@@ -83,7 +83,7 @@ def test_it_is_believed_as_soon_as_all_are_there_in_whatever_incarnation(members
     assert quorum(members, 3, peer(0))  # from now on it is one like any other
 
 
-def test_islands_that_had_said_goodbye_are_not_waited_for(members: Membership) -> None:
+def test_islands_that_had_left_are_not_waited_for(members: Membership) -> None:
     members.peers = [peer(0), peer(1, phase="left"), peer(2, phase="lost")]
     members._was_lost = True
     assert quorum(members, 1, peer(0))

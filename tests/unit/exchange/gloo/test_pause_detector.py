@@ -1,4 +1,4 @@
-"""FR-39: a process that was frozen notices it by itself."""
+"""A process detects its own stalls."""
 
 from collections.abc import Iterator
 
@@ -13,7 +13,7 @@ def test_a_pause_as_long_as_the_limit_is_noticed_once_and_a_shorter_one_is_not()
     assert gaps == [5.0 - 2.1]
 
 
-def test_whoever_runs_first_after_a_pause_sees_it_before_the_pulse_does() -> None:
+def test_whoever_runs_first_after_a_pause_sees_it_before_the_detector_does() -> None:
     now = [0.0]
     seen: list[bool] = []
     pulse = PauseDetector(2.0, lambda gap: None, lambda: now[0], lambda seconds: bool(seen))

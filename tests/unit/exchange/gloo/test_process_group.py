@@ -1,4 +1,4 @@
-"""Looking for connections among all that a process has open."""
+"""Find a group's connections among the process's open descriptors."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""What an island offers to those who heal is the run's state, not what it has come to apply of it."""
+"""Healing peers get the latest committed state, even before it is applied locally."""
 
 import pytest
 import torch

@@ -1,4 +1,4 @@
-"""An island that is to stop does not wait for a hub that is away."""
+"""A stopping island does not block on an unreachable hub."""
 
 import threading
 
@@ -9,7 +9,7 @@ from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 
 
-def test_slots_are_given_up_once_the_time_is_over_and_it_is_said_for_whom_it_waited(
+def test_slots_are_given_up_once_the_time_is_over_and_it_is_reported_for_whom_it_waited(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     clock = [100.0]
@@ -26,17 +26,17 @@ def test_slots_are_given_up_once_the_time_is_over_and_it_is_said_for_whom_it_wai
     assert "waited 5 s for the hub at http://hub:1 (connection refused)" in caplog.text
 
 
-def test_a_goodbye_that_nobody_takes_holds_nobody_up(
+def test_a_leave_notification_that_nobody_takes_holds_nobody_up(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(shutdown, "GOODBYE_S", 0.05)
     over = threading.Event()
     shutdown.notify_leave(over.wait, "the hub at http://hub:1")
-    assert "left without a goodbye: waited 0.05 s for the hub at http://hub:1" in caplog.text
+    assert "leave notification timed out: waited 0.05 s for the hub at http://hub:1" in caplog.text
     over.set()
 
 
-def test_a_goodbye_that_is_refused_is_no_error() -> None:
+def test_a_leave_notification_that_is_refused_is_no_error() -> None:
     def say() -> None:
         raise Unreachable("gone")
 

@@ -1,4 +1,4 @@
-"""Who founds a run over a real Lighthouse, when islands come one after the other, or not at all."""
+"""Bootstrap over a real Lighthouse when islands arrive late or never."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -76,7 +76,7 @@ def test_a_setting_that_the_run_has_amended_keeps_no_island_out(patient_lighthou
 
 
 @pytest.mark.parametrize("found, islands, present", [("majority", 3, 2), ("any", 2, 1)])
-def test_when_patience_is_over_enough_islands_found_the_run_and_a_later_one_joins_it(
+def test_after_the_timeout_enough_islands_bootstrap_the_run_and_a_later_one_joins_it(
     found: str, islands: int, present: int, lighthouse: LighthouseConfig
 ) -> None:
     impatient = replace(lighthouse, patience_s=1.5)
@@ -100,7 +100,7 @@ def test_when_patience_is_over_enough_islands_found_the_run_and_a_later_one_join
     leave(*here, late)
 
 
-def test_when_patience_is_over_a_minority_ends_and_says_how_many_it_takes(
+def test_after_the_timeout_a_minority_ends_and_reports_how_many_it_takes(
     lighthouse: LighthouseConfig,
 ) -> None:
     gateway = Gateway(replace(lighthouse, patience_s=1.0), 0)
@@ -110,7 +110,7 @@ def test_when_patience_is_over_a_minority_ends_and_says_how_many_it_takes(
     gateway.transport.leave("patience")
 
 
-def test_a_joiner_is_not_kept_waiting_by_the_rule_of_founding(lighthouse: LighthouseConfig) -> None:
+def test_a_joiner_is_not_kept_waiting_by_the_bootstrap_rule(lighthouse: LighthouseConfig) -> None:
     gateways = founded(lighthouse, 2)
     gateways[1].transport.leave("drain")
     began = time.monotonic()

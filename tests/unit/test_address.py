@@ -1,4 +1,4 @@
-"""What an island advertises to its peers; see the field cases in the tests' names."""
+"""Selection of the address that an island advertises to its peers."""
 
 import socket
 from types import SimpleNamespace

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from tests.exhaustive.exchange.comings import KINDS, PHASES, Comings, Event, drawn, run_drawn
+from tests.exhaustive.exchange.churn import KINDS, PHASES, Churn, Event, drawn, run_drawn
 from tests.helpers.faults import Fault as Planted
 from tests.helpers.faults import plant
 from tests.helpers.seeds import SEED, run_seeds
@@ -41,7 +41,7 @@ def test_islands_that_come_and_go(schedules: int, capsys: pytest.CaptureFixture[
         assert not rare, f"{rare}: in less than one of a thousand schedules"
 
 
-FROZEN_BEFORE_IT_CONFIRMS = Comings(
+FROZEN_BEFORE_IT_CONFIRMS = Churn(
     2, 5, events=(Event("freeze", "bulk", 1.8372087364134817, 8, 4.004129157509453),), seed=60
 )
 """The others give the attempt up; what they had confirmed before that comes to the island when it thaws."""
@@ -65,7 +65,7 @@ def test_a_thawed_island_does_not_commit_what_the_others_have_given_up(
         FROZEN_BEFORE_IT_CONFIRMS.run()
 
 
-ENDED_APART = Comings(
+ENDED_APART = Churn(
     2,
     8,
     events=(Event("partition", "bulk", 5.0, 4, 7.5), Event("freeze", "training", 7.8, 11, 6.7)),
@@ -80,7 +80,7 @@ def test_islands_that_lose_one_another_in_the_last_slot_may_end_apart_and_both_s
     assert [actor.log[-1] for actor in run.living()] == [(7, "committed")] * 2
 
 
-ALONE_AHEAD = Comings(
+ALONE_AHEAD = Churn(
     3,
     4,
     fragments=3,
@@ -97,7 +97,7 @@ ALONE_AHEAD = Comings(
 cannot get past those that it has behind it, while it waits for their headers."""
 
 
-def test_an_island_that_went_on_alone_joins_the_others_also_while_it_waits_for_them() -> None:
+def test_an_island_that_continued_alone_joins_the_others_also_while_it_waits_for_them() -> None:
     ALONE_AHEAD.run()
 
 
@@ -114,7 +114,7 @@ def test_every_kind_and_phase_is_drawn() -> None:
     assert len(drawn_events) == len(KINDS) * len(PHASES)
 
 
-GONE_WITH_ALL_IT_HAD = Comings(
+GONE_WITH_ALL_IT_HAD = Churn(
     2,
     6,
     events=(

@@ -1,4 +1,4 @@
-"""Islands that come and go: crash, freeze, leave, lose one another or everything, in every phase of the exchange."""
+"""Simulate membership churn: crashes, stalls, departures, partitions and state loss in every exchange phase."""
 
 import heapq
 import random
@@ -172,7 +172,7 @@ class Event:
 
 
 @dataclass(frozen=True)
-class Comings:
+class Churn:
     """seed: of all times and of the islands' own pace. islands: at the beginning."""
 
     islands: int
@@ -190,7 +190,7 @@ class Comings:
         simulation.check_progress()
         return simulation
 
-    def smaller(self) -> "Iterator[Comings]":
+    def smaller(self) -> "Iterator[Churn]":
         """With one thing less, the most wanted first."""
         for i in range(len(self.events)):
             yield replace(self, events=self.events[:i] + self.events[i + 1 :])
@@ -200,14 +200,14 @@ class Comings:
 
 
 class Traffic(Simulation):
-    """A simulation in which the events of ``Comings`` happen. hits: what befell an island in which phase."""
+    """A simulation in which the events of ``Churn`` happen. hits: what befell an island in which phase."""
 
     heal_s = 0.3
 
-    def __init__(self, comings: Comings, note: Callable[[str], None]) -> None:
-        rng = random.Random(comings.seed)
+    def __init__(self, churn: Churn, note: Callable[[str], None]) -> None:
+        rng = random.Random(churn.seed)
         self.note, self.rng = note, rng
-        self.pending = list(comings.events)
+        self.pending = list(churn.events)
         self.seen = [0] * len(self.pending)
         self.hits: Counter[tuple[str, str]] = Counter()
         self.saved: dict[int, OuterState] = {}
@@ -229,9 +229,9 @@ class Traffic(Simulation):
         def script(boundary: Boundary) -> Delivery:
             return Delivery(delays=(rng.uniform(0.001, 0.8 * USUAL_S),))
 
-        codec = LOSSY if comings.lossy else FP32
+        codec = LOSSY if churn.lossy else FP32
         super().__init__(
-            comings.islands, comings.slots, comings.seed, script, comings.fragments, comings.overlap, 2, codec
+            churn.islands, churn.slots, churn.seed, script, churn.fragments, churn.overlap, 2, codec
         )
 
     def network(self) -> Weather:
@@ -408,7 +408,7 @@ class Traffic(Simulation):
         return self.saved.pop(island, None) or founded(self.fragments)
 
 
-def drawn(seed: int) -> Comings:
+def drawn(seed: int) -> Churn:
     """1 to 5 islands, 1 to 4 fragments, 0 to 3 slots of overlap, 1 to 5 events."""
     rng = random.Random(seed)
     islands, fragments = rng.randint(1, 5), rng.randint(1, 4)
@@ -417,19 +417,17 @@ def drawn(seed: int) -> Comings:
         kind, phase, after = rng.choice(KINDS), rng.choice(PHASES), rng.uniform(0.0, 8.0)
         nth = rng.randint(1, 3 if phase in RARE else 12)
         events.append(Event(kind, phase, after, nth, rng.uniform(0.5, 8.0)))
-    return Comings(
+    return Churn(
         islands, 8, fragments, rng.randrange(fragments), tuple(events), seed, lossy=rng.random() < 0.3
     )
 
 
 def run_drawn(seed: int) -> Counter[str]:
     """Raises AssertionError that explains the schedule of that seed, if it fails. Counts what it went through."""
-    comings = drawn(seed)
+    churn = drawn(seed)
     try:
-        simulation = comings.run()
+        simulation = churn.run()
     except Exception as error:
-        raise AssertionError(
-            f"{type(error).__name__}: {error}\n{explain(comings, Comings.smaller)}"
-        ) from error
+        raise AssertionError(f"{type(error).__name__}: {error}\n{explain(churn, Churn.smaller)}") from error
     hits = Counter({f"{kind} in {phase}": n for (kind, phase), n in simulation.hits.items()})
     return Counter(schedules=1, slots=len(simulation.commits)) + hits

@@ -1,4 +1,4 @@
-"""Bulk between gateways without their protocol: order, parts of any length, several fragments at once, and a cut link."""
+"""The data plane alone: ordering, variable part sizes, concurrent fragments and link failure."""
 
 import itertools
 import socket
