@@ -1,10 +1,9 @@
-"""The hub's end of a spool: files of islands that reach nothing become requests to the service, its answers become files.
+"""The hub's side of a spool: turn files from offline islands into service requests, and responses into files.
 
-Every check and every refusal is the service's own: it is called as islands call it over HTTP, in its event loop. What a
-file round trip must not cost twice comes together: a contribution is header and payload in one message, its answer is the
-slot's outcome with the result, or with the state that the island lacks.
+The service is called as over HTTP, in its own event loop, and performs all validation. To save round trips, one message
+carries both header and payload, and its response carries the outcome with the result or the state that the island lacks.
 
-A request stays in the island's folder until its answer is there, so a hub that was started anew finds it again.
+A request stays in the island's folder until it is answered, so it survives a hub restart.
 """
 
 import asyncio
@@ -41,17 +40,24 @@ from torchtitan_diloco.outer.quorum import Member
 
 logger = logging.getLogger(__name__)
 
-PAUSE_S = 0.25  # between two looks at the folder
-NOTES_S = 1.0  # between two notes to an island
+PAUSE_S = 0.25  # folder polling interval
+NOTES_S = 1.0  # minimum interval between notes to an island
 
 
 @dataclass(slots=True)
 class Sender:
-    """An island by its newest incarnation. former: those that it has replaced here.
+    """Spool state of an island's newest incarnation.
 
-    pending: requests that have no answer yet. read: numbers of those whose answers it has read. announced: those of slots
-    that the hub has heard of. done: files that get no answer. why: what its join waits for. stranger: why it is not in the
-    run; noted: the number of its newest note. said: in the hub's last note to it.
+    Attributes:
+        former: Incarnations it replaced.
+        pending: Unanswered requests.
+        read: Sequence numbers of the responses it has read.
+        announced: Slot requests whose header the hub has received.
+        done: Files that need no response.
+        why: Reason its join is waiting.
+        stranger: Reason it is not a member.
+        noted: Sequence number of its newest note.
+        said: Content of the hub's last note to it.
     """
 
     member: Member
@@ -69,7 +75,7 @@ class Sender:
 
 
 class SpoolReader:
-    """lease_s: silence after which an island of this spool is gone. broken: is told what makes it impossible to go on."""
+    """Serve one spool. ``lease_s`` is the heartbeat timeout of its islands; ``broken`` is called with any fatal error."""
 
     def __init__(
         self, spool: Path, service: Service, run_id: str, lease_s: float, broken: Callable[[BaseException], None]
@@ -100,27 +106,27 @@ class SpoolReader:
                 except OSError as error:
                     logger.warning("the spool %s: %s", self._spool, error)
                 await asyncio.sleep(PAUSE_S)
-        except Exception as error:  # noqa: BLE001 - the hub must not go on without it
+        except Exception as error:  # noqa: BLE001 - any failure here is fatal
             self._broken(error)
 
     async def turn(self) -> None:
-        """Take what has come, and answer what can be answered. Raises OSError."""
+        """Read new messages and answer the requests that are ready. Raises OSError."""
         for message in await asyncio.to_thread(self._inbox.scan):
             await self._take(message)
         for sender in list(self._senders.values()):
             for name, message in sorted(sender.pending.items(), key=lambda item: item[1].name.sequence):
                 if name not in self._inbox.listed:
-                    del sender.pending[name]  # the island does not ask any more
-                    await self._give_up(message)
+                    del sender.pending[name]  # the island cancelled the request
+                    await self._cancel_contribution(message)
                 elif await self._handle(sender, message):
                     sender.pending.pop(name, None)
-            self._let_go(sender)
+            self._release_results(sender)
             await self._note(sender)
 
     async def _take(self, message: Message) -> None:
         name, member = message.name, message.member
         if not message.proven:
-            await self._turn_away(message)
+            await self._reject(message)
             return
         sender = self._senders.get(member.island)
         if sender is None or self._follows(member, sender):
@@ -130,29 +136,29 @@ class SpoolReader:
                 fresh.done = sender.done | set(sender.pending)
             sender = self._senders[member.island] = fresh
         if name.member != sender.member:
-            sender.done.add(str(name))  # nobody waits for the answer
+            sender.done.add(str(name))  # sent by a replaced incarnation
         elif name.kind != NOTE:
             sender.pending[str(name)] = message
         elif name.sequence > sender.noted:
             sender.noted = name.sequence
-            await self._heard(sender, message)
+            await self._handle_note(sender, message)
 
     def _follows(self, member: Member, sender: Sender) -> bool:
-        """Whether it is a later start. Files may come in any order, and clocks of an island's nodes differ."""
+        """Return whether ``member`` is a later incarnation. Neither file order nor node clocks are reliable."""
         if member == sender.member or member in sender.former:
             return False
         rank = self._hub.seats.succession.rank
         return rank(member) > rank(sender.member) or rank(member) == 2
 
-    async def _turn_away(self, message: Message) -> None:
-        """Without a proof it is nobody's word, but whoever waits for an answer should know why there is none."""
+    async def _reject(self, message: Message) -> None:
+        """Reject an unauthenticated message, with an error response if the sender expects one."""
         if message.name.kind != NOTE:
-            logger.warning("%s does not prove that it is from this island", message.name)
-            error = "its message does not prove that it has this island's token"
+            logger.warning("%s failed authentication", message.name)
+            error = "the message is not signed with this island's token"
             await self._answer(message, {"refusal": {"kind": "forbidden", "error": error}})
 
-    async def _heard(self, sender: Sender, note: Message) -> None:
-        """A sign of life, with what the island has read and what has reached it damaged."""
+    async def _handle_note(self, sender: Sender, note: Message) -> None:
+        """Process a heartbeat note, which lists the files that the island read or received damaged."""
         read, refused = (strings(note.body.get(key)) for key in ("read", "refused"))
         gone = {name for name in refused if not self._outbox.intact(name)}
         self._outbox.collect(sender.member.island, read)
@@ -165,7 +171,7 @@ class SpoolReader:
         for sequence in broken:
             self._inbox.again(sender.member, sequence)
         try:
-            await self._ask(sender.member, "POST", "/beat", note.body.get("beat"))
+            await self._request(sender.member, "POST", "/beat", note.body.get("beat"))
             sender.stranger = ""
         except RequestError as refusal:
             if refusal.kind == "stranger":
@@ -181,7 +187,7 @@ class SpoolReader:
         return {n for n in asked if n < until} - {n.sequence for n in self._outbox.names(mine)} - sender.read
 
     async def _handle(self, sender: Sender, message: Message) -> bool:
-        """Whether the request is done with."""
+        """Handle a request and return whether it is finished."""
         kind, _, number = message.name.kind.partition("-")
         handlers = {
             "join": self._join, "admit": self._admit, "state": self._state, "slot": self._slot,
@@ -194,7 +200,7 @@ class SpoolReader:
         try:
             return await handle(sender, message, int(number or 0))
         except RequestError as refusal:
-            await self._give_up(message)
+            await self._cancel_contribution(message)
             await self._answer(message, {"refusal": {"kind": refusal.kind, "error": str(refusal)}})
             return True
         except Unanswered as error:
@@ -203,15 +209,15 @@ class SpoolReader:
                 logger.warning("%s: %s", message.name, error)
             return False
         except (FileNotFoundError, Damaged) as error:
-            logger.info("%s goes while it is read: %s", message.name, error)
-            await self._give_up(message)
+            logger.info("%s disappeared or was damaged while being read: %s", message.name, error)
+            await self._cancel_contribution(message)
             return True
 
-    async def _give_up(self, message: Message) -> None:
-        """A contribution that is announced and will not come: nobody waits for it."""
+    async def _cancel_contribution(self, message: Message) -> None:
+        """Withdraw an announced contribution that will not arrive."""
         if message.name.kind.startswith("slot-"):
             try:
-                await self._ask(message.member, "POST", f"/slots/{message.name.kind[5:]}/withdraw")
+                await self._request(message.member, "POST", f"/slots/{message.name.kind[5:]}/withdraw")
             except (RequestError, Unanswered) as error:
                 logger.debug("%s: %s", message.name, error)
 
@@ -225,14 +231,14 @@ class SpoolReader:
             and holder.lease_s is not None
             and not over(message.member)
         ):
-            # An earlier start, whose lease is longer than anybody would want to wait for it to run out.
+            # Drop the earlier incarnation now: a spool lease is too long to wait out.
             self._hub.leave(holder.member, "failure")
         for label, path in message.parts.items():
             try:
                 await self._put(message.member, f"/state/{label}", path, [(0, path.stat().st_size)])
             except RequestError as refusal:
-                logger.info("%s: %s", message.name, refusal)  # it is asked for them again, then
-        reply = await self._ask(message.member, "POST", "/join", message.body)
+                logger.info("%s: %s", message.name, refusal)  # the hub will request the tensors again
+        reply = await self._request(message.member, "POST", "/join", message.body)
         self._hub.seats[message.member].lease_s = self._lease_s
         sender.stranger = ""
         sender.why = str(reply.get("why", ""))
@@ -245,35 +251,35 @@ class SpoolReader:
         return True
 
     async def _admit(self, sender: Sender, message: Message, _: int) -> bool:
-        """Nobody waits for an answer: whether the island is in, it learns with its first slot."""
+        """Admit the island without a response. Its first slot reveals whether admission succeeded."""
         sender.done.add(str(message.name))
         try:
-            await self._ask(message.member, "POST", "/admit", message.body)
+            await self._request(message.member, "POST", "/admit", message.body)
         except RequestError as refusal:
             logger.info("%s: %s", message.name, refusal)
         return True
 
     async def _state(self, sender: Sender, message: Message, _: int) -> bool:
-        reply = await self._ask(message.member, "GET", "/state")
+        reply = await self._request(message.member, "GET", "/state")
         await self._answer(message, {"reply": reply}, self._lacking(reply, message.body.get("holds")))
         return True
 
     async def _slot(self, sender: Sender, message: Message, slot: int) -> bool:
-        """Header and payload together. The answer is how the slot ended."""
+        """Submit header and payload, and respond with the slot's outcome."""
         member, body, name = message.member, message.body, str(message.name)
         path = message.parts.get("payload")
         reply: dict[str, Any] = {"status": "unknown"}
         if name in sender.announced:
-            reply = await self._ask(member, "GET", f"/slots/{slot}/outcome", wait=0)
+            reply = await self._request(member, "GET", f"/slots/{slot}/outcome", wait=0)
         if reply["status"] == "unknown":
             try:
-                reply = await self._ask(member, "POST", f"/slots/{slot}/header", body.get("header"))
+                reply = await self._request(member, "POST", f"/slots/{slot}/header", body.get("header"))
             except RequestError as refusal:
                 if refusal.kind != "stranger" or not body.get("admit"):
                     raise
-                await self._ask(
+                await self._request(
                     member, "POST", "/admit", body["admit"]
-                )  # on its way as well, but not here yet
+                )  # the separate admit message has not arrived yet
                 return False
             sender.announced = {*sender.announced, name} & self._inbox.listed
         if reply["status"] == "open":
@@ -292,29 +298,29 @@ class SpoolReader:
                 reply = {"status": "behind", "reason": str(refusal)}
         content: dict[str, Any] = {"reply": reply}
         if reply["status"] == "behind":
-            offer = content["offer"] = await self._ask(member, "GET", "/state")
+            offer = content["offer"] = await self._request(member, "GET", "/state")
             parts = self._lacking(offer, body.get("holds"))
         await self._answer(message, content, parts)
         return True
 
     async def _withdraw(self, sender: Sender, message: Message, slot: int) -> bool:
-        reply = await self._ask(message.member, "POST", f"/slots/{slot}/withdraw")
+        reply = await self._request(message.member, "POST", f"/slots/{slot}/withdraw")
         await self._answer(message, {"reply": reply})
         return True
 
     async def _leave(self, sender: Sender, message: Message, _: int) -> bool:
         sender.done.add(str(message.name))
         try:
-            await self._ask(message.member, "POST", "/leave", message.body)
+            await self._request(message.member, "POST", "/leave", message.body)
         except RequestError as refusal:
             logger.info("%s: %s", message.name, refusal)
-        # Its files may come again: from a backup, or by a mirror.
+        # A backup or mirror may replay this incarnation's files.
         self._hub.seats.succession.end(message.member)
         self._outbox.remove(lambda n: n.member == message.member and n.kind != NOTE)
         return True
 
     def _lacking(self, offer: Mapping[str, Any], holds: Any) -> dict[str, torch.Tensor]:
-        """The tensors of a state, as far as the island does not say that it holds the very same."""
+        """Return the offered tensors, except those of fragments that the island already holds."""
         has = holds.get("fragments") if isinstance(holds, dict) else None
         known = has if isinstance(has, list) else []
         parts = {}
@@ -324,8 +330,8 @@ class SpoolReader:
                 parts[name] = self._hub.shelf.tensor(offer["key"], name)
         return parts
 
-    def _let_go(self, sender: Sender) -> None:
-        """Results are kept for an island until its published state has them; to this one they are on their way."""
+    def _release_results(self, sender: Sender) -> None:
+        """Let the hub release results already written to the spool, without waiting for the island to apply them."""
         holder = self._hub.seats.holder(sender.member.island)
         if holder is None or holder.member != sender.member or self._hub.state is None:
             return
@@ -351,7 +357,7 @@ class SpoolReader:
         await asyncio.to_thread(write)
 
     async def _note(self, sender: Sender) -> None:
-        """What an island cannot learn from answers; only what is new is said."""
+        """Send a note with the status that responses do not carry, if it changed."""
         sender.done &= self._inbox.listed
         refused = [
             n for n in map(Name.parse, self._inbox.refused) if n and n.member.island == sender.member.island
@@ -384,7 +390,7 @@ class SpoolReader:
     async def _put(
         self, member: Member, path: str, file: Path, ranges: Sequence[Sequence[int]], **query: int
     ) -> None:
-        """Raises RequestError, Damaged or OSError."""
+        """Upload byte ranges of a file to the service. Raises RequestError, Damaged or OSError."""
         data = buffer_pool.empty(file.stat().st_size, torch.uint8)
         values = data.numpy().data
         await asyncio.to_thread(read_into, file, values)
@@ -394,10 +400,10 @@ class SpoolReader:
                 headers = {CHECKSUM: xxhash.xxh3_64_hexdigest(chunk)}
                 await self._send(member, "PUT", path, {"offset": at, **query}, headers, chunk.tobytes())
 
-    async def _ask(
+    async def _request(
         self, member: Member, method: str, path: str, body: Any = None, **query: int
     ) -> dict[str, Any]:
-        """Raises RequestError, Unanswered."""
+        """Send a JSON request to the service. Raises RequestError or Unanswered."""
         try:
             content = None if method == "GET" else json.dumps({} if body is None else body).encode()
         except RecursionError:

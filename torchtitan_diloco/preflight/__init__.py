@@ -1,1 +1,1 @@
-"""What an island can find out before it takes GPUs. Checks are data: rows, each with what was seen and the remedy."""
+"""Checks that an island runs before using GPUs. Each returns rows with an observation and a remedy."""

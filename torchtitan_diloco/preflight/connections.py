@@ -1,4 +1,4 @@
-"""A connection that is really made, or why not, in words that say whose fault it is."""
+"""Open test connections and explain connection failures."""
 
 import socket
 import time
@@ -10,7 +10,7 @@ Place = tuple[str, int]
 
 
 def connect(place: Place, until: float) -> socket.socket:
-    """Raises OSError. It takes CONNECT_S at most, and not longer than until ``until``."""
+    """Connect within CONNECT_S and before the deadline ``until``. Raises OSError."""
     seconds = max(0.1, min(CONNECT_S, until - time.monotonic()))
     sock = socket.create_connection(place, timeout=seconds)
     sock.settimeout(ANSWER_S)
@@ -18,11 +18,11 @@ def connect(place: Place, until: float) -> socket.socket:
 
 
 def why(error: BaseException) -> str:
-    """A failed try, in words."""
+    """Describe a connection failure."""
     if isinstance(error, TimeoutError):
-        return "no answer: something on the way drops it"
+        return "no answer: packets are dropped in transit"
     if isinstance(error, ConnectionRefusedError):
-        return "refused: the machine is there, and nothing listens at that port"
+        return "refused: the host is reachable, but nothing listens at that port"
     if isinstance(error, socket.gaierror):
         return "the name does not resolve here"
     if isinstance(error, OSError) and error.strerror:
@@ -36,7 +36,7 @@ def written(place: Place) -> str:
 
 
 def ephemeral() -> str:
-    """The ports of which this machine takes a free one."""
+    """Return this machine's ephemeral port range."""
     try:
         low, high = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
     except (OSError, ValueError):

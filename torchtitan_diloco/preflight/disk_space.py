@@ -1,4 +1,4 @@
-"""Whether a run's checkpoints fit, quotas included, and whether the site deletes what lies there."""
+"""Check disk space and quotas for checkpoints, and the site's purge policy."""
 
 import os
 import re
@@ -18,29 +18,29 @@ from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.sites.schema import Folder, Site
 
 BYTES_A_PARAMETER = 20
-"""In a checkpoint, in float32: the parameter and Adam's two moments, and of the outer loop anchor and momentum."""
+"""Checkpoint bytes in float32: the parameter, Adam's two moments, the anchor and the outer momentum."""
 _ASK_S = 5.0
 
 
 def parameters(config: RunConfig) -> float:
-    """Roughly, by the name of the flavor ("14B", "30B-A3B"); 0 for those that only serve to debug."""
+    """Estimate the parameter count from the flavor name ("14B", "30B-A3B"); 0 for debug flavors."""
     named = re.match(r"([\d.]+)b\b", config.model.flavor, re.IGNORECASE)
     return float(named[1]) * 1e9 if named else 0.0
 
 
 def disk_space_probe(config: RunConfig) -> Probe:
-    """For ``checkpoint.keep_latest_k`` checkpoints and the one that is written meanwhile."""
+    """Check space for ``checkpoint.keep_latest_k`` checkpoints plus the one being written."""
     folder = island_folder(config) / config.checkpoint.folder
     remedy = "ask for a larger quota, keep fewer, or set job.dump_folder to a folder elsewhere"
 
     def look(until: float) -> list[Row]:
         if not config.checkpoint.enable:
-            seen = "there are no checkpoints: at its walltime, a job loses what it has done"
+            seen = "checkpoints are disabled: a job loses its progress at its walltime"
             return [probe.row("warn", seen, "set checkpoint.enable = true")]
         there = nearest_there(folder)
         free, limits = shutil.disk_usage(there).free, list(left_by_quota(there))
         left = min([free, *limits])
-        known = "" if limits else "; a quota that is not Lustre's is not seen"
+        known = "" if limits else "; only Lustre quotas are checked"
         one = int(BYTES_A_PARAMETER * parameters(config))
         if lacking := space_shortage(folder, one, config.checkpoint.keep_latest_k, int(left)):
             return [probe.row("fail", lacking.rpartition(";")[0] + known)]
@@ -51,7 +51,7 @@ def disk_space_probe(config: RunConfig) -> Probe:
 
 
 def left_by_quota(folder: Path) -> Iterator[float]:
-    """Bytes that each of Lustre's quotas (user, group, project) still gives there; nothing for other file systems."""
+    """Yield the bytes left under each Lustre quota (user, group, project); nothing on other file systems."""
     mounts = {part.mountpoint: part.fstype for part in psutil.disk_partitions(all=True)}
     mount = next(str(place) for place in (folder, *folder.parents) if str(place) in mounts)
     if mounts[mount] != "lustre":
@@ -60,15 +60,15 @@ def left_by_quota(folder: Path) -> Iterator[float]:
     accounts = [("-u", str(os.getuid())), ("-g", str(folder.stat().st_gid)), ("-p", *project)]
     for account in accounts:
         if account[1:] and account[1] != "0":
-            # The mount may stand on a line of its own; numbers that are not exact stand in brackets.
-            said = _ask(["lfs", "quota", "-q", *account, mount]).replace(mount, "", 1)
-            numbers = [int(number) for number in re.findall(r"(?<!\S)\[?(\d+)\]?\*?(?!\S)", said)[:3]]
+            # The mount may be on its own line; inexact numbers are in brackets.
+            output = _ask(["lfs", "quota", "-q", *account, mount]).replace(mount, "", 1)
+            numbers = [int(number) for number in re.findall(r"(?<!\S)\[?(\d+)\]?\*?(?!\S)", output)[:3]]
             if len(numbers) == 3 and (limit := numbers[2] or numbers[1]):
                 yield max(0, limit - numbers[0]) * 1024
 
 
 def _ask(command: Sequence[str]) -> str:
-    """What it prints; "" where it is not there or fails."""
+    """Return a command's output, or "" if it is missing or fails."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=_ASK_S, check=False)
     except (OSError, subprocess.TimeoutExpired):
@@ -77,10 +77,10 @@ def _ask(command: Sequence[str]) -> str:
 
 
 def purge_probe(config: RunConfig, profile: Profile) -> Probe:
-    """Run folder, corpora and tokenizer where the site deletes old files."""
+    """Warn if the run folder or a corpus is in a location that the site purges."""
     site = profile.site
     kept = [place.path for place in site.folders if place.purge_days is None and place.holds == "work"]
-    remedy = f"keep them {' or '.join(kept) or 'on storage that stays'}; a queue can be longer than that"
+    remedy = f"keep them {' or '.join(kept) or 'on permanent storage'}; a job can wait in the queue for longer than that"
     paths = [str(island_folder(config).parent), *(source.path for source in config.data.sources)]
 
     def look(until: float) -> list[Row]:
@@ -99,7 +99,7 @@ def purge_probe(config: RunConfig, profile: Profile) -> Probe:
 
 
 def purged(path: Path, site: Site) -> Folder | None:
-    """The site's folder that the path lies in, if files are deleted there."""
+    """Return the site folder that contains ``path``, if it is purged."""
     roots = [(Path(os.path.expandvars(folder.path)), folder) for folder in site.folders]
     real = path.resolve()
     above = [(root, f) for root, f in roots if root.is_absolute() and real.is_relative_to(root.resolve())]

@@ -1,4 +1,4 @@
-"""Islands that reach one another: the Lighthouse, this island's own address, and a pair with every island that is named."""
+"""Gloo transport checks: the Lighthouse, this island's address, and connections to and from each configured peer."""
 
 import socket
 import threading
@@ -16,15 +16,15 @@ from torchtitan_diloco.preflight.rows import Probe, Row, look
 
 AGAIN_S = 0.25
 PAGE, MARK = 4096, b"torchft"
-"""Bytes of a Lighthouse's dashboard, and a word among them (TorchFT 0.2.0)."""
+"""Bytes to read from a Lighthouse's dashboard, and a marker within them (TorchFT 0.2.0)."""
 AFTER_S = 3.5
-"""Before the end no preflight is waited for any more: what is dialled after it has to be over as well."""
-OR_HUB = 'or let islands dial out only, with transport.kind = "hub"'
+"""Stop waiting for peers this long before the deadline, to leave time for the remaining connections."""
+OR_HUB = 'or use outgoing connections only, with transport.kind = "hub"'
 
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """Another island, as the file names it. advertise "" or port 0: it does not say."""
+    """Another island's configured address. An empty ``advertise`` or port 0 means unset."""
 
     island: int
     advertise: str
@@ -39,30 +39,30 @@ def peers_of(run: RunConfig, me: int) -> list[Peer]:
 
 
 def gloo_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
-    """config: of this island."""
+    """Build the probes for the island configured by ``config``."""
     probes = [_lighthouse(config.lighthouse.address)]
     if run.semi_sync.num_islands > 1 or config.semi_sync.traits.per_step:
-        remedy = "see whether a name server answers this machine, or write addresses in place of names"
+        remedy = "check DNS on this machine, or use IP addresses instead of host names"
         place = config.island.advertise or "island.advertise"
         probes.append(Probe("own address", "here", place, remedy, lambda until: _islands(config, run, until)))
     return probes
 
 
 def _islands(config: RunConfig, run: RunConfig, until: float) -> list[Row]:
-    """All between islands. Raises UserError where this one has no address, or cannot listen there."""
+    """Run the checks between islands. Raises UserError if this island has no address or cannot bind it."""
     began = time.monotonic()
     peers = peers_of(run, config.island.id)
     host = advertised(config.island.advertise, config.lighthouse.address)
-    post = ProbeListener(host, config.island.port, config.job.name, config.island.id)
-    post.dials_until = until - AFTER_S
+    listener = ProbeListener(host, config.island.port, config.job.name, config.island.id)
+    listener.dials_until = until - AFTER_S
     try:
         named = [(peer, (peer.advertise, peer.port)) for peer in peers if peer.advertise and peer.port]
-        probes = [_outward(peer, place, post, config) for peer, place in named]
-        probes += [_inward(peer, host, post) for peer, _ in named]
-        # A little earlier, so that what hangs is a row of its own.
+        probes = [_outward(peer, place, listener, config) for peer, place in named]
+        probes += [_inward(peer, host, listener) for peer, _ in named]
+        # Use an earlier deadline, so that a hung probe gets its own row.
         rows = [_own_address(host, run, peers), *look(probes, until - 0.2, began)]
     finally:
-        post.close()
+        listener.close()
     nameless = run.semi_sync.num_islands - 1 - len(named)
     return [*rows, _unknown(config, host, nameless)] if nameless > 0 else rows
 
@@ -74,10 +74,10 @@ def _lighthouse(address: str) -> Probe:
         f"lighthouse.address; {OR_HUB}"
     )
 
-    def tried(until: float) -> list[Row]:
+    def check(until: float) -> list[Row]:
         if place is None:
-            said = f"lighthouse.address is {address}" if address else "lighthouse.address is empty"
-            return [probe.row("fail", said, "write it as http://HOST:PORT")]
+            reply = f"lighthouse.address is {address}" if address else "lighthouse.address is empty"
+            return [probe.row("fail", reply, "write it as http://HOST:PORT")]
         try:
             with connect(place, until) as sock:
                 sock.sendall(f"GET / HTTP/1.1\r\nHost: {place[0]}\r\nConnection: close\r\n\r\n".encode())
@@ -89,32 +89,32 @@ def _lighthouse(address: str) -> Probe:
         except OSError as error:
             return [probe.row("fail", why(error))]
         if MARK not in answer:
-            return [probe.row("fail", "something else than a Lighthouse answers")]
+            return [probe.row("fail", "something other than a Lighthouse answers")]
         return [probe.row("ok", "it answers")]
 
-    probe = Probe("Lighthouse", "out", written(place) if place else address, remedy, tried)
+    probe = Probe("Lighthouse", "out", written(place) if place else address, remedy, check)
     return probe
 
 
 def _own_address(host: str, run: RunConfig, peers: list[Peer]) -> Row:
-    """What peers are told to dial."""
+    """Check the address advertised to peers."""
     remedy = (
         "set island.advertise to the address, or the interface, by which the other islands reach this machine"
     )
     if run.semi_sync.num_islands == 1 or not _is_loopback(host):
-        return Row("own address", "here", host, "ok", "peers are told to dial it")
+        return Row("own address", "here", host, "ok", "advertised to peers")
     elsewhere = any(peer.advertise and not _is_loopback(peer.advertise) for peer in peers)
     sites = {table.site for table in run.islands if table.site}
     if elsewhere or len(sites) > 1:
         return Row(
-            "own address", "here", host, "fail", "peers on other machines would dial themselves", remedy
+            "own address", "here", host, "fail", "peers on other machines would connect to themselves", remedy
         )
-    seen = "a loopback address: right only where all islands run on this machine"
+    seen = "a loopback address: valid only if all islands run on this machine"
     return Row("own address", "here", host, "warn", seen, remedy)
 
 
 def _is_loopback(host: str) -> bool:
-    """A name that does not resolve is none."""
+    """Return whether ``host`` resolves, and only to loopback addresses."""
     try:
         return all(is_loopback(str(entry[4][0]).split("%")[0]) for entry in socket.getaddrinfo(host, None))
     except OSError:
@@ -122,7 +122,7 @@ def _is_loopback(host: str) -> bool:
 
 
 def _unknown(config: RunConfig, host: str, count: int) -> Row:
-    """Islands whose addresses the file does not have: nothing is dialled, so nothing is claimed."""
+    """Report islands without a configured address as untested."""
     messages = f"port {config.island.port} (island.port)" if config.island.port else "any of the ports below"
     ranks = ", on every rank," if config.semi_sync.traits.per_step else ""
     return Row(
@@ -130,23 +130,23 @@ def _unknown(config: RunConfig, host: str, count: int) -> Row:
         "in",
         f"{host}:{config.island.port or ''}{',' if config.island.port else ''}{ephemeral()}",
         "warn",
-        f"not tried: the file does not say where they are. They dial {messages} for messages, and{ranks} {ephemeral()} for "
-        "store and gloo pairs; all of that has to be open inwards, from their addresses, and outwards to theirs",
+        f"not tried: no addresses are configured. They connect to {messages} for messages, and{ranks} {ephemeral()} for "
+        "store and gloo pairs; these ports must be open inbound from their addresses and outbound to them",
         "give every [[islands]] table island.advertise and island.port, and run preflight on all of them at the same time",
     )
 
 
-def _outward(peer: Peer, place: Place, post: ProbeListener, config: RunConfig) -> Probe:
+def _outward(peer: Peer, place: Place, listener: ProbeListener, config: RunConfig) -> Probe:
     run, me = config.job.name, config.island.id
     who = f"island {peer.island}"
     messages = Probe(
         f"{who}: messages", "out", written(place),
-        f"open TCP to {written(place)}, outwards here and inwards there, {OR_HUB}", lambda until: tried(until),
+        f"open TCP to {written(place)}, outbound here and inbound there, {OR_HUB}", lambda until: check(until),
     )  # fmt: skip
 
-    def tried(until: float) -> list[Row]:
+    def check(until: float) -> list[Row]:
         try:
-            said = _insist(place, run, me, until)
+            reply = _greet_with_retry(place, run, me, until)
         except ConnectionRefusedError as error:
             start = f"run preflight of {who} at the same time; or correct island.advertise and island.port in its table"
             return [messages.row("warn", why(error), start)]
@@ -160,22 +160,24 @@ def _outward(peer: Peer, place: Place, post: ProbeListener, config: RunConfig) -
             return [
                 messages.row("warn", str(error), f"run preflight of {who} before it trains, at the same time")
             ]
-        post.goes_on(peer.island, said.get("dials_for_s"))
+        listener.goes_on(peer.island, reply.get("dials_for_s"))
         rows = [messages.row("ok", "its preflight answers")]
-        return rows + _bulk(who, place[0], said, run, me, until)
+        return rows + _data_ports(who, place[0], reply, run, me, until)
 
     return messages
 
 
-def _bulk(who: str, host: str, said: dict[str, object], run: str, me: int, until: float) -> list[Row]:
-    """The ports that its machine has chosen, as it will for the run: side by side, since each may take its time."""
-    ports, rows = said.get("ports"), {}
+def _data_ports(who: str, host: str, reply: dict[str, object], run: str, me: int, until: float) -> list[Row]:
+    """Test the peer's ephemeral ports, concurrently because each may time out."""
+    ports, rows = reply.get("ports"), {}
     if not isinstance(ports, dict):
         return []
 
-    def dial(purpose: str, port: int) -> None:
+    def check_port(purpose: str, port: int) -> None:
         place = (host, port)
-        remedy = f"open TCP to ports {said.get('range')} of {host}, outwards here and inwards there, {OR_HUB}"
+        remedy = (
+            f"open TCP to ports {reply.get('range')} of {host}, outbound here and inbound there, {OR_HUB}"
+        )
         try:
             greet(place, run, me, until)
             rows[purpose] = Row(f"{who}: {purpose}", "out", written(place), "ok", "its preflight answers")
@@ -183,7 +185,7 @@ def _bulk(who: str, host: str, said: dict[str, object], run: str, me: int, until
             rows[purpose] = Row(f"{who}: {purpose}", "out", written(place), "fail", why(error), remedy)
 
     threads = [
-        threading.Thread(target=dial, args=(purpose, int(ports[purpose])), daemon=True)
+        threading.Thread(target=check_port, args=(purpose, int(ports[purpose])), daemon=True)
         for purpose in PURPOSES[1:]
         if purpose in ports
     ]
@@ -194,8 +196,8 @@ def _bulk(who: str, host: str, said: dict[str, object], run: str, me: int, until
     return [rows[purpose] for purpose in PURPOSES[1:] if purpose in rows]
 
 
-def _insist(place: Place, run: str, me: int, until: float) -> dict[str, object]:
-    """Greet a preflight that may be started a little later than this one. Raises what the last try has."""
+def _greet_with_retry(place: Place, run: str, me: int, until: float) -> dict[str, object]:
+    """Retry the handshake with a preflight that may start slightly later. Raises the last attempt's error."""
     last = until - AFTER_S
     while True:
         try:
@@ -206,25 +208,25 @@ def _insist(place: Place, run: str, me: int, until: float) -> dict[str, object]:
         time.sleep(AGAIN_S)
 
 
-def _inward(peer: Peer, host: str, post: ProbeListener) -> Probe:
+def _inward(peer: Peer, host: str, listener: ProbeListener) -> Probe:
     who = f"island {peer.island}"
-    ports = ", ".join(f"{port} ({purpose})" for purpose, port in post.ports.items())
-    remedy = f"open TCP from {peer.advertise} to {host}, ports {post.ports['messages']} and {ephemeral()}, {OR_HUB}"
+    ports = ", ".join(f"{port} ({purpose})" for purpose, port in listener.ports.items())
+    remedy = f"open TCP from {peer.advertise} to {host}, ports {listener.ports['messages']} and {ephemeral()}, {OR_HUB}"
 
-    def tried(until: float) -> list[Row]:
-        with post.news:
-            post.news.wait_for(
-                lambda: not post.missing(peer.island), max(0.0, until - time.monotonic() - 0.3)
+    def check(until: float) -> list[Row]:
+        with listener.news:
+            listener.news.wait_for(
+                lambda: not listener.missing(peer.island), max(0.0, until - time.monotonic() - 0.3)
             )
-        missing = post.missing(peer.island)
+        missing = listener.missing(peer.island)
         if not missing:
-            return [probe.row("ok", "it has come by all of them")]
+            return [probe.row("ok", "the peer connected to all ports")]
         if len(missing) < len(PURPOSES):
-            return [probe.row("fail", f"it has come, but not by {' and '.join(missing)}")]
-        if post.expects(peer.island):
-            return [probe.row("fail", "its preflight runs, and nothing of it has come here")]
-        seen = "nothing has come from it; where its preflight was running, this direction is blocked"
+            return [probe.row("fail", f"the peer connected, but not to {' and '.join(missing)}")]
+        if listener.expects(peer.island):
+            return [probe.row("fail", "its preflight is running, but no connection arrived")]
+        seen = "no connection arrived; if its preflight was running, this direction is blocked"
         return [probe.row("warn", seen)]
 
-    probe = Probe(who, "in", f"{host}: {ports}", remedy, tried)
+    probe = Probe(who, "in", f"{host}: {ports}", remedy, check)
     return probe

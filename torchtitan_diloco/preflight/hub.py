@@ -1,4 +1,4 @@
-"""The hub: the way to it, its certificate, and whether it lets this island in. One request, which changes nothing there."""
+"""Check the hub's reachability, certificate and authentication with one read-only request."""
 
 import os
 import time
@@ -19,11 +19,11 @@ from torchtitan_diloco.preflight.rows import Probe, Row, look
 
 NOT_REACHED = "not reached"
 SKEW_S = 60.0
-"""By so much a clock may be off; the hub says whole seconds."""
+"""Tolerated clock skew. The hub reports whole seconds."""
 
 
 class Stages:
-    """How far a request has come: called by httpx with what its connection does."""
+    """httpx trace callback that records how far a connection got."""
 
     def __init__(self) -> None:
         self.dialled = ""
@@ -48,7 +48,7 @@ def hub_probes(config: RunConfig) -> list[Probe]:
         found = look([_probe(config, url) for url in urls], until, began)
         each = [[row for row in found if row.place == url] for url in urls]
         usable = any(all(row.outcome == "ok" for row in rows) for rows in each)
-        # Several addresses are several ways to one hub.
+        # All addresses lead to the same hub, so one working address is enough.
         return [
             Row(
                 r.name,
@@ -70,12 +70,12 @@ def _probe(config: RunConfig, url: str) -> Probe:
     port = parts.port or (443 if parts.scheme == "https" else 80)
     remedy = (
         f"open outgoing TCP to {parts.hostname}:{port} at this site's firewall and incoming at the hub's, set HTTPS_PROXY "
-        "where the site has a proxy, or start the hub (`torchtitan-diloco syncer`)"
+        "if the site has a proxy, or start the hub (`torchtitan-diloco syncer`)"
     )
-    return Probe("hub", "out", url, remedy, lambda until: _ask(config, url, remedy))
+    return Probe("hub", "out", url, remedy, lambda until: _check_hub(config, url, remedy))
 
 
-def _ask(config: RunConfig, url: str, remedy: str) -> list[Row]:
+def _check_hub(config: RunConfig, url: str, remedy: str) -> list[Row]:
     transport, stages = config.transport, Stages()
     headers = {
         RUN: as_header(config.job.name),
@@ -93,7 +93,7 @@ def _ask(config: RunConfig, url: str, remedy: str) -> list[Row]:
     failure: httpx.TransportError | None = None
     with make_client([url], headers, client_context(transport.ca_file), 1, timeout) as client:
         try:
-            # Of a member that has not joined: the hub looks at token and run, and then says that it is a stranger.
+            # The hub validates token and run before it rejects this member as unknown.
             answer = client.get(f"{url}/slots/0/outcome", params={"wait": 0}, extensions={"trace": stages})
         except httpx.TransportError as error:
             failure = error
@@ -109,24 +109,24 @@ def _rows(
     beside = (
         ""
         if stages.dialled.rpartition(":")[0].strip("[]") in ("", host)
-        else f" by way of the proxy at {stages.dialled}"
+        else f" via the proxy at {stages.dialled}"
     )
     untrusted = distrust(failure, url, config.transport.ca_file)
     cut_in_tls = secure and stages.connected and not stages.encrypted and failure is not None
     names = ["hub", *(["hub: certificate"] if secure else []), "hub: token and run"]
     rows: list[Row] = []
 
-    def say(outcome: str, seen: str, remedy: str = "") -> list[Row]:
+    def add_row(outcome: str, seen: str, remedy: str = "") -> list[Row]:
         rows.append(Row(names[len(rows)], "out", url, outcome, seen, remedy))  # type: ignore[arg-type]
         return rows
 
     def give_up() -> list[Row]:
         while len(rows) < len(names):
-            say("warn", NOT_REACHED)
+            add_row("warn", NOT_REACHED)
         return rows
 
     if isinstance(failure, httpx.ProxyError):
-        say(
+        add_row(
             "fail",
             f"{beside.strip()}: {failure}",
             "have the site's proxy let this address through, or name it in NO_PROXY",
@@ -134,63 +134,69 @@ def _rows(
         return give_up()
     if failure is not None and not stages.connected:
         cause = (
-            "no answer: something on the way drops it"
+            "no answer: packets are dropped in transit"
             if isinstance(failure, httpx.TimeoutException)
             else _cause(failure)
         )
         correct = "correct the proxy in HTTPS_PROXY, HTTP_PROXY or ALL_PROXY, or name the hub in NO_PROXY"
-        say("fail", f"{cause}{beside}", correct if beside else remedy)
+        add_row("fail", f"{cause}{beside}", correct if beside else remedy)
         return give_up()
-    say("ok", f"connected{beside}")
+    add_row("ok", f"connected{beside}")
     if untrusted is not None:
         seen, _, what = str(untrusted).rpartition("; ")
-        say("fail", seen, what)
+        add_row("fail", seen, what)
         return give_up()
     if cut_in_tls and failure is not None:
         silent = isinstance(failure, httpx.TimeoutException)
-        seen = "it takes the connection and does not answer" if silent else f"no TLS: {_cause(failure)}"
-        say(
+        seen = (
+            "the server accepts the connection but does not answer"
+            if silent
+            else f"no TLS: {_cause(failure)}"
+        )
+        add_row(
             "fail",
             seen,
-            "see whether a hub with syncer.cert listens there (else write http://), or a firewall cuts TLS",
+            "check that a hub with syncer.cert listens there (otherwise use http://) and that no firewall blocks TLS",
         )
         return give_up()
     if secure:
-        say("ok", f"holds against {config.transport.ca_file or 'the authorities of this system'}")
+        add_row("ok", f"verified against {config.transport.ca_file or 'the system CA store'}")
     if failure is not None or answer is None:
         silent = isinstance(failure, httpx.TimeoutException)
-        seen = "it takes the connection and does not answer" if silent or failure is None else _cause(failure)
-        scheme = "" if secure else "; where it has a certificate, write https://"
-        return say(
-            "fail", seen, f"see whether the hub is what listens there, and whether it still runs{scheme}"
+        seen = (
+            "the server accepts the connection but does not answer"
+            if silent or failure is None
+            else _cause(failure)
         )
-    say(*_admission(config, answer, secret))
+        scheme = "" if secure else "; if it has a certificate, write https://"
+        return add_row("fail", seen, f"check that the hub is running and listening at this address{scheme}")
+    add_row(*_admission(config, answer, secret))
     return [*rows, *_clock(url, answer)]
 
 
 def _clock(url: str, answer: httpx.Response) -> Iterator[Row]:
-    """A row where this machine's clock differs from the hub's."""
+    """Yield a warning if this machine's clock differs from the hub's."""
     try:
         ahead = time.time() - parsedate_to_datetime(answer.headers["date"]).timestamp()
     except (KeyError, ValueError):
         return
     if abs(ahead) > SKEW_S:
-        seen = f"this machine's is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} the hub's"
-        remedy = "have the wrong one set: certificates are judged by it, and events of islands are put in order by it"
+        seen = f"this machine's clock is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} the hub's"
+        remedy = "synchronize the clocks: certificate validation and event ordering depend on them"
         yield Row("hub: clock", "here", url, "warn", seen, remedy)
 
 
 def _admission(config: RunConfig, answer: httpx.Response, secret: str) -> tuple[str, str, str]:
-    """(outcome, what was seen, remedy)"""
+    """Interpret the hub's response as (outcome, observation, remedy)."""
     if not answer.headers.get(EPOCH, "").isdigit():
         return (
             "fail",
-            f"it answers {answer.status_code}, and is no hub",
+            f"it answers {answer.status_code} and is not a hub",
             "correct transport.urls, or start the hub there",
         )
     try:
-        said = answer.json()
-        kind, reason = str(said["kind"]), str(said["error"])
+        reply = answer.json()
+        kind, reason = str(reply["kind"]), str(reply["error"])
     except (ValueError, KeyError, TypeError):
         return (
             "fail",
@@ -201,7 +207,7 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: str) -> tuple[
         seen, _, what = secret.rpartition("; ")
         return "fail", seen, what
     if kind == "stranger":
-        return "ok", f"island {config.island.id} of run {config.job.name} is let in", ""
+        return "ok", f"island {config.island.id} of run {config.job.name} is accepted", ""
     if kind == "forbidden":
         remedy = (
             f"give transport.token_file with the token that syncer.tokens has for island-{config.island.id}"
@@ -217,7 +223,7 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: str) -> tuple[
 
 
 def _cause(error: BaseException) -> str:
-    """The system's own words are at the end of the chain."""
+    """Describe the OS error at the root of the exception chain."""
     while (cause := error.__cause__ or error.__context__) is not None:
         error = cause
     return why(error)

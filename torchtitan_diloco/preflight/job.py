@@ -1,4 +1,4 @@
-"""What a node can tell on which an island is about to run."""
+"""Checks on a node that is about to run an island."""
 
 import os
 
@@ -10,12 +10,12 @@ from torchtitan_diloco.preflight.rows import Row, look
 
 
 def is_first_node() -> bool:
-    """Of the job: the one that talks to other islands."""
+    """Return whether this is the job's first node, which communicates with other islands."""
     return os.environ.get("SLURM_NODEID", "0") == "0"
 
 
 def job_rows(config: RunConfig, run: RunConfig, until: float) -> list[Row]:
-    """config: of this island, as it is of ``run``. until: the second (monotonic) at which it is over."""
+    """Check island ``config`` of ``run`` before the monotonic deadline ``until``."""
     first = is_first_node()
     probes = [*node_probes(config, first), *place_probes(config)]
     if first:

@@ -1,4 +1,4 @@
-"""What an island dials and what it listens on, tried out."""
+"""Check an island's outgoing and incoming connections."""
 
 import time
 
@@ -10,11 +10,11 @@ from torchtitan_diloco.preflight.rows import Probe, Row, look
 from torchtitan_diloco.preflight.spool import spool_probes
 
 LIMIT_S = 8.0
-"""For all of it; with the start of the command it stays below ten seconds."""
+"""Time limit for all network checks; the command stays under ten seconds including startup."""
 
 
 def network_rows(config: RunConfig, run: RunConfig, wait_s: float = 0.0) -> list[Row]:
-    """config: of this island, as it is of ``run``. wait_s: how much longer other islands' preflights are waited for."""
+    """Check island ``config`` of ``run``, allowing ``wait_s`` extra seconds for the other islands' preflights."""
     return look(network_probes(config, run), time.monotonic() + LIMIT_S + wait_s)
 
 
@@ -28,5 +28,7 @@ def network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
 
 def _nothing(config: RunConfig) -> Probe:
     method, kind = config.semi_sync.method, config.transport.kind
-    row = Row("network", "out", "", "ok", f'nothing is dialled with method "{method}" and transport "{kind}"')
+    row = Row(
+        "network", "out", "", "ok", f'no connections are needed with method "{method}" and transport "{kind}"'
+    )
     return Probe(row.name, row.way, row.place, "", lambda until: [row])

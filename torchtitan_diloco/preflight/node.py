@@ -1,4 +1,4 @@
-"""One compute node: its GPUs, memory, and fast storage of its own."""
+"""Check a compute node's GPUs, memory and local storage."""
 
 import os
 import shutil
@@ -21,66 +21,70 @@ from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.preflight.software import inspect
 
 OUTER_BYTES = {True: 32, False: 18}
-"""For each parameter, at the worst moment of the outer loop, with the model as one fragment or not (docs/performance.md)."""
+"""Peak outer-loop bytes per parameter, keyed by whether the model is one fragment (docs/performance.md)."""
 NO_LIBRARY = 12
 """Exit code of nvidia-smi: a container without the driver's library."""
 AGAIN_S = 2.0
 TAKEN_MIB = 1024
-"""A GPU that nobody uses holds less."""
+"""An idle GPU uses less memory than this."""
 AMD = Path("/sys/class/kfd/kfd/topology/nodes")
-"""What the kernel's driver says of processors and GPUs."""
-BAD = "leave this node out (sbatch --exclude), and tell the site"
+"""The AMD kernel driver's list of CPUs and GPUs."""
+BAD = "exclude this node (sbatch --exclude) and report it to the site"
 
 
 def node_probes(config: RunConfig, first: bool = True) -> list[Probe]:
-    """config: of the island. first: whether this is its first node, which has the outer state."""
+    """Build the node probes of an island. ``first`` marks its first node, which holds the outer state."""
     table = next((table for table in config.islands if table.id == config.island.id), config.slurm)
     probes = [_gpus(table.ranks or 0, Path(island_folder(config))), _local(os.environ.get("TMPDIR", "/tmp"))]
     return [*probes, _memory(config)] if first else probes
 
 
 def defect(rows: Sequence[Row]) -> str:
-    """What is wrong with the node itself, in a sentence; "" where nothing is, or it may be slow or wrongly set up."""
+    """Describe the node's defects; "" if it is healthy, or possibly just slow or misconfigured."""
     broken = [row for row in rows if row.outcome == "fail" and row.remedy == BAD]
     return "; ".join(row.seen for row in broken if not row.seen.startswith("no answer"))
 
 
 def _gpus(ranks: int, folder: Path) -> Probe:
-    """folder: the island's."""
+    """Build the GPU probe. ``folder`` is the island's folder."""
     given = int(os.environ.get("SLURM_GPUS_ON_NODE") or 0)
 
     def look(until: float) -> list[Row]:
         if shutil.which("nvidia-smi") is None:
             if AMD.exists():
                 return [_count(probe, sum(_is_amd_gpu(node) for node in AMD.iterdir()), given, ranks)]
-            seen = "not looked at: there is no nvidia-smi here" if given else "none: training takes the CPU"
+            seen = "not checked: there is no nvidia-smi here" if given else "none: training uses the CPU"
             return [probe.row("ok", seen)]
         while True:
-            told = subprocess.run(["nvidia-smi", "-q", "-x"], capture_output=True, text=True, check=False)
-            if told.returncode != 0:
-                said = (told.stdout.strip() or told.stderr.strip() or "it says nothing").splitlines()[-1]
-                if not given or told.returncode == NO_LIBRARY:
+            result = subprocess.run(["nvidia-smi", "-q", "-x"], capture_output=True, text=True, check=False)
+            if result.returncode != 0:
+                output = (result.stdout.strip() or result.stderr.strip() or "no output").splitlines()[-1]
+                if not given or result.returncode == NO_LIBRARY:
                     return [
-                        probe.row("warn", f"nvidia-smi fails: {said}", "see whether this machine has GPUs")
+                        probe.row(
+                            "warn", f"nvidia-smi fails: {output}", "check whether this machine has GPUs"
+                        )
                     ]
-                return [probe.row("fail", f"nvidia-smi fails: {said}")]
-            report = ElementTree.fromstring(told.stdout)
+                return [probe.row("fail", f"nvidia-smi fails: {output}")]
+            report = ElementTree.fromstring(result.stdout)
             gpus = report.findall("gpu")
             taken = [seen for i, gpu in enumerate(gpus) for seen in _taken(i, gpu)]
-            # The trainer has it leave before it uses the GPUs itself.
+            # The trainer stops the orphaned job before it uses the GPUs.
             outlived = bool(taken) and outlives_its_job(folder)
             if not taken or outlived or time.monotonic() + AGAIN_S + 1 > until:
                 break
-            time.sleep(AGAIN_S)  # of the job before, whose processes are being ended
+            time.sleep(AGAIN_S)  # the previous job's processes may still be exiting
         rows = [
             probe.row(
-                "warn", f"{seen}: this island's last job, which Slurm has lost", "wait: it is told to leave"
+                "warn",
+                f"{seen}: this island's last job, which Slurm has lost",
+                "wait: the trainer will stop that job",
             )
             if outlived
             else probe.row("fail", seen)
             for seen in taken
         ]
-        rows += [probe.row("fail", seen) for i, gpu in enumerate(gpus) for seen in _ills(i, gpu)]
+        rows += [probe.row("fail", seen) for i, gpu in enumerate(gpus) for seen in _gpu_faults(i, gpu)]
         rows = rows or [_count(probe, len(gpus), given, ranks)]
         return [*rows, *_driver(report.findtext("cuda_version", ""), inspect(sys.executable)["cuda"] or "")]
 
@@ -89,13 +93,13 @@ def _gpus(ranks: int, folder: Path) -> Probe:
 
 
 def _count(probe: Probe, count: int, given: int, ranks: int) -> Row:
-    """given: by Slurm; ranks: processes that the node is to have, each with a GPU; 0 = not known."""
+    """Compare the GPU count with Slurm's allocation ``given`` and the node's ``ranks`` (0 if unknown)."""
     if count < given:
         return probe.row("fail", f"{count} of the {given} that Slurm has given to this job here")
     if 0 < count < ranks:
         return probe.row("fail", f"{count} for {ranks} processes", "ask for more GPUs, or set ranks lower")
     if not count:
-        return probe.row("ok", "none: training takes the CPU")
+        return probe.row("ok", "none: training uses the CPU")
     return probe.row("ok", f"{count}, free and without known damage")
 
 
@@ -105,7 +109,7 @@ def _taken(number: int, gpu: ElementTree.Element) -> Iterator[str]:
         yield f"GPU {number}: something else holds {used[0]} MiB of its memory"
 
 
-def _ills(number: int, gpu: ElementTree.Element) -> Iterator[str]:
+def _gpu_faults(number: int, gpu: ElementTree.Element) -> Iterator[str]:
     rows = [gpu.findtext(f"remapped_rows/remapped_row_{what}") for what in ("pending", "failure")]
     if "Yes" in rows:
         yield f"GPU {number}: damaged memory that is not yet, or cannot be, replaced by spare rows"
@@ -117,22 +121,22 @@ def _ills(number: int, gpu: ElementTree.Element) -> Iterator[str]:
 def _is_amd_gpu(node: Path) -> bool:
     try:
         return (node / "gpu_id").read_text().strip() != "0"
-    except OSError:  # one that this job was not given
+    except OSError:  # a GPU not allocated to this job
         return False
 
 
-def _driver(speaks: str, built_for: str) -> list[Row]:
+def _driver(supported: str, built_for: str) -> list[Row]:
     """A driver runs programs for its own major version of CUDA and for older ones."""
-    majors = [version.partition(".")[0] for version in (speaks, built_for)]
+    majors = [version.partition(".")[0] for version in (supported, built_for)]
     if not all(major.isdigit() for major in majors):
         return []
     place = os.uname().nodename
     if int(majors[0]) >= int(majors[1]):
-        return [Row("driver", "here", place, "ok", f"CUDA {speaks}, and PyTorch is for {built_for}")]
+        return [Row("driver", "here", place, "ok", f"CUDA {supported}, and PyTorch is for {built_for}")]
     remedy = (
         f"install PyTorch for CUDA {majors[0]}, or load the site's module with CUDA's forward compatibility"
     )
-    return [Row("driver", "here", place, "fail", f"CUDA {speaks}, and PyTorch is for {built_for}", remedy)]
+    return [Row("driver", "here", place, "fail", f"CUDA {supported}, and PyTorch is for {built_for}", remedy)]
 
 
 def _local(folder: str) -> Probe:
@@ -140,17 +144,13 @@ def _local(folder: str) -> Probe:
         there = nearest_there(Path(folder))
         free = psutil.disk_usage(str(there)).free
         if problem := why_not_written(there):
-            if (
-                there != Path(folder).absolute()
-            ):  # in a container that was not told of it, which is no fault of the node
+            if there != Path(folder).absolute():  # not mounted in the container, which is not a node defect
                 return [probe.row("fail", f"it does not exist here, and {there} {problem}")]
             broken = any(words in problem for words in ("read-only file system", "input/output error"))
             return [probe.row("fail", problem, BAD if broken else None)]
         return [probe.row("ok" if free > 1e9 else "warn", f"{size(free)} free")]
 
-    probe = Probe(
-        "node's storage", "here", folder, "set TMPDIR to a folder of the node's own with some room", look
-    )
+    probe = Probe("node's storage", "here", folder, "set TMPDIR to a node-local folder with free space", look)
     return probe
 
 
@@ -165,7 +165,7 @@ def _memory(config: RunConfig) -> Probe:
         outer = OUTER_BYTES[semi_sync.fragments == 1] * parameters(config)
         if not outer or not semi_sync.traits.outer_loop:
             return [probe.row("ok", f"{size(free)} free")]
-        seen = f"{size(free)} free, and the outer loop takes up to {size(outer)} of this node's"
+        seen = f"{size(free)} free, and the outer loop takes up to {size(outer)} on this node"
         return [probe.row("ok" if free > outer else "warn", seen)]
 
     probe = Probe("memory", "here", os.uname().nodename, remedy, look)

@@ -1,8 +1,8 @@
-"""Two preflights that dial each other, in place of the sockets that the gloo transport will open.
+"""Handshake between two preflights, standing in for the gloo transport's sockets.
 
-At ``island.port`` an island takes messages from its peers, and at two ports that the machine chooses it serves the store in
-which gloo's pairs find one another, and the pairs themselves. Every connection carries a line each way, since something on
-the way may accept what it does not pass on.
+An island receives peer messages on ``island.port``, and serves the rendezvous store and the gloo pairs on two ephemeral
+ports. Each test connection exchanges a line in both directions, because a middlebox may accept a connection without
+forwarding it.
 """
 
 import contextlib
@@ -21,11 +21,11 @@ HEARD_WITHIN_S = 1.0
 
 
 class UnexpectedPeer(Exception):
-    """Whoever answers is no preflight of this run."""
+    """The peer is not a preflight of this run."""
 
 
 class ProbeListener:
-    """Listens in the place of island ``island`` of run ``run``; ``heard`` has, for each other island, what has come."""
+    """Listen on behalf of an island. ``heard`` records, by purpose, the ports that each peer has reached."""
 
     def __init__(self, host: str, port: int, run: str, island: int) -> None:
         """Raises UserError naming the setting when it cannot listen there."""
@@ -33,7 +33,7 @@ class ProbeListener:
         self.heard: dict[int, set[str]] = {}
         self.news = threading.Condition()
         self.dials_until = 0.0
-        """When (monotonic) this side gives up dialling others; it tells them."""
+        """Monotonic time at which this side stops connecting to peers; the handshake reports it."""
         self._expected: set[int] = set()
         self._closed = False
         self._sockets = {purpose: bind(host, port if purpose == "messages" else 0) for purpose in PURPOSES}
@@ -49,11 +49,11 @@ class ProbeListener:
             sock.close()
 
     def missing(self, island: int) -> list[str]:
-        """What has not come from that island."""
+        """List, by purpose, the ports that the island has not reached."""
         return [purpose for purpose in PURPOSES if purpose not in self.heard.get(island, ())]
 
     def goes_on(self, island: int, dials_for_s: object) -> None:
-        """That island has said for how long it will dial: whether it has to be heard."""
+        """Expect connections from the island if it will keep trying for long enough."""
         if isinstance(dials_for_s, int | float) and dials_for_s > HEARD_WITHIN_S:
             self._expected.add(island)
 
@@ -71,7 +71,7 @@ class ProbeListener:
     def _answer(self, purpose: str, sock: socket.socket) -> None:
         sock.settimeout(ANSWER_S)
         with sock, contextlib.suppress(OSError, UnexpectedPeer):
-            said = _read(sock)
+            reply = _read(sock)
             _write(
                 sock,
                 {
@@ -82,26 +82,26 @@ class ProbeListener:
                     "dials_for_s": max(0.0, self.dials_until - time.monotonic()),
                 },
             )
-            if said["run"] == self._run:
+            if reply["run"] == self._run:
                 with self.news:
-                    self.heard.setdefault(said["island"], set()).add(purpose)
+                    self.heard.setdefault(reply["island"], set()).add(purpose)
                     self.news.notify_all()
 
 
 def greet(place: Place, run: str, island: int, until: float) -> dict[str, Any]:
-    """What the preflight there says of itself. Raises OSError, or UnexpectedPeer."""
+    """Handshake with the preflight at ``place`` and return its reply. Raises OSError or UnexpectedPeer."""
     with connect(place, until) as sock:
         _write(sock, {"run": run, "island": island})
-        said = _read(sock)
-    if said["run"] != run:
-        raise UnexpectedPeer(f"a preflight of run {said['run']} answers, not of {run} (job.name)")
-    return said
+        reply = _read(sock)
+    if reply["run"] != run:
+        raise UnexpectedPeer(f"a preflight of run {reply['run']} answers, not of {run} (job.name)")
+    return reply
 
 
 def _write(sock: socket.socket, value: dict[str, Any]) -> None:
     sock.sendall(
         json.dumps(value).encode() + b"\n\r\n"
-    )  # to a running island it is a request that it refuses
+    )  # a running island rejects this as a malformed request
 
 
 def _read(sock: socket.socket) -> dict[str, Any]:
@@ -109,14 +109,14 @@ def _read(sock: socket.socket) -> dict[str, Any]:
     while not line.endswith(b"\n") and len(line) < LINE_LIMIT:
         piece = sock.recv(1)
         if not piece:
-            raise UnexpectedPeer("it takes the connection, and closes it without a word")
+            raise UnexpectedPeer("the peer closed the connection without responding")
         line += piece
     if line.startswith(b"HTTP/"):
         raise UnexpectedPeer("an island is running there already, or another web server")
     try:
-        said = json.loads(line)
-        if not (isinstance(said["run"], str) and isinstance(said["island"], int)):
+        reply = json.loads(line)
+        if not (isinstance(reply["run"], str) and isinstance(reply["island"], int)):
             raise ValueError
     except (ValueError, KeyError, TypeError):
-        raise UnexpectedPeer("something else than a preflight answers there") from None
-    return dict(said)
+        raise UnexpectedPeer("something other than a preflight answers there") from None
+    return dict(reply)

@@ -1,4 +1,4 @@
-"""What a run reads is there, and where it writes can be written, seen from this machine."""
+"""Check from this machine that a run's inputs exist and its output folder is writable."""
 
 import contextlib
 import os
@@ -16,7 +16,7 @@ BRING = "copy it here (`torchtitan-diloco data push`), or correct the path"
 
 
 def place_probes(config: RunConfig) -> list[Probe]:
-    """config: of the island."""
+    """Build the path probes for the island configured by ``config``."""
     probes = [_tokenizer(config), *(_corpus(config, i) for i in range(len(config.data.sources)))]
     for name, path in (
         ("initial checkpoint", config.checkpoint.initial_load_path),
@@ -30,7 +30,7 @@ def place_probes(config: RunConfig) -> list[Probe]:
 
 
 def why_not_written(folder: Path) -> str:
-    """Write a file there as runs do, on the disk under another name and then renamed; "" where that goes well."""
+    """Write, sync and rename a test file as a run does. Return the failure reason, or "" on success."""
     made = name = None
     try:
         descriptor, made = mkstemp(
@@ -42,7 +42,7 @@ def why_not_written(folder: Path) -> str:
             os.fsync(file.fileno())
         name = f"{made}.renamed"
         os.replace(made, name)
-        return "" if Path(name).read_bytes() == b"preflight\n" else "files do not come back whole"
+        return "" if Path(name).read_bytes() == b"preflight\n" else "a test file was corrupted when read back"
     except OSError as error:
         return f"cannot be written: {(error.strerror or str(error)).lower()}"
     finally:
@@ -61,18 +61,18 @@ def _tokenizer(config: RunConfig) -> Probe:
 
     def look(until: float) -> list[Row]:
         tokenizer_folder(path)
-        return [probe.row("ok", "it is there")]
+        return [probe.row("ok", "found")]
 
     probe = Probe("tokenizer", "here", path, BRING, look)
     return probe
 
 
 def _corpus(config: RunConfig, number: int) -> Probe:
-    """Sizes, not contents: to read all of a corpus takes longer than anybody waits here."""
+    """Check a corpus by file sizes only; reading its contents would take too long."""
     source, setting = config.data.sources[number], f"data.sources[{number}].path"
 
     def look(until: float) -> list[Row]:
-        # Here, since it takes a while on a slow file system, and nobody waits for a probe for long.
+        # Import within the probe's time limit: imports can be slow on a shared file system.
         from torchtitan_diloco.data.compatibility import check_fits
         from torchtitan_diloco.data.manifest import verify_sizes
         from torchtitan_diloco.data.megatron import check_megatron, is_megatron
@@ -83,25 +83,25 @@ def _corpus(config: RunConfig, number: int) -> Probe:
             return [probe.row("ok", f"{index.tokens} tokens; index and size agree")]
         if source.prepare_from and not path.exists():
             seen = f"the first job prepares it from {source.prepare_from}, while its GPUs wait"
-            return [probe.row("warn", seen, "run `torchtitan-diloco data prepare` before")]
+            return [probe.row("warn", seen, "run `torchtitan-diloco data prepare` first")]
         manifest = verify_sizes(path, setting=setting)
         check_fits(manifest, path, config.model.hf_assets_path, config.training.seq_len)
         nbytes = size(sum(record.bytes for record in manifest.files))
-        return [probe.row("ok", f"{nbytes}, no file cut off; digest {manifest.digest[:12]}")]
+        return [probe.row("ok", f"{nbytes}, no truncated files; digest {manifest.digest[:12]}")]
 
     probe = Probe("corpus", "here", source.path, BRING, look)
     return probe
 
 
 def _dataset(name: str) -> Probe:
-    """That of TorchTitan's own loader, which a file without corpora gets."""
+    """Check the dataset of TorchTitan's own loader, which is used when no corpus is configured."""
     remedy = "name a corpus in [[data.sources]], made with `torchtitan-diloco data prepare`"
 
     def look(until: float) -> list[Row]:
         if name.lower() != "c4_test":
             return [probe.row("warn", "it is downloaded while the island trains")]
         there = Path(TEST_SET).exists()
-        return [probe.row("ok" if there else "fail", "it is there" if there else f"no {TEST_SET} is here")]
+        return [probe.row("ok" if there else "fail", "found" if there else f"no {TEST_SET} is here")]
 
     probe = Probe("dataset", "here", name, remedy, look)
     return probe
@@ -110,7 +110,7 @@ def _dataset(name: str) -> Probe:
 def _there(name: str, path: str) -> Probe:
     def look(until: float) -> list[Row]:
         there = Path(path).exists()
-        return [probe.row("ok" if there else "fail", "it is there" if there else "nothing is there")]
+        return [probe.row("ok" if there else "fail", "found" if there else "not found")]
 
     probe = Probe(name, "here", path, BRING, look)
     return probe

@@ -1,4 +1,4 @@
-"""Rows, and the probes that find them side by side in a limited time."""
+"""Preflight result rows, and the probes that produce them concurrently under a deadline."""
 
 import threading
 import time
@@ -14,9 +14,14 @@ Way = Literal["out", "in", "here"]
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """name: of what was looked at. way: in which direction the first packet goes. place: an address, or a path.
+    """The result of one check.
 
-    seen: what was found, in words. remedy: what to do about it, where something is to be done.
+    Attributes:
+        name: Subject of the check.
+        way: Direction of the first packet.
+        place: Address or path.
+        seen: Observation.
+        remedy: Corrective action, if one is needed.
     """
 
     name: str
@@ -29,9 +34,9 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """look: finds the rows, given the second (monotonic) at which it is over.
+    """A check. ``look`` takes a monotonic deadline and returns rows.
 
-    The rest is said of a probe that is not over by then, or that raises UserError.
+    The other fields fill in the row reported if the probe times out or raises UserError.
     """
 
     name: str
@@ -41,13 +46,13 @@ class Probe:
     look: Callable[[float], list[Row]]
 
     def row(self, outcome: Outcome, seen: str, remedy: str | None = None) -> Row:
-        """Of this probe. remedy: another than its own; none is said where all is well."""
-        said = self.remedy if remedy is None else remedy
-        return Row(self.name, self.way, self.place, outcome, seen, "" if outcome == "ok" else said)
+        """Build a row of this probe. ``remedy`` overrides the default; an "ok" row has none."""
+        advice = self.remedy if remedy is None else remedy
+        return Row(self.name, self.way, self.place, outcome, seen, "" if outcome == "ok" else advice)
 
 
 def look(probes: Sequence[Probe], until: float, began: float | None = None) -> list[Row]:
-    """The rows of all probes, in their order, whatever some of them hang on."""
+    """Run the probes concurrently and return their rows in order. A probe that misses the deadline fails."""
     began = time.monotonic() if began is None else began
     found: dict[int, list[Row]] = {}
     defects: list[BaseException] = []
@@ -61,7 +66,7 @@ def look(probes: Sequence[Probe], until: float, began: float | None = None) -> l
         except BaseException as error:  # noqa: BLE001 - raised below
             defects.append(error)
 
-    # Daemons: a name server that does not answer holds a thread for longer than anybody wants to wait.
+    # Use daemon threads: an unresponsive DNS server can block one long past the deadline.
     threads = [
         threading.Thread(target=run, args=(number, probe), daemon=True, name=f"probe-{probe.name}")
         for number, probe in enumerate(probes)

@@ -1,4 +1,4 @@
-"""What a login node can tell of a run there: without a GPU, and without a network."""
+"""Checks that run on a login node, without a GPU or network access."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -21,7 +21,7 @@ from torchtitan_diloco.slurm.script import directives
 
 
 def site_rows(config: RunConfig, run: RunConfig, profile: Profile, near: Path, until: float) -> list[Row]:
-    """config: of the island, as it is of ``run``. near: the run's file. until: as of `job.job_rows`."""
+    """Check island ``config`` of ``run`` before the monotonic deadline ``until``. ``near`` is the run's file."""
     probes = [*place_probes(config), purge_probe(config, profile), disk_space_probe(config)]
     probes += [
         *software_probes(config, profile),
@@ -32,7 +32,7 @@ def site_rows(config: RunConfig, run: RunConfig, profile: Profile, near: Path, u
 
 
 def _job(config: RunConfig, profile: Profile) -> Probe:
-    """What the profile knows of the site's limits, and then Slurm's own word."""
+    """Check the job against the profile's limits, then with Slurm."""
     job = Job.of_island(config, profile)
 
     def asked(until: float) -> list[Row]:
@@ -57,7 +57,7 @@ def _job(config: RunConfig, profile: Profile) -> Probe:
 
 
 def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -> Iterator[Probe]:
-    """Whether the transport joins the sites of the run, and what it needs of files."""
+    """Check that the transport can connect the run's sites and that the files it needs are usable."""
     sites = {**sites_of(run, near), config.island.id: profile}
 
     def joins(until: float) -> list[Row]:
@@ -68,10 +68,10 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
         proxied = profile.site.proxy or any("HTTPS_PROXY=" in line for line in config.slurm.setup)
         if transport_traits(kind).hub_http and profile.site.network == "login" and not proxied:
             return [transport.row("warn", f"jobs on {profile.name} reach nothing beyond its login nodes")]
-        return [transport.row("ok", f"it suits what gets out of {profile.name}")]
+        return [transport.row("ok", f"compatible with the outbound network access of {profile.name}")]
 
     kind = kind_at(config, profile)
-    forward = "run scripts/login_forward.sh on one of them, and do as it says"
+    forward = "run scripts/login_forward.sh on one of them, and follow its instructions"
     transport = Probe("transport", "out", kind, forward, joins)
     yield transport
     if not needs_hub(config):
@@ -82,7 +82,7 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
 
     def secrets(until: float) -> list[Row]:
         require_files(replace(config.transport, kind=kind))
-        return [files.row("ok", "token and authority can be read")]
+        return [files.row("ok", "token and CA files are readable")]
 
     files = Probe("hub: files", "here", config.transport.token_file or config.transport.ca_file, "", secrets)
     if files.place:

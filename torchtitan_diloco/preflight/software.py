@@ -1,4 +1,4 @@
-"""Whether the Python that a site's jobs start, or their image, is for its processors and GPUs."""
+"""Check that the jobs' Python environment or image matches the site's CPUs and GPUs."""
 
 import errno
 import json
@@ -26,7 +26,7 @@ print(json.dumps({
     "hip": said.get("hip"),
 }))
 """
-"""Nothing heavy is imported: PyTorch says in a small file what it was built for."""
+"""Script that reads PyTorch's build information from version.py, avoiding heavy imports."""
 BUILD = "make the environment with scripts/build_env.sh (docs/offline.md)"
 
 
@@ -40,9 +40,7 @@ def software_probes(config: RunConfig, profile: Profile) -> list[Probe]:
             return _judge(probe, inspect(python), config, profile)
         except OSError as error:
             if error.errno == errno.ENOEXEC:
-                return [
-                    probe.row("warn", "not looked at: it is for other processors than this machine's", "")
-                ]
+                return [probe.row("warn", "not checked: built for a different CPU architecture", "")]
             return [probe.row("fail", f"cannot be started: {error.strerror}", "correct slurm.python")]
         except subprocess.CalledProcessError as error:
             return [probe.row("fail", (error.stderr.strip() or "it fails").splitlines()[-1], BUILD)]
@@ -52,7 +50,7 @@ def software_probes(config: RunConfig, profile: Profile) -> list[Probe]:
 
 
 def inspect(python: str) -> dict[str, Any]:
-    """What `INSPECT` prints under this interpreter. Raises OSError, CalledProcessError."""
+    """Run `INSPECT` with this interpreter and parse its output. Raises OSError or CalledProcessError."""
     done = subprocess.run([python, "-c", INSPECT], capture_output=True, text=True, check=True)
     return dict(json.loads(done.stdout))
 
@@ -85,19 +83,19 @@ def _image(config: RunConfig, profile: Profile) -> Probe:
 
     def look(until: float) -> list[Row]:
         if site.container == "podman-hpc":
-            return [probe.row("ok", "not looked at: podman-hpc keeps images by name")]
+            return [probe.row("ok", "not checked: podman-hpc keeps images by name")]
         if "://" in image or (site.container == "pyxis" and not image.startswith(("/", "."))):
             seen = "each job fetches it" + (", from a network that jobs do not have" if site.offline else "")
             return [probe.row("fail" if site.offline else "warn", seen, "fetch it once, into a file")]
         there = any(place.exists() for place in _places(image, site.container))
-        return [probe.row("ok" if there else "fail", "it is there" if there else "there is no such image")]
+        return [probe.row("ok" if there else "fail", "found" if there else "there is no such image")]
 
     probe = Probe("image", "here", image, remedy, look)
     return probe
 
 
 def _places(image: str, container: str) -> list[Path]:
-    """Files that may be meant. The Container Engine looks for names in folders of its own."""
+    """List candidate paths of an image. The Container Engine resolves bare names in its own search path."""
     if container != "edf" or "/" in image:
         return [Path(image).expanduser()]
     folders = [*filter(None, os.environ.get("EDF_PATH", "").split(":")), "~/.edf"]

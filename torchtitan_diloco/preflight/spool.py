@@ -1,4 +1,4 @@
-"""A folder that an outsider mirrors: whether files can be written there as messages are, and the mirror's last sign."""
+"""Check that a mirrored spool folder is writable and that the mirror was recently active."""
 
 import time
 from pathlib import Path
@@ -8,7 +8,7 @@ from torchtitan_diloco.preflight.paths import why_not_written
 from torchtitan_diloco.preflight.rows import Probe, Row
 
 LONG_S = 600.0
-"""The mirror looks every few seconds, and the hub writes when it is spoken to."""
+"""Inactivity before a warning. The mirror polls every few seconds, but the hub writes only in response to islands."""
 
 
 def spool_probes(config: RunConfig) -> list[Probe]:
@@ -26,14 +26,14 @@ def spool_probes(config: RunConfig) -> list[Probe]:
     down = folder / "down"
     mirror = Probe(
         "spool: mirror", "in", str(down),
-        "start scripts/spool_mirror.sh on the machine of the hub, and see what it says",
+        "start scripts/spool_mirror.sh on the machine of the hub, and check its output",
         lambda until: [_mirror(mirror, down)],
     )  # fmt: skip
     return [writes, mirror]
 
 
 def _write(probe: Probe, folder: Path) -> Row:
-    """Mirrors leave out what begins with a dot."""
+    """Check that the folder is writable, using a dotfile, which mirrors ignore."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -43,17 +43,17 @@ def _write(probe: Probe, folder: Path) -> Row:
 
 
 def _mirror(probe: Probe, down: Path) -> Row:
-    """What comes down keeps the time at which the hub wrote it; the folder has that of the last file that came or went."""
+    """Report the last mirror activity. Files keep the hub's mtime; a folder's mtime marks the last addition or removal."""
     try:
         times = [entry.stat().st_mtime for entry in down.rglob("*") if not entry.name.startswith(".")]
         latest = max([down.stat().st_mtime, *times])
     except FileNotFoundError:
         return probe.row(
             "warn",
-            "nothing has ever come down; fine before the first island starts, else the mirror stands",
+            "no files received yet; expected before the first island starts, otherwise the mirror has stalled",
         )
     except OSError as error:
         return probe.row("fail", f"cannot be read: {error.strerror}")
     age = max(0.0, time.time() - latest)
-    seen = f"the last sign of it is {age:.0f} s old"
+    seen = f"last activity {age:.0f} s ago"
     return probe.row("ok" if age < LONG_S else "warn", seen)

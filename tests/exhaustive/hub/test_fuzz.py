@@ -1,4 +1,4 @@
-"""Whatever is sent to a hub: it answers with no internal error, says why it refuses, and a refusal changes nothing."""
+"""Fuzz the hub: no request causes an internal error, and a rejection gives a reason and changes no state."""
 
 import asyncio
 import json
@@ -78,7 +78,7 @@ def facts(hub: Hub) -> Any:
         for number, s in hub.open.items()
     }
     coming = {
-        m: {name: u.missing() for name, u in tensors.items()} for m, tensors in hub._arrivals._coming.items()
+        m: {name: u.missing() for name, u in tensors.items()} for m, tensors in hub._uploads._coming.items()
     }
     state = hub.state.describe() if hub.state else None
     return (
@@ -295,7 +295,7 @@ def payload() -> bytes:
         ({"incarnation": b"b"}, 401, "incarnation b, has not joined"),
         ({"island": b"2"}, 401, "island 2 has not been admitted"),
         ({"length": b"33"}, 400, "lie outside of 32"),
-        ({"length": b"31"}, 400, "has not the 31 bytes that it says"),
+        ({"length": b"31"}, 400, "but Content-Length is 31"),
         ({"length": str(CHUNK_LIMIT + 1).encode()}, 400, "at most"),
         ({"length": b""}, 400, "the length of the body"),
     ],
@@ -328,13 +328,13 @@ HEADER, HELLO = MESSAGES["POST", "/slots/1/header"], MESSAGES["POST", "/join"]
     [
         ("busy", "/slots/1/header", HEADER | {"tokens": 10**400}, "tokens is"),
         ("busy", "/slots/1/header", HEADER | {"steps": -1}, "steps is -1"),
-        ("busy", "/slots/1/header", HEADER | {"holds": {"\ud800": "0-9"}}, "no JSON"),
-        ("busy", "/slots/1/header", HEADER | {"island": 0}, "the header is island 0's"),
+        ("busy", "/slots/1/header", HEADER | {"holds": {"\ud800": "0-9"}}, "not valid JSON"),
+        ("busy", "/slots/1/header", HEADER | {"island": 0}, "the header belongs to island 0"),
         ("busy", "/slots/2001/header", HEADER | {"slot": 2001}, "the run has 2001 slots"),
         ("busy", f"/slots/{'9' * 5000}/header", HEADER, "the slot is"),
-        ("busy", "/join", HELLO | {"started": float("inf")}, "Infinity is no JSON"),
+        ("busy", "/join", HELLO | {"started": float("inf")}, "Infinity is not valid JSON"),
         ("busy", "/beat", {"step": 1, "slot": 10**400, "idle_s": 0.0}, "slot is"),
-        ("busy", "/leave", {"reason": "\udfff"}, "no JSON"),
+        ("busy", "/leave", {"reason": "\udfff"}, "not valid JSON"),
         (
             "busy",
             "/beat",

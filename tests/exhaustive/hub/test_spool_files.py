@@ -1,4 +1,4 @@
-"""Spool files: only what is whole and undamaged is a message, whatever lies in the folder."""
+"""Only complete, undamaged spool files are accepted as messages."""
 
 import hashlib
 import json
@@ -60,7 +60,7 @@ def test_an_undamaged_copy_takes_the_place_of_a_damaged_one(folders):
     inbox = Inbox(*folders)
     assert inbox.scan() == [] and inbox.refused == [part.name]
     assert (folders[1] / part.name).read_bytes() == b"damaged"
-    assert "is not what its name says" in (folders[1] / f"{part.name[:200]}.why").read_text()
+    assert "does not match the digest in its name" in (folders[1] / f"{part.name[:200]}.why").read_text()
     part.write_bytes(b"payload")
     assert len(inbox.scan()) == 1 and inbox.refused == []
 

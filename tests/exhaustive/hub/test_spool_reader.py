@@ -1,4 +1,4 @@
-"""The hub's end of a spool, turn by turn without a mirror: one slot there and back, and files that must not matter."""
+"""The hub's spool reader without a mirror: a slot's round trip, and files that must be ignored."""
 
 import asyncio
 import random
@@ -175,7 +175,7 @@ def test_an_island_behind_gets_the_state_with_the_outcome(tmp_path):
     run(scenario())
 
 
-def test_a_hub_that_does_not_know_the_island_says_so_and_takes_it_again(tmp_path):
+def test_unknown_island_is_notified_and_readmitted(tmp_path):
     async def scenario() -> None:
         async with side(tmp_path) as one:
             with pytest.raises(RequestError) as refused:
@@ -190,7 +190,7 @@ def test_a_hub_that_does_not_know_the_island_says_so_and_takes_it_again(tmp_path
     run(scenario())
 
 
-def test_silence_within_the_lease_costs_one_wait_and_no_seat(tmp_path):
+def test_silence_within_the_lease_costs_one_wait_and_keeps_membership(tmp_path):
     async def scenario() -> None:
         async with side(tmp_path, rules=Timeouts(lease_s=5.0, wait_s=100.0)) as one:
             await one.join()
@@ -216,7 +216,7 @@ def test_results_for_an_island_that_is_silent_are_not_kept_in_memory(tmp_path):
             await one.slot()
             await one.turn()
             one.hub.tick()
-            one.hub._forget()
+            one.hub._prune()
             assert one.hub.payloads == {}
 
     run(scenario())
@@ -310,7 +310,7 @@ def test_what_is_not_there_yet_is_out_of_reach(tmp_path):
         link.ask("POST", "/admit", {"slot": 0})
 
 
-def test_an_island_that_is_to_stop_leaves_a_slot_when_the_hub_says_so(tmp_path):
+def test_stopping_island_withdraws_once_the_hub_confirms(tmp_path):
     async def scenario() -> None:
         async with side(tmp_path, rules=Timeouts(wait_s=100.0)) as one:
             await one.join()

@@ -1,4 +1,4 @@
-"""A hub that listens, for tests of what reaches it and how."""
+"""A listening hub for connection tests."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -31,7 +31,7 @@ def test_an_address_where_no_hub_answers_is_passed_over(make_hub, first: str) ->
 
 
 @pytest.mark.parametrize("down", [0, 1])
-def test_training_goes_on_when_the_address_in_use_is_lost(make_hub, down: int) -> None:
+def test_training_continues_when_the_address_in_use_is_lost(make_hub, down: int) -> None:
     hub = make_hub()
     ways = [Proxy(hub.port), Proxy(hub.port)]
     urls = [f"http://127.0.0.1:{way.port}" for way in ways]

@@ -26,7 +26,7 @@ SMALL = (
 
 
 @pytest.mark.timeout(120)
-def test_the_page_does_what_it_says(tmp_path: Path) -> None:
+def test_documented_commands_work(tmp_path: Path) -> None:
     bin_ = tmp_path / "bin"
     bin_.mkdir()
     command = bin_ / "torchtitan-diloco"
@@ -75,7 +75,7 @@ def test_the_page_does_what_it_says(tmp_path: Path) -> None:
     assert preflight[3] == 0 and "nothing failed" in preflight[1], preflight
     assert made[3] == 0 and tokens[3] == 0, (made, tokens)
     assert tried[1] == "403\n", tried
-    assert '"run":"our-run"' in seen[1] and "island 1 has no seat" in seen[1], seen
+    assert '"run":"our-run"' in seen[1] and "island 1 is not in the run" in seen[1], seen
     log_text = (tmp_path / "log").read_text()
     for line in (tmp_path / "tokens.toml").read_text().splitlines():
         assert shlex.split(line)[2] not in log_text

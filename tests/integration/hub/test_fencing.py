@@ -1,4 +1,4 @@
-"""One run, one seat for each island, one incarnation on it: who has been replaced ends, and harms nothing."""
+"""Each island has one live incarnation; a replaced incarnation exits without affecting the run."""
 
 import pytest
 
@@ -47,7 +47,7 @@ def test_a_restart_is_let_in_though_its_node_has_an_earlier_time(make_hub) -> No
     again.transport.leave("done")
 
 
-def test_two_islands_of_one_number_do_not_share_a_seat(make_hub) -> None:
+def test_duplicate_island_id_is_rejected(make_hub) -> None:
     hub = make_hub(rules=Timeouts(lease_s=1.0))
     first = HubIsland(0, [hub.url], islands=1)
     first.join()

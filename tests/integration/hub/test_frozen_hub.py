@@ -1,4 +1,4 @@
-"""A hub that stands still for longer than its islands' lease (a frozen machine, a disk that hangs) gives none of them up."""
+"""A hub stall longer than the lease drops no islands."""
 
 import threading
 import time
@@ -13,7 +13,7 @@ ISLANDS, SLOTS = 4, 20
 
 
 @pytest.mark.timeout(120)
-def test_a_hub_that_was_frozen_goes_on_with_all_its_islands(tmp_path: Path) -> None:
+def test_a_hub_that_was_frozen_continues_with_all_its_islands(tmp_path: Path) -> None:
     hub = HubProcess(tmp_path, heartbeat_timeout_s=2.0)
     hub.start()
     islands = [HubIsland(i, [hub.url], ISLANDS) for i in range(ISLANDS)]

@@ -1,4 +1,4 @@
-"""A joiner and what may happen to it and to the hub while it takes the run's state."""
+"""Island and hub faults during a heal."""
 
 import threading
 import time
@@ -83,7 +83,7 @@ def assert_same_state(one: HubIsland, other: HubIsland) -> None:
         assert torch.equal(tensor, other.state.tensors()[name])
 
 
-def test_a_heal_that_breaks_off_goes_on_where_it_was(bench: Bench) -> None:
+def test_interrupted_heal_resumes(bench: Bench) -> None:
     """After half of the state the connection is cut: what had come is not fetched again, and nothing of it is used before."""
     joiner, held = bench.joiner(), []
     bench.cut_after = STATE_BYTES // CHUNK // 2

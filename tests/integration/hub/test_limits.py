@@ -164,7 +164,7 @@ def test_more_connections_than_a_process_may_have_do_not_end_the_hub(tmp_path: P
             strangers.append(socket.create_connection(("127.0.0.1", hub.port), timeout=10))
         together([lambda i=i: (i.run(6), i.transport.leave("done")) for i in islands], 60)  # type: ignore[misc]
         assert [status for _, status in islands[0].statuses] == ["committed"] * 6
-        assert "more connections are turned away" in hub.log.read_text()
+        assert "rejecting further connections" in hub.log.read_text()
         assert hub.terminate() == 0
     finally:
         for link in strangers:

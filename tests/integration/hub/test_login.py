@@ -1,4 +1,4 @@
-"""Tokens: who may do what at a hub, and what an island's user is told."""
+"""Token authorization at the hub, and the errors that users see."""
 
 import logging
 import time
@@ -99,7 +99,7 @@ def test_an_island_that_an_operator_evicts_ends_and_may_be_started_again(
     together([lambda i=i: (i.join(), i.run(2)) for i in islands], 60)  # type: ignore[misc]
     assert ask(hub, "POST", "/evict/1", "operator").status_code == 200
     islands[1].offer(2)
-    with pytest.raises(UserError, match="an operator has evicted island 1; start the island again"):
+    with pytest.raises(UserError, match="an operator has evicted island 1; restart the island"):
         islands[1].transport.result(2, 20.0)
     islands[0].run(4)  # without it
     assert islands[0].outcomes[-1].participants == (0,)

@@ -67,7 +67,7 @@ def test_an_island_speaks_tls_with_the_hub_itself_through_it(make_hub, certifica
         assert client.get(f"{hub.url}/status").status_code == 200
 
 
-def test_bulk_comes_whole_both_ways_and_an_end_is_passed_on(forwards) -> None:
+def test_payloads_and_eof_are_forwarded_both_ways(forwards) -> None:
     sent = os.urandom(1 << 20) * 32
     echo = socket.create_server(("127.0.0.1", 0))
 

@@ -1,4 +1,4 @@
-"""FR-47 over a hub: the one direction that islands need, stage by stage, and who is let in."""
+"""Hub preflight: each stage of the outgoing connection, and authentication."""
 
 import time
 from collections.abc import Callable
@@ -60,7 +60,7 @@ def test_a_hub_that_lets_the_island_in_is_three_good_rows_and_nothing_changes_th
 ) -> None:
     rows = tried(tmp_path, [secure[0]], ca_file=secure[1])
     assert outcomes(rows) == [("hub", "ok"), ("hub: certificate", "ok"), ("hub: token and run", "ok")]
-    assert rows["hub: token and run"].seen == f"island 1 of run {RUN} is let in"
+    assert rows["hub: token and run"].seen == f"island 1 of run {RUN} is accepted"
 
 
 @pytest.mark.parametrize("name", ["größe", "50% of it, twice ", "日本"])
@@ -84,12 +84,12 @@ def test_a_run_may_have_any_name(name: str, tmp_path: Path, monkeypatch: pytest.
             "does not know this token",
             "syncer.tokens has for island-1",
         ),
-        ({"token": ""}, "asks for a token", "give transport.token_file"),
+        ({"token": ""}, "requires a token", "give transport.token_file"),
         ({"island": 0}, "may not act as island 0", "syncer.tokens has for island-0"),
         ({"run": "yesterday"}, f"this hub serves run {RUN}, and job.name is yesterday", "the hub's job.name"),
     ],
 )
-def test_who_is_not_let_in_is_told_why(
+def test_rejection_reports_the_reason(
     secure: tuple[str, str], tmp_path: Path, wrong: dict, seen: str, remedy: str
 ) -> None:
     rows = tried(tmp_path, [secure[0]], ca_file=secure[1], **wrong)
@@ -98,7 +98,7 @@ def test_who_is_not_let_in_is_told_why(
     assert seen in row.seen and remedy in row.remedy and TOKEN not in repr(rows)
 
 
-def test_a_token_file_that_cannot_be_read_is_told_beside_what_else_was_seen(
+def test_a_token_file_that_cannot_be_read_is_reported_beside_what_else_was_seen(
     secure: tuple[str, str], tmp_path: Path
 ) -> None:
     config_token = tmp_path / "token"
@@ -136,10 +136,10 @@ def test_a_blocked_way_to_the_hub_is_named_in_time(tmp_path: Path, scheme: str, 
     row = next(row for row in rows.values() if row.outcome == "fail")
     if how == "silent":
         assert row.name == ("hub: certificate" if scheme == "https" else "hub: token and run")
-        assert "takes the connection and does not answer" in row.seen
+        assert "accepts the connection but does not answer" in row.seen
     else:
         assert row.name == "hub" and f"127.0.0.1:{port}" in row.remedy and "HTTPS_PROXY" in row.remedy
-        assert ("drops it" if how == "dropped" else "refused") in row.seen
+        assert ("dropped in transit" if how == "dropped" else "refused") in row.seen
         assert all(other.outcome == "warn" for other in rows.values() if other is not row)
 
 
@@ -155,14 +155,14 @@ def test_the_way_through_the_sites_proxy_is_the_one_that_is_tried(
     monkeypatch.setenv("HTTPS_PROXY", proxy.url)
     rows = tried(tmp_path, [f"https://{NAME}:{hub.port}"], token="", ca_file=ca)
     assert {row.outcome for row in rows.values()} == {"ok"}
-    assert rows["hub"].seen == f"connected by way of the proxy at {proxy.url.removeprefix('http://')}"
+    assert rows["hub"].seen == f"connected via the proxy at {proxy.url.removeprefix('http://')}"
     refused = tried(tmp_path, [f"https://elsewhere.test:{hub.port}"], token="", ca_file=ca)
     proxy.close()
     assert refused["hub"].outcome == "fail" and "403 Forbidden" in refused["hub"].seen
     assert "NO_PROXY" in refused["hub"].remedy
     monkeypatch.setenv("HTTPS_PROXY", f"http://127.0.0.1:{closed()}")
     rows = tried(tmp_path, [f"https://{NAME}:{hub.port}"], token="", ca_file=ca)
-    assert rows["hub"].outcome == "fail" and "by way of the proxy" in rows["hub"].seen
+    assert rows["hub"].outcome == "fail" and "via the proxy" in rows["hub"].seen
 
 
 def test_a_proxy_that_answers_by_itself_is_no_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,7 +170,7 @@ def test_a_proxy_that_answers_by_itself_is_no_hub(tmp_path: Path, monkeypatch: p
     monkeypatch.setenv("HTTP_PROXY", proxy.url)
     rows = tried(tmp_path, ["http://hub.test:80"])
     proxy.close()
-    assert rows["hub: token and run"].seen == "it answers 405, and is no hub"
+    assert rows["hub: token and run"].seen == "it answers 405 and is not a hub"
 
 
 def test_of_several_ways_to_one_hub_one_that_works_is_enough(make_hub, tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ def test_no_address_and_no_exchange_are_rows_too() -> None:
     assert (row.outcome, row.seen) == ("fail", "transport.urls is empty")
     config.semi_sync.method = "none"
     (row,) = network_rows(config, config)
-    assert row.outcome == "ok" and "nothing is dialled" in row.seen
+    assert row.outcome == "ok" and "no connections are needed" in row.seen
 
 
 def test_the_table_keeps_addresses_whole_and_repeats_what_failed_in_one_line(

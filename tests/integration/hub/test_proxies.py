@@ -1,4 +1,4 @@
-"""Islands whose only way out is their site's proxy (FR-47: NAT and firewalls between clusters)."""
+"""Islands behind NAT or a firewall that reach the hub only through a proxy."""
 
 import pytest
 
@@ -67,7 +67,7 @@ def test_the_way_to_this_machine_and_to_what_no_proxy_names_is_direct(
     together([lambda: islands[0].join()], 20)
     islands[0].transport.leave("done")
     far = HubIsland(1, [f"http://{NAME}:{hub.port}"], islands=1, patience_s=0.1)
-    with pytest.raises(Exception, match=r"by way of the proxy at 127\.0\.0\.1:1\): .*refused"):
+    with pytest.raises(Exception, match=r"via the proxy at 127\.0\.0\.1:1\): .*refused"):
         far.join()
 
 

@@ -1,4 +1,4 @@
-"""A run of which one island only exchanges files: it ends where one over HTTP does, whatever the mirror and the hub do."""
+"""A run with a spool island matches a run over HTTP despite mirror and hub faults."""
 
 import os
 import random
@@ -189,7 +189,7 @@ def test_files_that_are_deleted_before_they_were_read_come_again(tmp_path, over_
     assert Purging.purged == {"up": 3, "down": 3}
 
 
-def test_a_restarted_island_takes_the_seat_of_its_predecessor_at_once(tmp_path):
+def test_restarted_island_replaces_its_predecessor_at_once(tmp_path):
     with Run(tmp_path) as run:
 
         def killed_and_started_anew() -> None:
@@ -209,7 +209,7 @@ def test_a_restarted_island_takes_the_seat_of_its_predecessor_at_once(tmp_path):
         assert run.islands[2].outcomes[-1].participants == (0, 1, 2)
 
 
-def test_the_hub_is_started_anew_in_the_middle(tmp_path):
+def test_the_hub_is_restarted_in_the_middle(tmp_path):
     with Run(tmp_path) as run:
 
         def restart() -> None:

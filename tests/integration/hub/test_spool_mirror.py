@@ -90,7 +90,7 @@ def test_it_tries_again_when_the_site_does_not_answer(spools, tmp_path):
     assert len((tmp_path / "calls").read_text().splitlines()) == 6  # two failed, then four transfers
 
 
-def test_a_site_that_is_away_is_said_once_and_nothing_is_deleted(spools, tmp_path):
+def test_a_site_that_is_away_is_reported_once_and_nothing_is_deleted(spools, tmp_path):
     site, hub = spools
     write(site / "up" / "run" / "slot-1.json")
     copy = write(hub / "up" / "run" / "slot-0.json")

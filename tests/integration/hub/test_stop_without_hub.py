@@ -1,4 +1,4 @@
-"""An island that is told to stop while its hub is away saves within seconds, and what it has sent never counts twice."""
+"""An island stopped during a hub outage saves promptly, and its contribution never counts twice."""
 
 import threading
 import time

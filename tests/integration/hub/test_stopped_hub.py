@@ -1,4 +1,4 @@
-"""A hub that is asked to end: with syncer.save_every above 1 it saves its last versions before it does."""
+"""A hub with syncer.save_every above 1 saves its latest versions at shutdown."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""A hub that speaks https: whom islands believe, and what is said where files or certificates are of no use."""
+"""HTTPS certificate verification, and errors for unusable certificate files."""
 
 import re
 import ssl
@@ -54,7 +54,7 @@ def test_a_certificate_that_does_not_convince_ends_the_island_at_once(
         island(hub.url, "" if wrong == "the system's" else ca).join()
     assert time.monotonic() - began < 5
     message = str(refused.value)
-    assert message.startswith(f"transport.ca_file: the certificate of {hub.url} does not hold against ")
+    assert message.startswith(f"transport.ca_file: the certificate of {hub.url} failed verification against ")
     assert "\n" not in message
 
 
@@ -95,7 +95,7 @@ def test_files_that_are_of_no_use_are_named_with_their_setting(tmp_path: Path, c
         ((cert, nothing), rf"syncer\.key: {re.escape(nothing)} cannot be read"),
         ((str(tmp_path), key), r"syncer\.cert: .* cannot be read \(Is a directory\)"),
         ((cert, other), r"syncer\.key: .* holds the key of another certificate"),
-        ((str(rubbish), key), r"syncer\.cert: .* no certificate and key"),
+        ((str(rubbish), key), r"syncer\.cert: .* not a certificate and key"),
         ((cert, ""), r"syncer\.key is empty, and .* holds no key"),
         (("", key), r"syncer\.key: .* without syncer\.cert"),
     ):

@@ -1,4 +1,4 @@
-"""The hub is away for a while: islands that need not wait for it train on, and are soon together again when it is back."""
+"""Islands keep training during a hub outage and resynchronize afterwards."""
 
 import time
 from collections.abc import Callable

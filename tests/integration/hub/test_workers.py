@@ -1,4 +1,4 @@
-"""A hub whose parts are spread over workers: the same bits, and nothing is lost with a worker or with the coordinator."""
+"""A hub with workers gives bitwise identical results and survives losing a worker or the coordinator."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -132,7 +132,7 @@ def test_nothing_is_lost_with_a_worker_or_the_coordinator_in_the_middle_of_a_slo
 
 
 @pytest.mark.timeout(120)
-def test_a_run_goes_on_with_another_number_of_workers_and_without_any(tmp_path: Path) -> None:
+def test_a_run_continues_with_another_number_of_workers_and_without_any(tmp_path: Path) -> None:
     """What they have written is found again, whoever owns it now."""
     islands = [HubIsland(i, ["http://none"], 2, SIZES, INT8) for i in range(2)]
     for number, workers in enumerate((2, 3, 0, 2)):

@@ -1,4 +1,4 @@
-"""FR-47: only the rendezvous port is open, gloo's ports are not. Every direction is dialled, and the blocked one is named."""
+"""Gloo preflight tests every port in both directions and names the blocked ones."""
 
 import contextlib
 import re
@@ -110,7 +110,7 @@ ALL = {
 }
 
 
-def test_two_islands_that_reach_one_another_dial_everything_both_ways(
+def test_reachable_islands_test_all_ports_both_ways(
     tmp_path: Path, lighthouse_port: int, ports: tuple[int, int]
 ) -> None:
     file = write(tmp_path, f"http://127.0.0.1:{lighthouse_port}", ports)
@@ -135,11 +135,11 @@ def test_a_blocked_way_to_the_lighthouse_is_named_within_ten_seconds(tmp_path: P
     assert one.rows["Lighthouse out ->"] == "fail", one.output
     said = one.said("Lighthouse out ->")
     assert f"127.0.0.1:{port}" in said and "open outgoing TCP to it at this site's firewall" in said
-    seen = {"dropped": "drops it", "silent": "no answer", "closed": "refused"}[how]
+    seen = {"dropped": "dropped in transit", "silent": "no answer", "closed": "refused"}[how]
     assert seen in said and "Traceback" not in one.output
 
 
-def test_a_web_server_that_is_no_lighthouse_is_told_from_one(tmp_path: Path) -> None:
+def test_other_web_server_is_not_mistaken_for_a_lighthouse(tmp_path: Path) -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), SimpleHTTPRequestHandler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         one = Preflight(
@@ -147,7 +147,7 @@ def test_a_web_server_that_is_no_lighthouse_is_told_from_one(tmp_path: Path) -> 
         ).end()
         server.shutdown()
     assert one.code == 2 and one.rows["Lighthouse out ->"] == "fail", one.output
-    assert "something else than a Lighthouse answers" in one.said("Lighthouse out ->")
+    assert "something other than a Lighthouse answers" in one.said("Lighthouse out ->")
 
 
 @pytest.mark.parametrize("purpose", ["messages", "store", "gloo pair"])
@@ -169,7 +169,9 @@ def test_of_the_ways_to_a_peer_the_blocked_one_is_named(
         f"island 1: {purpose} out ->"
     ], one.output
     said = one.said(f"island 1: {purpose} out ->")
-    assert f"{HOSTS[1]}:{dropped}" in said and "drops it" in said and 'transport.kind = "hub"' in said
+    assert (
+        f"{HOSTS[1]}:{dropped}" in said and "dropped in transit" in said and 'transport.kind = "hub"' in said
+    )
 
 
 @pytest.mark.parametrize("comes", [(), ("messages",)])
@@ -198,14 +200,12 @@ def test_what_does_not_come_in_is_named_though_everything_goes_out(
     assert [row for row, outcome in one.rows.items() if outcome == "fail"] == ["island 1 <- in"], one.output
     said = one.said("island 1 <- in")
     assert (
-        "but not by store and gloo pair" if comes else "its preflight runs, and nothing of it has come here"
+        "but not to store and gloo pair" if comes else "its preflight is running, but no connection arrived"
     ) in said
     assert re.search(rf"open TCP from {HOSTS[1]} to {HOSTS[0]}, ports {own} and \d+-\d+", said)
 
 
-def test_where_the_file_does_not_say_who_the_others_are_the_ports_are_said_instead(
-    tmp_path: Path, lighthouse_port: int
-) -> None:
+def test_required_ports_are_listed_if_peers_are_not_configured(tmp_path: Path, lighthouse_port: int) -> None:
     file = tmp_path / "run.toml"
     file.write_text(
         f"{MODEL_AND_DATA}[semi_sync]\nnum_islands = 3\n[island]\nport = 29777\n"
@@ -219,9 +219,7 @@ def test_where_the_file_does_not_say_who_the_others_are_the_ports_are_said_inste
     assert "port 29777 (island.port)" in said and f"{low}-{high}" in said and "not tried" in said
 
 
-def test_an_address_that_peers_on_another_machine_would_dial_in_vain_fails(
-    tmp_path: Path, lighthouse_port: int
-) -> None:
+def test_address_unreachable_from_other_machines_fails(tmp_path: Path, lighthouse_port: int) -> None:
     hosts = ("127.0.0.1", "192.0.2.7")
     one = Preflight(
         write(tmp_path, f"http://127.0.0.1:{lighthouse_port}", (0, 0), hosts), "--island", "0"
@@ -230,7 +228,7 @@ def test_an_address_that_peers_on_another_machine_would_dial_in_vain_fails(
     assert "set island.advertise" in one.said("own address here")
 
 
-def test_a_port_that_is_taken_and_a_peer_that_is_not_there_yet_are_told_apart(
+def test_a_port_that_is_taken_and_a_peer_that_is_not_there_yet_are_distinguished(
     tmp_path: Path, lighthouse_port: int, ports: tuple[int, int]
 ) -> None:
     file = write(tmp_path, f"http://127.0.0.1:{lighthouse_port}", ports)
@@ -268,13 +266,13 @@ def test_a_name_server_that_does_not_answer_holds_up_nothing(monkeypatch: pytest
     rows = network.network_rows(config, config)
     assert time.monotonic() - began < 3
     assert [(row.name, row.outcome) for row in rows] == [("Lighthouse", "fail"), ("own address", "fail")]
-    assert "name server" in rows[1].remedy
+    assert "check DNS" in rows[1].remedy
 
 
 def test_wrong_usage_is_one_sentence(tmp_path: Path) -> None:
     file = write(tmp_path, "http://127.0.0.1:9", (0, 0))
     for arguments, sentence in (
-        ((), "error: --island: say which of the [[islands]] this is (0, 1)"),
+        ((), "error: --island: specify which of the [[islands]] this is (0, 1)"),
         (("--island", "2"), "error: --island 2: there is no such island; there are 0, 1"),
         (("--island.id", "1"), "error: island.id: `preflight` takes --island N instead"),
         (("--island", "0", "--wait", "-1"), "error: --wait -1: give seconds from 0 to a day"),

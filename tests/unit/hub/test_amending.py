@@ -1,4 +1,4 @@
-"""A run over a hub changes its settings: the hub decides by them as well, and after a restart it still does."""
+"""The hub applies amended settings, also after a restart."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -38,7 +38,7 @@ def test_the_hub_adopts_what_an_island_asks_for_and_counts_slots_by_it(tmp_path:
     # Slots 0 and 1 after 2 steps each, then one every 1000 of 4000 steps, and two at the end.
     slots = terms_of().clock().amended([AGREED]).slots
     assert slots == 2 + 3 + 2
-    with pytest.raises(RequestError, match=f"the run has {slots} slots, none of number {slots}"):
+    with pytest.raises(RequestError, match=f"the run has {slots} slots; slot {slots} is out of range"):
         talkers[0].say(slots)
     for slot in range(1, 4):
         commit(hub, talkers, slot)
@@ -73,7 +73,7 @@ def test_an_island_may_join_with_the_old_or_the_new_value_but_not_with_other_set
     ],
     ids=str,
 )
-def test_a_header_that_asks_for_what_no_run_could_go_on_with_is_malformed(asked: object) -> None:
+def test_header_with_an_invalid_amendment_is_malformed(asked: object) -> None:
     header = Talker(a_hub(), 0).header(0).to_json()
     assert Header.from_json({k: v for k, v in header.items() if k != "asked"}).asked == {}
     with pytest.raises(ValueError, match=r"\w"):

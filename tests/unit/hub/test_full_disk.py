@@ -1,4 +1,4 @@
-"""A hub whose disk is full ends with one sentence that names the folder and the remedy, and says what is not saved."""
+"""A hub with a full disk exits with an error naming the folder, the remedy and the unsaved state."""
 
 import errno
 import threading
@@ -32,7 +32,9 @@ def full(*arguments: Any) -> dict[str, Any]:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
-def test_a_slot_that_cannot_be_written_down_is_told_in_one_sentence_and_so_is_the_end(tmp_path: Path) -> None:
+def test_a_slot_that_cannot_be_written_down_is_reported_in_one_sentence_and_so_is_the_end(
+    tmp_path: Path,
+) -> None:
     store = FileStore(tmp_path)
     fill(store)
     with pytest.raises(UserError, match=SENTENCE):
@@ -99,7 +101,7 @@ def test_a_state_that_could_not_be_saved_is_forgotten_once_a_later_one_is(
 
 
 @pytest.mark.parametrize("code, said", [(0, False), (2, True), (None, True)])
-def test_run_says_so_when_its_hub_ends_without_having_saved(
+def test_run_reports_a_hub_that_exits_without_saving(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int | None, said: bool
 ) -> None:
     monkeypatch.setattr(local, "STOP_WAIT_S", 0.1)

@@ -1,4 +1,4 @@
-"""The hub that `run` starts: on loopback, where the certificate for the world's address is of no use."""
+"""The hub that `run` starts listens on loopback and does not use the public certificate."""
 
 from pathlib import Path
 

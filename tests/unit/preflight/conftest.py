@@ -1,4 +1,4 @@
-"""Commands of a site, replaced at the edge."""
+"""Fake site commands for preflight tests."""
 
 import os
 import stat

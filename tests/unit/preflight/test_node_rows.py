@@ -1,4 +1,4 @@
-"""What a preflight says of the node itself, before its GPUs are used."""
+"""Preflight checks of a compute node."""
 
 import time
 from collections.abc import Callable
@@ -93,7 +93,7 @@ def test_what_may_not_be_the_nodes_fault_leaves_it_in(
     assert node.defect([slow]) == ""
 
 
-def test_a_folder_that_a_container_was_not_told_of_is_no_fault_of_the_node(
+def test_folder_missing_in_a_container_is_not_a_node_defect(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Its parents are the image's, which cannot be written. A disk that fails looks the same, but is there."""

@@ -1,4 +1,4 @@
-"""What a preflight on a login node finds, and what it says is to be done."""
+"""Preflight findings and remedies on a login node."""
 
 import json
 import os
@@ -135,7 +135,7 @@ def test_all_is_well_where_everything_is_there(rows: Callable[..., dict[str, Row
             ("--transport.kind", "gloo", "--lighthouse.address", "http://lighthouse:1"),
             "transport",
             "ok",
-            "suits",
+            "compatible with",
         ),
         (("--transport.kind", "gloo"), "transport", "fail", "lighthouse.address is empty"),
     ],
@@ -165,7 +165,7 @@ def test_slurm_is_asked_whether_it_would_take_the_job(
     assert (
         missing.outcome == "fail"
         and "slurm.account is empty" in missing.seen
-        and "name yours" in missing.remedy
+        and "set it to your project" in missing.remedy
     )
     assert "more than the 01:00:00" in rows("--slurm.time", "02:00:00")["job"].seen
     command("sbatch", "cat >/dev/null; echo 'sbatch: error: invalid partition specified: gpu' >&2; exit 1")

@@ -1,4 +1,4 @@
-"""What a preflight says of a spool's folder, and how probes share their time."""
+"""Preflight checks of a spool folder, and the deadline shared by probes."""
 
 import os
 import threading
@@ -22,13 +22,11 @@ def rows_of(folder: Path | str) -> dict[str, Row]:
 def test_a_folder_that_can_be_written_is_left_as_it_was(tmp_path: Path) -> None:
     rows = rows_of(tmp_path / "spool")
     assert rows["spool"].outcome == "ok" and list((tmp_path / "spool").iterdir()) == []
-    assert (
-        rows["spool: mirror"].outcome == "warn" and "nothing has ever come down" in rows["spool: mirror"].seen
-    )
+    assert rows["spool: mirror"].outcome == "warn" and "no files received yet" in rows["spool: mirror"].seen
     assert "scripts/spool_mirror.sh" in rows["spool: mirror"].remedy
 
 
-def test_the_mirrors_last_sign_is_told(tmp_path: Path) -> None:
+def test_last_mirror_activity_is_reported(tmp_path: Path) -> None:
     down = tmp_path / "down" / "run"
     down.mkdir(parents=True)
     (down / "a.json").write_text("{}")
@@ -37,7 +35,7 @@ def test_the_mirrors_last_sign_is_told(tmp_path: Path) -> None:
     for path in (down / "a.json", down, down.parent):
         os.utime(path, (long_ago, long_ago))
     row = rows_of(tmp_path)["spool: mirror"]
-    assert row.outcome == "warn" and row.seen.startswith("the last sign of it is 720")
+    assert row.outcome == "warn" and row.seen.startswith("last activity 720")
     now = time.time()
     os.utime(down / "a.json", (now, now))
     assert rows_of(tmp_path)["spool: mirror"].outcome == "ok"

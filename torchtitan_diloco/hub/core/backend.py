@@ -1,4 +1,4 @@
-"""Where the hub's tensors are received, merged and kept: in this process, or (``crew``) spread over workers."""
+"""Backend that receives, merges and holds the hub's tensors, in this process or in a worker pool."""
 
 from typing import Any
 
@@ -12,29 +12,29 @@ from torchtitan_diloco.outer.state import OuterState
 
 
 class MergeBackend:
-    """In this process."""
+    """The in-process backend."""
 
     far = False
-    """Whether islands send and fetch bulk somewhere else."""
+    """Whether islands transfer payloads to and from remote workers."""
 
     def merger(self, terms: RunSpec) -> Merger:
-        """Of a run with these settings. Raises ValueError, TypeError or ArithmeticError where no hub could merge by them."""
+        """Build the run's merger. Raises ValueError, TypeError or ArithmeticError for invalid settings."""
         return terms.merger()
 
     def upload(self, kind: str, fragment: int, nbytes: int, member: Member) -> Upload:
-        """Where something of a fragment goes: a "payload", "anchor" or "momentum". Raises Refusal."""
+        """Allocate a buffer for a fragment's "payload", "anchor" or "momentum". Raises RequestError."""
         return Upload(nbytes)
 
     def job(
         self, slot: int, fragment: int, contributions: list[Contribution], merger: Merger, state: OuterState
     ) -> MergeJob:
-        """The merge of a slot on the fragment as it is in ``state``."""
+        """Create the job that merges a slot into the fragment held in ``state``."""
         return MergeJob(slot, fragment, contributions, merger, state.outer_step(fragment, slot))
 
     async def sync(self) -> bool:
-        """Learn what has arrived elsewhere; whether anything has. Raises Lost or Fenced."""
+        """Poll remote uploads and return whether any progressed. Raises WorkerLost or Fenced."""
         return False
 
     def describe(self) -> list[dict[str, Any]]:
-        """The workers, for people."""
+        """Describe the workers for the status endpoint."""
         return []

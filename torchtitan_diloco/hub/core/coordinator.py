@@ -1,10 +1,10 @@
-"""The hub as a state machine without I/O: who is in the run, what they say about each slot, and what becomes of it.
+"""The hub's state machine, free of I/O: membership, slot headers and slot outcomes.
 
-A slot is open from its first header on. Once everybody who is there has said something the roll is called, and when the
-contributors' payloads are here they are merged, slot by slot in order. That the hub has committed a slot is the whole
-decision: islands learn of it when they ask, and whoever has missed it takes the hub's state.
+A slot opens with its first header. Participants are selected once every member has sent a header. Slots are merged in
+order, when their payloads are complete. The hub's commit is final: islands poll for the outcome, and an island that misses
+a commit heals from the hub's state.
 
-Everything that arrives may arrive twice, late, or again after the hub was started anew; saying it again is always safe.
+Requests are idempotent. They may arrive twice, late, or again after a hub restart.
 """
 
 import time
@@ -29,11 +29,11 @@ from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, is_over, keeps_own
 
-REMEMBERED = 256  # slots whose outcome is kept for those who ask late
+REMEMBERED = 256  # slot outcomes retained for late requests
 
 
 class Hub:
-    """Not thread-safe, and no call takes long, except ``MergeJob.run`` which needs no lock."""
+    """Coordinator of one run. Not thread-safe. All calls are fast except ``MergeJob.run``, which needs no lock."""
 
     def __init__(
         self, rules: Timeouts, store: Store | None = None, now: Callable[[], float] = time.monotonic,
@@ -49,111 +49,114 @@ class Hub:
         self.payloads: dict[int, torch.Tensor] = {}
         """The encoded results that some member may still fetch, by slot."""
         self.shelf = PinnedSnapshots(now)
-        self._arrivals = StateUploads(self.workshop)
+        self._uploads = StateUploads(self.workshop)
         self._withdrawn: set[tuple[int, Member]] = set()
         self._recovery = Recovery(now, rules.wait_s, rules.lease_s + RETURN_S)
         self._gathering = False  # a stored run waits for its islands, see ``Timeouts.resume_together``
         self._start_step = 0  # run progress at which the initial members begin
-        found = self.store.load()
-        if found is not None:
-            self._merger = self.workshop.merger(found.terms)
-            self._merger.restore(dict(found.residuals))
-            self.terms, self.state = found.terms, found.state
-            self.records = {record.slot: record for record in found.records}
-            self._recovery.begin(found)
+        stored = self.store.load()
+        if stored is not None:
+            self._merger = self.workshop.merger(stored.terms)
+            self._merger.restore(dict(stored.residuals))
+            self.terms, self.state = stored.terms, stored.state
+            self.records = {record.slot: record for record in stored.records}
+            self._recovery.begin(stored)
             if rules.resume_together:
                 self._gathering = True
-                for island in found.members:  # none of them is still training
+                for island in stored.members:  # none of them is still training
                     self._recovery.back(island)
 
-    # ---- coming and going ------------------------------------------------------------------------------------------
+    # ---- membership ------------------------------------------------------------------------------------------------
 
     def join(self, hello: Hello) -> dict[str, Any]:
-        """A step on the way into the run; asked again and again, until its status is "take" and ``admit`` has followed.
+        """Advance the join handshake. The island repeats the request until the status is "take", then calls ``admit``.
 
-        "wait": for what ``why`` says. "upload": the tensors that the island has to bring. "take": the island makes the
-        described state its own. Raises RequestError.
+        The status is "wait" (see ``why``), "upload" (send the missing tensors) or "take" (load the described state). Raises
+        RequestError.
         """
-        self._agree(hello)
-        seat = self.seats.take(hello.member)
-        if isinstance(seat, str):
-            return {"status": "wait", "why": seat}
-        if seat.phase is Phase.MEMBER:  # said a second time
-            return self._offer_state(seat)
-        seat.state, seat.step, seat.offered = hello.state, hello.step, False
-        seat.overdue = seat.overdue or hello.overdue
-        if owed := self._arrivals.owed(hello.member, hello.terms.sizes):
+        self._check_settings(hello)
+        entry = self.seats.take(hello.member)
+        if isinstance(entry, str):
+            return {"status": "wait", "why": entry}
+        if entry.phase is Phase.MEMBER:  # duplicate request
+            return self._offer_state(entry)
+        entry.state, entry.step, entry.offered = hello.state, hello.step, False
+        entry.overdue = entry.overdue or hello.overdue
+        if owed := self._uploads.owed(hello.member, hello.terms.sizes):
             return {"status": "upload", "missing": owed}
         try:
             if self.state is None:
-                return self._found(seat)
+                return self._bootstrap(entry)
             if not self.seats.members and not self.open:
-                return self._resume(seat)
-            if keeps_own(seat.state, self.state.describe(), self._clock):
-                return self._overtake(seat)
+                return self._resume(entry)
+            if keeps_own(entry.state, self.state.describe(), self._clock):
+                return self._overtake(entry)
         except RequestError as refusal:
             self._drop(self.seats.leave(hello.member, str(refusal)))
             raise
-        return self._offer_state(seat)
+        return self._offer_state(entry)
 
     def admit(self, member: Member, slot: int) -> dict[str, Any]:
-        """The island holds a state whose next slot is ``slot`` and takes part from now on. Raises RequestError.
+        """Admit an island whose state has ``slot`` as its next slot. Idempotent. Raises RequestError.
 
-        Returns the step to go on from, who is there, and whether the others train meanwhile. It may be asked again.
+        Returns the step to resume from, the islands present, and whether the others are already training.
         """
-        seat = self.seats[member]
+        entry = self.seats[member]
         self.shelf.done(member)
-        if seat.phase is not Phase.MEMBER:
-            if not seat.offered:
+        if entry.phase is not Phase.MEMBER:
+            if not entry.offered:
                 raise RequestError(
                     "stranger", f"island {member.island} has not been offered the run's state yet"
                 )
-            seat.phase = Phase.MEMBER
+            entry.phase = Phase.MEMBER
             if self._recovery.back(member.island):
-                seat.first = slot
-            elif not seat.founder:
-                seat.first = max([slot, *(s + 1 for s in self.open)])
-        seat.slot = max(seat.slot, slot)
-        self._arrivals.drop(member)
+                entry.first = slot
+            elif not entry.founder:
+                entry.first = max([slot, *(s + 1 for s in self.open)])
+        entry.slot = max(entry.slot, slot)
+        self._uploads.drop(member)
         self.seats.hear(member, 0.0)
-        return {"step": self._step_for(seat), "present": self._members(), "late": not seat.founder}
+        return {"step": self._step_for(entry), "present": self._members(), "late": not entry.founder}
 
     def beat(self, member: Member, step: int, slot: int, idle_s: float) -> dict[str, Any]:
-        """A sign of life. step: of run progress. slot: next of the state it holds. Returns whether it is a member, and, as
-        "settling", whether slots wait for islands that were there before the hub was started anew. Raises RequestError."""
-        seat = self.seats.hear(member, idle_s)
-        seat.moved(step, self.now())
-        seat.slot = max(seat.slot, slot)
-        self._forget()
-        return {"member": seat.phase is Phase.MEMBER, "settling": bool(self._recovery.returning)}
+        """Record a heartbeat with the island's run step and the next slot of its state. Raises RequestError.
+
+        Returns "member" (whether the island is admitted) and "settling" (whether slots wait for islands to reconnect after
+        a hub restart).
+        """
+        entry = self.seats.hear(member, idle_s)
+        entry.moved(step, self.now())
+        entry.slot = max(entry.slot, slot)
+        self._prune()
+        return {"member": entry.phase is Phase.MEMBER, "settling": bool(self._recovery.returning)}
 
     def leave(self, member: Member, reason: str) -> None:
-        """Nobody waits for this island any more. Raises RequestError."""
+        """Remove an island, so that slots no longer wait for it. Raises RequestError."""
         self._drop(self.seats.leave(member, reason))
 
     def evict(self, island: int) -> None:
-        """As if the island were gone, and it may not come back before it is started anew. Raises RequestError."""
+        """Remove an island and bar its current incarnation from rejoining. Raises RequestError."""
         self._drop(self.seats.evict(island))
 
     def tick(self) -> list[MemberEntry]:
-        """Time has passed. Returns who was given up."""
-        stuck = self._arrivals.stuck(self.open, self.seats, self.now(), self.rules.wait_s)
+        """Apply timeouts and return the members that were dropped."""
+        stuck = self._uploads.stuck(self.open, self.seats, self.now(), self.rules.wait_s)
         lost = [*self.seats.expired(), *stuck]
-        for seat in lost:
-            self._drop(seat)
-        self._look()
+        for entry in lost:
+            self._drop(entry)
+        self._advance_oldest_slot()
         self.shelf.tidy()
         return lost
 
-    def _agree(self, hello: Hello) -> None:
+    def _check_settings(self, hello: Hello) -> None:
         terms = hello.terms
         if self.terms is None or (self.state is None and self.seats.only(hello.member)):
-            # Until there is a run, who is alone may change its mind: it may have been started again with other settings.
+            # Before bootstrap, a sole island may restart with different settings.
             if terms != self.terms:
                 try:
                     self._merger = self.workshop.merger(terms)
                 except (ValueError, TypeError, ArithmeticError) as error:
-                    raise RequestError("malformed", f"no hub can merge by these settings: {error}") from None
+                    raise RequestError("malformed", f"invalid merge settings: {error}") from None
                 self.terms = terms
             return
         if why := self.terms.disagreement(terms, amended(self.state.amendments) if self.state else ()):
@@ -162,25 +165,25 @@ class Hub:
             self._amend(hello, why)
 
     def _amend(self, hello: Hello, why: str) -> None:
-        """The run has stopped, and goes on by this island's settings in place of its own."""
+        """Amend a stopped run with this island's settings."""
         assert self.terms is not None and self.state is not None
         state, terms = hello.taken_over(self.terms, self.state, self._recovery.returning, why), hello.terms
         residuals = self._merger.residuals()
         self._merger = self.workshop.merger(terms)
-        with suppress(ValueError):  # those of another encoding have no meaning any more
+        with suppress(ValueError):  # residuals of a different codec are discarded
             self._merger.restore(residuals)
         self.terms, self.state = terms, state
         self._save(at_once=True)
 
-    def _found(self, seat: MemberEntry) -> dict[str, Any]:
-        """The run's first state is that of the island with the longest history, once all are there, or enough of them."""
+    def _bootstrap(self, entry: MemberEntry) -> dict[str, Any]:
+        """Bootstrap the run from the island with the longest history, once enough islands have joined."""
         assert self.terms is not None
         first = self.seats.founder(self.terms.islands, self.terms.found)
         if first is None:
             return self._wait_for_islands()
-        if first is not seat:
-            return self._wait_for_upload(f"island {first.member.island} to bring the run's state")
-        return self._adopt(seat)
+        if first is not entry:
+            return self._wait_for_upload(f"island {first.member.island} to upload the run's state")
+        return self._adopt(entry)
 
     def _wait_for_islands(self) -> dict[str, Any]:
         assert self.terms is not None
@@ -192,69 +195,72 @@ class Hub:
 
     def _wait_for_upload(self, why: str) -> dict[str, Any]:
         """The waiting island restarts its timeout whenever ``uploaded`` grows."""
-        return {"status": "wait", "why": why, "uploaded": self._arrivals.received}
+        return {"status": "wait", "why": why, "uploaded": self._uploads.received}
 
     def _start_together(self) -> None:
         """Make the joining islands initial members: the next slot waits for each of them, and none skips a step."""
         assert self.state is not None
         seats = self.seats.of(Phase.JOINING)
-        for seat in seats:
-            seat.founder, seat.first = True, self.state.slot
-        current = [seat.step for seat in seats if seat.state["slot"] == self.state.slot]
+        for entry in seats:
+            entry.founder, entry.first = True, self.state.slot
+        current = [entry.step for entry in seats if entry.state["slot"] == self.state.slot]
         self._start_step = max(current, default=0) or self.step
         self._gathering = False
 
-    def _is_starting(self, seat: MemberEntry) -> bool:
+    def _is_starting(self, entry: MemberEntry) -> bool:
         """Whether the island is an initial member whose first slot has not ended."""
-        return seat.founder and self.state is not None and self.state.slot <= seat.first
+        return entry.founder and self.state is not None and self.state.slot <= entry.first
 
-    def _resume(self, seat: MemberEntry) -> dict[str, Any]:
-        """Nobody trains by the hub's state yet, which may be that of an earlier day than some island's."""
+    def _resume(self, entry: MemberEntry) -> dict[str, Any]:
+        """Handle a join while no island is training. An island may hold newer state than the hub."""
         assert self.state is not None and self.terms is not None
         mine = self.state.describe()
         joining = [] if is_over(mine, self._clock) else self.seats.of(Phase.JOINING)
         holders = [each.member.island for each in joining if later(each.state, mine)]
-        if seat.member.island in holders:
-            return self._adopt(seat)
+        if entry.member.island in holders:
+            return self._adopt(entry)
         if holders:
-            return self._wait_for_upload(f"islands {holders} to bring the later state that they hold")
+            return self._wait_for_upload(f"islands {holders} to upload their newer state")
         if self._gathering and joining and self.seats.founder(self.terms.islands, self.terms.found) is None:
             return self._wait_for_islands()
-        if awaited := self._recovery.awaits(self.state, seat.member.island):
+        if awaited := self._recovery.awaits(self.state, entry.member.island):
             return {"status": "wait", "why": f"islands {awaited}, which may hold later state"}
-        # What was committed and nobody has taken can be made again.
+        # Committed slots that no island applied can be repeated.
         self.records = {s: r for s, r in self.records.items() if s < self.state.slot}
         if self._gathering:
             self._start_together()
-        return self._offer_state(seat)
+        return self._offer_state(entry)
 
-    def _overtake(self, seat: MemberEntry) -> dict[str, Any]:
-        """The run has begun again from less than this island holds: what it brings is the run's, the others take it."""
+    def _overtake(self, entry: MemberEntry) -> dict[str, Any]:
+        """Adopt the island's longer history after the run restarted from older state. The other islands then heal."""
         if any(slot.merging for slot in self.open.values()):
-            return {"status": "wait", "why": "the end of a merge, before the hub takes its longer history"}
-        reply = self._adopt(seat)
+            return {
+                "status": "wait",
+                "why": "a merge to finish before the hub adopts this island's longer history",
+            }
+        reply = self._adopt(entry)
         if reply["status"] != "upload":
-            self.open.clear()  # whoever asks for a slot is told that it is behind
+            self.open.clear()  # requests for these slots now return "behind"
         return reply
 
-    def _adopt(self, seat: MemberEntry) -> dict[str, Any]:
-        """Make the island's state, where its history is the longer one, the hub's; it has to bring the tensors."""
+    def _adopt(self, entry: MemberEntry) -> dict[str, Any]:
+        """Adopt the island's state where its history is longer, requesting any missing tensors."""
         assert self.terms is not None
         founding = self.state is None
         state = self.state or self.terms.blank()
         before = [held.lineage for held in state.states]
-        if missing := self._arrivals.adopt(seat.member, state, seat.state, founding):
+        if missing := self._uploads.adopt(entry.member, state, entry.state, founding):
             return {"status": "upload", "missing": missing}
         if founding:
             self._merger = self.workshop.merger(self.terms)
         for i, (held, old) in enumerate(zip(state.states, before, strict=True)):
-            if held.lineage != old:  # what the hub's encoding had lost on the way there, nobody knows
+            if held.lineage != old:  # the error-feedback residual of the adopted history is unknown
                 self._merger.reset(i)
         self.state = state
         if founding:
             self._start_together()
         self._save()
-        return self._resume(seat)
+        return self._resume(entry)
 
     def _save(self, at_once: bool = False) -> None:
         assert self.terms is not None and self.state is not None
@@ -262,98 +268,100 @@ class Hub:
         self.store.save(Snapshot(*what), at_once)
 
     def finish(self) -> None:
-        """The hub ends in good order: all that it holds is to be saved. Raises Fenced."""
+        """Save all state at a clean shutdown. Raises Fenced."""
         if self.state is not None:
             self._save(at_once=True)
 
     def bring(self, member: Member, name: str) -> Upload:
-        """Where a tensor of the state that ``join`` asked for goes. Raises RequestError."""
-        return self._arrivals.of(self.seats[member].member, name)
+        """Return the buffer for a state tensor that ``join`` requested. Raises RequestError."""
+        return self._uploads.of(self.seats[member].member, name)
 
-    def _offer_state(self, seat: MemberEntry) -> dict[str, Any]:
-        seat.offered = True
-        return {"status": "take"} | self.shelve(seat.member)
+    def _offer_state(self, entry: MemberEntry) -> dict[str, Any]:
+        entry.offered = True
+        return {"status": "take"} | self.shelve(entry.member)
 
     def shelve(self, member: Member) -> dict[str, Any]:
-        """The present state, described; its tensors can be had from ``shelf`` by its key. Raises RequestError.
+        """Pin and describe the current state; ``shelf`` serves its tensors by key. Raises RequestError.
 
-        settled: no slot is open that this island takes no part in, so it need not take the state again before its first.
+        "settled" is true if no open slot excludes this island, so it need not reload the state before its first slot.
         """
-        seat = self.seats[member]
-        if not seat.offered:
+        entry = self.seats[member]
+        if not entry.offered:
             raise RequestError("stranger", f"island {member.island} has not been offered the run's state yet")
         assert self.state is not None
         return {
-            "settled": not any(number < seat.first for number in self.open),
+            "settled": not any(number < entry.first for number in self.open),
             "key": self.shelf.put(self.state, member),
             "state": self.state.describe(),
             "tensors": sorted(self.state.tensors()),
             "step": self._start_step
-            if seat.phase is Phase.JOINING and self._is_starting(seat)
+            if entry.phase is Phase.JOINING and self._is_starting(entry)
             else self.step,
             "present": self._members(),
         }
 
     @property
     def step(self) -> int:
-        """Where in run progress the furthest island stands."""
+        """The run step of the most advanced island."""
         seats = self.seats.of(Phase.MEMBER) + self.seats.of(Phase.JOINING)
-        # The islands that were there when a hub was started anew may be gone.
+        # The islands present before a hub restart may be gone.
         slots = self._clock.due(self.state.slot - 1) if self.terms and self.state else 0
-        return max([slots, *(seat.step for seat in seats)])
+        return max([slots, *(entry.step for entry in seats)])
 
     @property
     def _clock(self) -> SlotClock:
         assert self.terms is not None
         return self.terms.clock().amended(self.state.amendments if self.state else ())
 
-    def _step_for(self, seat: MemberEntry) -> int:
-        """Where a joiner starts: beside the others, who would else wait for it, but before its first slot."""
-        if seat.founder:
-            return self._start_step if self._is_starting(seat) else self.step
+    def _step_for(self, entry: MemberEntry) -> int:
+        """Choose a joiner's start step: level with the others, so that they do not wait, but before its first slot."""
+        if entry.founder:
+            return self._start_step if self._is_starting(entry) else self.step
         now = max((each.expected(self.now()) for each in self.seats.members.values()), default=0)
-        return max(self.step, min(now, self._clock.due(seat.first) - 1))
+        return max(self.step, min(now, self._clock.due(entry.first) - 1))
 
     def _members(self) -> list[int]:
-        starting = {seat.member.island for seat in self.seats.of(Phase.JOINING) if self._is_starting(seat)}
+        starting = {entry.member.island for entry in self.seats.of(Phase.JOINING) if self._is_starting(entry)}
         return sorted(self.seats.members.keys() | self._recovery.returning | starting)
 
-    def _drop(self, seat: MemberEntry) -> None:
-        self._arrivals.drop(seat.member)
-        self._recovery.back(seat.member.island)
+    def _drop(self, entry: MemberEntry) -> None:
+        self._uploads.drop(entry.member)
+        self._recovery.back(entry.member.island)
         for slot in self.open.values():
-            slot.drop(seat.member)
+            slot.drop(entry.member)
         self.open = {number: slot for number, slot in self.open.items() if slot.headers or slot.merging}
-        self._forget()
-        self._look()
+        self._prune()
+        self._advance_oldest_slot()
 
     # ---- slots -----------------------------------------------------------------------------------------------------
 
     def announce(self, member: Member, header: Header) -> dict[str, Any]:
-        """What an island says about its contribution to a slot. Returns what ``outcome`` does. Raises RequestError."""
-        seat = self._member(member)
+        """Record an island's slot header and return ``outcome``. Raises RequestError."""
+        entry = self._member(member)
         assert self.state is not None
         if header.island != member.island:
-            raise RequestError("malformed", f"the header is island {header.island}'s")
+            raise RequestError("malformed", f"the header belongs to island {header.island}")
         if not 0 <= header.slot < (slots := self._clock.slots):
-            raise RequestError("malformed", f"the run has {slots} slots, none of number {header.slot}")
+            raise RequestError("malformed", f"the run has {slots} slots; slot {header.slot} is out of range")
         if header.fragment != header.slot % len(self.state.states):
-            raise RequestError("malformed", f"slot {header.slot} exchanges no fragment {header.fragment}")
+            raise RequestError(
+                "malformed", f"slot {header.slot} does not exchange fragment {header.fragment}"
+            )
         self._withdrawn.discard((header.slot, member))
-        seat.excused = False
+        entry.excused = False
         if header.slot >= self.state.slot and header.slot not in self.records:
             slot = self.open.setdefault(header.slot, OpenSlot(header.slot, header.fragment, self.now()))
             if slot.roll is None:
                 slot.hear(member, header)
-                self._look()
-        return self.outcome(seat.member, header.slot)
+                self._advance_oldest_slot()
+        return self.outcome(entry.member, header.slot)
 
     def upload(self, member: Member, number: int, nbytes: int | None = None) -> Upload:
-        """Where the payload of a contribution of so many bytes goes. Raises RequestError when it is not, or no longer, wanted."""
+        """Return the buffer for a contribution of ``nbytes`` bytes. Raises RequestError if the slot does not accept it."""
         self._member(member)
         slot = self.open.get(number)
         if slot is None or slot.merging or member not in slot.headers:
-            raise RequestError("gone", f"slot {number} takes no payload from island {member.island}")
+            raise RequestError("gone", f"slot {number} does not accept a payload from island {member.island}")
         expected = sum(self._merger.sizes(slot.fragment))
         if nbytes not in (None, expected):
             raise RequestError("malformed", f"a payload of slot {number} has {expected} bytes, not {nbytes}")
@@ -362,11 +370,11 @@ class Hub:
         return slot.uploads[member]
 
     def outcome(self, member: Member, number: int) -> dict[str, Any]:
-        """How a slot ended for this island, or how it stands. Raises RequestError.
+        """Return a slot's outcome or progress for this island. Raises RequestError.
 
-        status: "committed" or "failed", with the fields of a ``SlotRecord``; "behind": the island has to heal; "withdrawn";
-        "unknown": the hub has not heard of it from this island; "open": with the phase, the islands it needs something
-        from, and the ranges of this island's payload that are missing.
+        The status is "committed" or "failed" (with the fields of a ``SlotRecord``), "behind" (the island must heal),
+        "withdrawn", "unknown" (no header from this island) or "open" (with the phase, the awaited islands and the missing
+        byte ranges of this island's payload).
         """
         self._member(member)
         assert self.state is not None
@@ -381,7 +389,7 @@ class Hub:
             return {"status": "behind", "reason": "the run is past the slot"}
         if slot is None:
             return {"status": "unknown"}
-        return slot.standing(member, self._unheard(slot), sum(self._merger.sizes(slot.fragment)))
+        return slot.standing(member, self._missing_headers(slot), sum(self._merger.sizes(slot.fragment)))
 
     def payload(self, member: Member, number: int) -> torch.Tensor:
         """The encoded merged delta of a committed slot. Raises RequestError."""
@@ -391,7 +399,7 @@ class Hub:
         return self.payloads[number]
 
     def withdraw(self, member: Member, number: int) -> dict[str, Any]:
-        """The island leaves a slot, if it is not too late; returns what ``outcome`` does. Raises RequestError."""
+        """Withdraw the island from a slot unless the merge has begun, and return ``outcome``. Raises RequestError."""
         self._member(member)
         slot = self.open.get(number)
         if slot is not None and not slot.merging:
@@ -401,43 +409,43 @@ class Hub:
             self._withdrawn.add((number, member))
             if not slot.headers:
                 del self.open[number]
-            self._look()
+            self._advance_oldest_slot()
         return self.outcome(member, number)
 
     def _member(self, member: Member) -> MemberEntry:
-        seat = self.seats[member]
-        if seat.phase is not Phase.MEMBER:
+        entry = self.seats[member]
+        if entry.phase is not Phase.MEMBER:
             raise RequestError("stranger", f"island {member.island} has not been admitted")
-        return seat
+        return entry
 
-    def _unheard(self, slot: OpenSlot) -> list[int]:
-        """Islands that the roll waits for; also for who has withdrawn, until it leaves: the others may be to stop as well."""
+    def _missing_headers(self, slot: OpenSlot) -> list[int]:
+        """List islands whose header is awaited. One that withdrew counts until it leaves: the others may be stopping too."""
         heard = {member.island for member in slot.headers}
         return sorted((self._recovery.returning | set(self.seats.awaited(slot.slot))) - heard)
 
-    def _look(self) -> None:
-        """Call the roll of the oldest open slot, if everybody has said something; slots are settled in their order."""
+    def _advance_oldest_slot(self) -> None:
+        """Select participants for the oldest open slot once all headers are in or overdue. Slots are finalized in order."""
         slot = self.open.get(min(self.open, default=-1))
         if slot is None or slot.roll is not None:
             return
-        unheard = self._unheard(slot)
+        unheard = self._missing_headers(slot)
         every = self._clock.every(slot.slot)
         patience_s = self.rules.patience_s(self.seats.window_s(unheard, every))
         if unheard and self.now() - slot.began >= patience_s:
             self.seats.excuse(unheard)
             unheard = []
         if not unheard:
-            self._call(slot)
+            self._select_participants(slot)
 
-    def _call(self, slot: OpenSlot) -> None:
+    def _select_participants(self, slot: OpenSlot) -> None:
         assert self.state is not None and self.terms is not None
         weight = self.terms.settings["semi_sync.merge.weight"]
         current, reason = slot.call(self.state.states[slot.fragment], weight)
         if reason:
-            self._settle(slot, SlotRecord(slot.slot, "failed", takers=current, reason=reason))
+            self._finalize(slot, SlotRecord(slot.slot, "failed", takers=current, reason=reason))
 
     def take_job(self) -> MergeJob | None:
-        """The next merge, if its payloads are here. The caller runs it and gives it to ``done``."""
+        """Return the next merge if its payloads are complete. The caller runs the job and passes it to ``done``."""
         if self.state is None or not self.open or any(slot.merging for slot in self.open.values()):
             return None
         slot = self.open[min(self.open)]
@@ -448,40 +456,40 @@ class Hub:
         return self.workshop.job(slot.slot, slot.fragment, contributions, self._merger, self.state)
 
     def done(self, job: MergeJob) -> None:
-        """A merge has been made: commit it."""
+        """Commit a finished merge."""
         slot = self.open[job.slot]
         assert slot.roll is not None and job.advance is not None and job.payload is not None
         assert self.state is not None and self.terms is not None
         if not job.advance.finite:
             self._merger.settle(job.fragment, job.slot, committed=False)
             reason = "the outer step is not finite"
-            self._settle(slot, SlotRecord(slot.slot, "failed", takers=slot.roll.members, reason=reason))
+            self._finalize(slot, SlotRecord(slot.slot, "failed", takers=slot.roll.members, reason=reason))
             return
         record = slot.committed(job, tuple(sorted(self.seats.members)))
         self._merger.settle(job.fragment, job.slot, committed=True)
-        # It is on the disk before anybody can learn of it: after a crash no version is made a second time.
+        # Persist the commit before publishing it, so that a crash cannot produce a version twice.
         self.store.commit(record, self._members())
         self.state.commit(
             record.slot, job.fragment, job.advance, list(record.participants), record.tokens, record.advanced,
             record.members, record.asked,
         )  # fmt: skip
         self.payloads[record.slot] = job.payload
-        self._settle(slot, record)
+        self._finalize(slot, record)
         self._save()
 
-    def _settle(self, slot: OpenSlot, record: SlotRecord) -> None:
+    def _finalize(self, slot: OpenSlot, record: SlotRecord) -> None:
         assert self.state is not None
         if record.status == "failed":
             self.store.commit(record, self._members())
             self.state.fail(record.slot)
         self.records[record.slot] = record
         del self.open[slot.slot]
-        self._forget()
-        self._look()
+        self._prune()
+        self._advance_oldest_slot()
 
-    def _forget(self) -> None:
-        """Let go of what nobody can ask for any more."""
-        at = {island: seat.slot for island, seat in self.seats.members.items()}
+    def _prune(self) -> None:
+        """Release results and records that no island can still request."""
+        at = {island: entry.slot for island, entry in self.seats.members.items()}
         wanted = lambda s: any(at.get(island, s + 1) <= s for island in self.records[s].takers)
         self.payloads = {s: p for s, p in self.payloads.items() if s in self.records and wanted(s)}
         oldest = max(self.records, default=0) - REMEMBERED

@@ -1,4 +1,4 @@
-"""Who is in the run: one seat for each island, held by one incarnation at a time, which has to be heard from."""
+"""Hub membership: one entry per island, held by one incarnation at a time and kept alive by heartbeats."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -24,13 +24,22 @@ PRESENT = (Phase.JOINING, Phase.MEMBER)
 
 @dataclass(slots=True)
 class MemberEntry:
-    """An island, as the incarnation that was taken last has described itself.
+    """Membership entry of an island's latest incarnation.
 
-    heard: when, on the hub's clock. idle_s: how long its training loop has shown no life. step: of run progress. slot: the
-    next of its published state. stepped: when its last known step was made; pace_s: seconds for one, 0 while unknown.
-    first: the slot from which on others wait for it. founder: they do so though it has not been admitted yet. overdue: it has
-    no patience left to wait for founders. offered: it was told to take the run's state. state: what it came with.
-    lease_s: its own, where signs of life travel as files. excused: nobody waits for it, until it says something about a slot.
+    Attributes:
+        heard: Time of the last heartbeat, on the hub's clock.
+        idle_s: Seconds since the training loop last progressed.
+        step: Last reported run step.
+        stepped: Time of that step.
+        pace_s: Seconds per step, or 0 if unknown.
+        slot: Next slot of the island's published state.
+        first: First slot that waits for the island.
+        founder: Whether it is an initial member, which slots await even before admission.
+        overdue: Whether its wait for the initial members has timed out.
+        offered: Whether it was offered the run's state.
+        state: Description of the state it joined with.
+        lease_s: Lease override for heartbeats sent through a spool.
+        excused: Whether it is skipped as a straggler until its next header.
     """
 
     member: Member
@@ -55,7 +64,7 @@ class MemberEntry:
         return sum(int(entry["tokens"]) for entry in self.state["fragments"])
 
     def moved(self, step: int, now: float) -> None:
-        """It says that it is at ``step`` of run progress."""
+        """Record a reported run step and update the step time."""
         if step <= self.step:
             return
         made = now - self.idle_s
@@ -64,14 +73,14 @@ class MemberEntry:
         self.step, self.stepped = step, made
 
     def expected(self, now: float) -> int:
-        """Where it stands by now if it has gone on as before: what it has said is some steps old."""
+        """Extrapolate the current step from the last report, which is a few steps old."""
         if self.stepped is None or not self.pace_s:
             return self.step
         return self.step + int((now - self.stepped) / self.pace_s)
 
 
 class Membership:
-    """lease_s: silence after which an island is gone. hang_s: time without life in its training loop after which it is."""
+    """Membership table. An island expires after ``lease_s`` without a heartbeat or ``hang_s`` without training progress."""
 
     def __init__(
         self,
@@ -85,137 +94,139 @@ class Membership:
         self._seats: dict[int, MemberEntry] = {}
         self._rivals: dict[
             Member, float
-        ] = {}  # since when it has wanted a seat that another incarnation holds
+        ] = {}  # when each first requested an entry that another incarnation holds
 
     def __getitem__(self, member: Member) -> MemberEntry:
-        """Raises RequestError when it is not, or no longer, in the run."""
-        seat = self._seats.get(member.island)
-        if seat is None or seat.member != member:
+        """Return the member's entry. Raises RequestError if it is not in the run."""
+        entry = self._seats.get(member.island)
+        if entry is None or entry.member != member:
             raise RequestError(
                 "stranger", f"island {member.island}, incarnation {member.incarnation}, has not joined"
             )
-        if seat.phase not in PRESENT:
-            self._require_not_evicted(seat)
-            raise RequestError("stranger", f"island {member.island} has been given up: {seat.why}")
-        return seat
+        if entry.phase not in PRESENT:
+            self._require_not_evicted(entry)
+            raise RequestError("stranger", f"island {member.island} was dropped from the run: {entry.why}")
+        return entry
 
-    def _require_not_evicted(self, seat: MemberEntry) -> None:
-        if seat.phase is Phase.EVICTED:
-            raise RequestError("unseated", f"{seat.why}; start the island again where it is to come back")
+    def _require_not_evicted(self, entry: MemberEntry) -> None:
+        if entry.phase is Phase.EVICTED:
+            raise RequestError("unseated", f"{entry.why}; restart the island to rejoin")
 
     def take(self, member: Member) -> MemberEntry | str:
-        """A seat for who wants to join; or, in words, for what it has to wait.
+        """Return an entry for a joining member, or a description of what it must wait for.
 
-        Raises RequestError when it had the seat before another incarnation, or another one holds it and goes on living.
+        Raises RequestError if the incarnation was replaced, or another live incarnation holds the entry.
         """
-        seat, now = self._seats.get(member.island), self._now()
-        if seat is not None and seat.member == member:
-            self._require_not_evicted(seat)
+        entry, now = self._seats.get(member.island), self._now()
+        if entry is not None and entry.member == member:
+            self._require_not_evicted(entry)
         if self.succession.is_over(member):
             raise RequestError("unseated", self.succession.why(member))
-        if seat is not None and seat.member != member and seat.phase in PRESENT:
-            who = f"incarnation {seat.member.incarnation} of island {member.island}"
+        if entry is not None and entry.member != member and entry.phase in PRESENT:
+            who = f"incarnation {entry.member.incarnation} of island {member.island}"
             since = self._rivals.setdefault(member, now)
-            if seat.heard > since + self._lease_s:
+            if entry.heard > since + self._lease_s:
                 raise RequestError(
-                    "unseated", f"{who} is in the run and alive; each island has its own island.id"
+                    "unseated", f"{who} is in the run and alive; give each island its own island.id"
                 )
-            return f"{who} to be gone (heard {now - seat.heard:.1f} s ago)"
-        if seat is None or seat.member != member or seat.phase not in PRESENT:
+            return f"{who} to leave (last heartbeat {now - entry.heard:.1f} s ago)"
+        if entry is None or entry.member != member or entry.phase not in PRESENT:
             self._rivals.pop(member, None)
             self.succession.begin(member)
-            seat = self._seats[member.island] = MemberEntry(member, now)
-        seat.heard = now
-        return seat
+            entry = self._seats[member.island] = MemberEntry(member, now)
+        entry.heard = now
+        return entry
 
     def hear(self, member: Member, idle_s: float) -> MemberEntry:
-        """A sign of life. Raises RequestError."""
-        seat = self[member]
-        seat.heard, seat.idle_s = self._now(), idle_s
-        return seat
+        """Record a heartbeat. Raises RequestError."""
+        entry = self[member]
+        entry.heard, entry.idle_s = self._now(), idle_s
+        return entry
 
     def expired(self) -> list[MemberEntry]:
-        """Take the seats of those who are gone or hang; which they were."""
+        """Mark silent and hung members as lost, and return them."""
         lost = []
-        for seat in self._seats.values():
-            silent = self._now() - seat.heard
-            if seat.phase not in PRESENT:
+        for entry in self._seats.values():
+            silent = self._now() - entry.heard
+            if entry.phase not in PRESENT:
                 continue
-            if silent > (seat.lease_s or self._lease_s):
-                setting = "spool_timeout_s" if seat.lease_s else "heartbeat_timeout_s"
-                seat.why = f"not heard for {silent:.1f} s (syncer.{setting})"
-            elif seat.idle_s > self._hang_s:
-                seat.why = f"its training loop has not moved for {seat.idle_s:.0f} s (syncer.hang_timeout_s)"
+            if silent > (entry.lease_s or self._lease_s):
+                setting = "spool_timeout_s" if entry.lease_s else "heartbeat_timeout_s"
+                entry.why = f"not heard for {silent:.1f} s (syncer.{setting})"
+            elif entry.idle_s > self._hang_s:
+                entry.why = (
+                    f"its training loop has not moved for {entry.idle_s:.0f} s (syncer.hang_timeout_s)"
+                )
             else:
                 continue
-            seat.phase = Phase.LOST
-            lost.append(seat)
+            entry.phase = Phase.LOST
+            lost.append(entry)
         return lost
 
     def give_up(self, island: int, why: str) -> MemberEntry:
-        """Take the seat of an island that has one; it may come back."""
-        seat = self._seats[island]
-        seat.phase, seat.why = Phase.LOST, why
-        return seat
+        """Mark a known island as lost. It may rejoin."""
+        entry = self._seats[island]
+        entry.phase, entry.why = Phase.LOST, why
+        return entry
 
     def leave(self, member: Member, reason: str) -> MemberEntry:
-        """Raises RequestError."""
-        seat = self[member]
-        seat.phase, seat.why = (Phase.LOST if reason == "failure" else Phase.LEFT), reason
-        return seat
+        """Record that a member left or failed. Raises RequestError."""
+        entry = self[member]
+        entry.phase, entry.why = (Phase.LOST if reason == "failure" else Phase.LEFT), reason
+        return entry
 
     def evict(self, island: int) -> MemberEntry:
-        """Take the seat of an island; this incarnation of it does not get it back. Raises RequestError when it has none."""
-        seat = self._seats.get(island)
-        if seat is None or seat.phase not in PRESENT:
-            raise RequestError("gone", f"island {island} has no seat")
-        seat.phase, seat.why = Phase.EVICTED, f"an operator has evicted island {island}"
-        return seat
+        """Evict an island's current incarnation permanently. Raises RequestError if the island is absent."""
+        entry = self._seats.get(island)
+        if entry is None or entry.phase not in PRESENT:
+            raise RequestError("gone", f"island {island} is not in the run")
+        entry.phase, entry.why = Phase.EVICTED, f"an operator has evicted island {island}"
+        return entry
 
     def only(self, member: Member) -> bool:
-        """Whether no other island is there."""
+        """Return whether no other island is present."""
         return all(s.phase not in PRESENT or s.member.island == member.island for s in self._seats.values())
 
     def founder(self, islands: int, rule: str) -> MemberEntry | None:
-        """Whose state a run of so many islands begins with; None while too few are there (see ``outer.founding``)."""
+        """Choose the member whose state bootstraps the run; None while too few have joined (see ``outer.quorum``)."""
         here = self.of(Phase.JOINING)
-        if not may_bootstrap(rule, islands, len(here), any(seat.overdue for seat in here)):
+        if not may_bootstrap(rule, islands, len(here), any(entry.overdue for entry in here)):
             return None
         return max(here, key=lambda s: (s.tokens_total, int(s.state["slot"]), -s.member.island))
 
     def all(self) -> list[MemberEntry]:
-        """Of every island that was ever here, in the order of their numbers."""
-        return [seat for _, seat in sorted(self._seats.items())]
+        """List the entries of all islands that ever joined, by island id."""
+        return [entry for _, entry in sorted(self._seats.items())]
 
     def of(self, phase: Phase) -> list[MemberEntry]:
-        """In the order of the islands' numbers."""
-        return [seat for seat in self.all() if seat.phase is phase]
+        """List the entries in ``phase``, by island id."""
+        return [entry for entry in self.all() if entry.phase is phase]
 
     def awaited(self, slot: int) -> list[int]:
         """Islands that take part in a slot."""
         seats = [*self.of(Phase.MEMBER), *(s for s in self.of(Phase.JOINING) if s.founder)]
-        return sorted(seat.member.island for seat in seats if seat.first <= slot and not seat.excused)
+        return sorted(entry.member.island for entry in seats if entry.first <= slot and not entry.excused)
 
     def window_s(self, islands: list[int], sync_every: int) -> float:
-        """What the slowest of them needs for so many steps of run progress; 0 while unknown.
+        """Return the time the slowest of ``islands`` needs for ``sync_every`` run steps, or 0 if unknown.
 
-        Without those whose signs of life travel as files: they are silent for reasons of their own.
+        Spool islands are excluded, because their heartbeats are delayed for unrelated reasons.
         """
         seats = [self._seats[island] for island in islands if island in self._seats]
-        return max((sync_every * seat.pace_s for seat in seats if seat.lease_s is None), default=0.0)
+        return max((sync_every * entry.pace_s for entry in seats if entry.lease_s is None), default=0.0)
 
     def excuse(self, islands: list[int]) -> None:
-        """They have held up a slot for too long; nobody waits for them in the next ones."""
+        """Mark islands as stragglers that later slots do not wait for."""
         for island in islands:
             if island in self._seats:
                 self._seats[island].excused = True
 
     def holder(self, island: int) -> MemberEntry | None:
-        """Who has an island's seat, if somebody has."""
-        seat = self._seats.get(island)
-        return seat if seat is not None and seat.phase in PRESENT else None
+        """Return the island's entry if the island is present."""
+        entry = self._seats.get(island)
+        return entry if entry is not None and entry.phase in PRESENT else None
 
     @property
     def members(self) -> dict[int, MemberEntry]:
-        """Seats of those who take part in slots, by island."""
-        return {seat.member.island: seat for seat in self.of(Phase.MEMBER)}
+        """Entries of admitted members, by island."""
+        return {entry.member.island: entry for entry in self.of(Phase.MEMBER)}

@@ -1,4 +1,4 @@
-"""After a hub was started anew: what was committed and its state lacks, and the islands that were there."""
+"""Recovery after a hub restart: commits missing from the stored state, and islands expected to reconnect."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -7,16 +7,14 @@ from torchtitan_diloco.hub.storage.store import StoredState
 from torchtitan_diloco.outer.lineage import have_diverged, takes_precedence
 from torchtitan_diloco.outer.state import OuterState
 
-RETURN_S = (
-    15.0  # beyond the lease: for how long slots wait for islands that were there when the hub went down
-)
+RETURN_S = 15.0  # time beyond the lease that slots wait for islands to reconnect after a hub restart
 
 
 class Recovery:
-    """Of what an earlier hub has left; without that, there is nothing to wait for."""
+    """Track the islands that a restarted hub waits for. A hub without stored state waits for none."""
 
     def __init__(self, now: Callable[[], float], wait_s: float, return_s: float) -> None:
-        """wait_s: for islands that may hold later state. return_s: for the others before slots go on without them."""
+        """Allow ``wait_s`` for islands that may hold newer state, and ``return_s`` for the others to reconnect."""
         self._now = now
         self._state_until, self._back_until = now() + wait_s, now() + return_s
         self._lacking: dict[int, str] = {}  # fragment -> digest of the version that was committed last
@@ -24,7 +22,7 @@ class Recovery:
         self._returning: set[int] = set()
 
     def begin(self, found: StoredState) -> None:
-        """The found state moves past slots that failed."""
+        """Begin recovery, advancing the stored state past failed slots."""
         state = found.state
         for record in found.records:
             if record.slot < state.slot:
@@ -40,7 +38,7 @@ class Recovery:
         return any(state.states[i].digest != digest for i, digest in self._lacking.items())
 
     def awaits(self, state: OuterState, island: int) -> list[int]:
-        """An island is there and holds nothing later than ``state``: those who still may. Empty once there is no hope."""
+        """Record that ``island`` holds nothing newer than ``state``; list the islands that still may, until the timeout."""
         self._awaited.discard(island)
         if not self.lacks(state) or self._now() > self._state_until:
             self.end()
@@ -57,16 +55,16 @@ class Recovery:
         return self._returning
 
     def back(self, island: int) -> bool:
-        """It is there again, or gone for good; whether it was waited for."""
+        """Record that an island reconnected or left, and return whether it was awaited."""
         known = island in self.returning
         self._returning.discard(island)
         return known
 
 
 def later(state: Mapping[str, Any], than: Mapping[str, Any]) -> bool:
-    """Of two descriptions: whether the first holds something committed that is longer history than what the second holds.
+    """Return whether ``state`` describes a longer committed history than ``than`` in any fragment.
 
-    What islands begin with is no history, whichever seed it is from. Of two that have parted, one is later as a whole.
+    Initial parameters count as no history, regardless of seed. Diverged states are compared as a whole.
     """
     if have_diverged(state, than):
         return takes_precedence(state, than)

@@ -17,9 +17,12 @@ from torchtitan_diloco.outer.state import FragmentState, OuterStepResult
 
 @dataclass(slots=True)
 class OpenSlot:
-    """A slot that is not settled. began: on the hub's clock. behind: islands on another base than the run's.
+    """A slot that is not finalized yet.
 
-    moved: when something of the payloads had last come, and what was missing since.
+    Attributes:
+        began: Opening time, on the hub's clock.
+        behind: Islands whose delta is not based on the run's anchor.
+        moved: Time of the last upload progress, and the ranges missing then.
     """
 
     slot: int
@@ -33,7 +36,7 @@ class OpenSlot:
     moved: tuple[float, Any] = (0.0, None)
 
     def stuck(self, now: float, wait_s: float) -> list[int]:
-        """Contributors whose payloads it waits for, though nothing of any has come for so long; to be asked all the time."""
+        """List the awaited contributors if no upload has progressed for ``wait_s``. Must be polled regularly."""
         if self.roll is None or self.merging:
             return []
         missing = {member: upload.missing() for member, upload in self.uploads.items()}
@@ -42,14 +45,14 @@ class OpenSlot:
         return self.uploading() if now - self.moved[0] >= wait_s else []
 
     def hear(self, member: Member, header: Header) -> None:
-        """What an island says takes the place of what an earlier start of it has said."""
+        """Record a header, replacing any from an earlier incarnation of the island."""
         for earlier in [m for m in self.headers if m.island == member.island and m != member]:
             del self.headers[earlier]
             self.uploads.pop(earlier, None)
         self.headers[member] = header
 
     def drop(self, member: Member) -> bool:
-        """Without what this member has said, unless its contribution is here already; whether that changed anything."""
+        """Remove a member's header unless its contribution is complete. Return whether the slot changed."""
         if self.merging or member not in self.headers:
             return False
         upload = self.uploads.get(member)
@@ -62,9 +65,9 @@ class OpenSlot:
         return True
 
     def call(self, held: FragmentState, weight: Weight) -> tuple[tuple[int, ...], str]:
-        """Call the roll of those whose delta is based on what the hub holds. Returns who they are, and why the slot fails.
+        """Select participants among the islands whose delta is based on ``held``.
 
-        The latter is empty where it need not.
+        Returns those islands and a failure reason, which is empty if the slot can proceed.
         """
         headers = self.by_island()
         self.moved = (0.0, None)  # the wait for payloads begins
@@ -84,7 +87,7 @@ class OpenSlot:
         return tuple(sorted(current)), reason
 
     def standing(self, member: Member, unheard: list[int], nbytes: int) -> dict[str, Any]:
-        """What the slot waits for, as this member is told. unheard: islands without a header. nbytes: of a payload."""
+        """Report progress to a member. ``unheard`` lists the islands without a header; ``nbytes`` is the payload size."""
         header = self.headers.get(member)
         if self.roll is None and header is None:
             return {"status": "unknown"}
@@ -99,7 +102,7 @@ class OpenSlot:
         return {"status": "open", "phase": phase, "islands": islands, "missing": missing}
 
     def take(self) -> list[Contribution]:
-        """What is merged; it takes no more chunks."""
+        """Return the contributions to merge and stop accepting chunks."""
         assert self.roll is not None
         of = {member.island: member for member in self.headers}
         found = []
@@ -110,7 +113,7 @@ class OpenSlot:
         return found
 
     def committed(self, job: "MergeJob", present: tuple[int, ...]) -> SlotRecord:
-        """Its outcome once the job is done. present: the run's members now."""
+        """Build the record of a finished job. ``present`` lists the run's current members."""
         assert self.roll is not None and job.advance is not None and job.payload is not None
         return SlotRecord(
             self.slot,
@@ -127,7 +130,7 @@ class OpenSlot:
         return {member.island: header for member, header in self.headers.items()}
 
     def uploading(self) -> list[int]:
-        """Contributors whose payload is not all here."""
+        """List the contributors whose payload is incomplete."""
         assert self.roll is not None
         done = {m.island for m, upload in self.uploads.items() if upload.complete and m in self.headers}
         return [i for i in self.roll.contributors if i not in done]
@@ -143,7 +146,7 @@ def can_be_weighed(headers: Sequence[Header], kind: Weight) -> bool:
 
 @dataclass(slots=True)
 class MergeJob:
-    """The merge of a slot and the outer step on it. ``run`` takes a while and touches nothing of the hub but its merger."""
+    """A slot's merge and outer step. ``run`` is slow and touches no hub state except the merger."""
 
     slot: int
     fragment: int
@@ -158,6 +161,6 @@ class MergeJob:
         slices = range(len(self.merger.sizes(self.fragment)))
         self.payload, weights = self.merger.own(self.fragment, self.slot, slices, self.contributions)
         self.contributions = []
-        # From what all islands get, so that their outer step is this one.
+        # Use the encoded result that islands receive, so that their outer step is identical.
         self.advance = self.outer_step(self.merger.decode(self.fragment, self.payload))
         self.weights = tuple(weights)

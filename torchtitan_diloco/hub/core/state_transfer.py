@@ -1,4 +1,4 @@
-"""States on their way: to islands that join or heal, and from an island whose history is the run's."""
+"""State transfer to islands that join or heal, and from islands whose history the hub adopts."""
 
 import hashlib
 import json
@@ -22,21 +22,21 @@ from torchtitan_diloco.outer.state import OuterState, combine
 logger = logging.getLogger(__name__)
 
 SHELVED = 2  # states that joiners may be reading
-SAMPLE = 1 << 20  # bytes by which an island shows that its bulk comes through
-UNREAD_S = 30.0  # after which a state that nobody reads is let go
+SAMPLE = 1 << 20  # bytes an island uploads to prove that payloads reach the hub
+UNREAD_S = 30.0  # an unread snapshot is released after this time
 
 
 class PinnedSnapshots:
-    """Consistent states that stay as they are while somebody reads them, however often the run commits."""
+    """State snapshots that stay unchanged for their readers while the run keeps committing."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._states: dict[str, OuterState] = {}
-        self._read: dict[str, float] = {}  # when it was last asked for
+        self._read: dict[str, float] = {}  # time of the last read
         self._readers: dict[Member, str] = {}
 
     def put(self, state: OuterState, reader: Member) -> str:
-        """Returns the key by which its tensors can be had for a while; it names this very state, on any start of the hub."""
+        """Pin a state temporarily and return its key, which identifies the state across hub restarts."""
         key = hashlib.sha256(json.dumps(state.describe()).encode()).hexdigest()[:16]
         self._states.setdefault(key, state.copy())
         self._read[key] = self._now()
@@ -46,12 +46,12 @@ class PinnedSnapshots:
         return key
 
     def done(self, reader: Member) -> None:
-        """It has what it wanted."""
+        """Release the reader's pin."""
         self._readers.pop(reader, None)
         self.tidy()
 
     def tensor(self, key: str, name: str) -> torch.Tensor:
-        """Raises RequestError."""
+        """Return a tensor of a pinned state. Raises RequestError."""
         state = self._states.get(key)
         tensor = state.tensors().get(name) if state else None
         if tensor is None:
@@ -60,7 +60,7 @@ class PinnedSnapshots:
         return tensor
 
     def tidy(self) -> None:
-        """Let go of what nobody reads: it keeps the memory of versions that are past."""
+        """Release unread snapshots, which keep old versions in memory."""
         for key, state in self._states.items():
             unread_s = time.monotonic() - last_read(state)
             self._read[key] = max(self._read[key], self._now() - unread_s)
@@ -71,31 +71,33 @@ class PinnedSnapshots:
 
 
 class StateUploads:
-    """Tensors that islands bring: because their history is longer than what the hub holds, or to show that bulk comes."""
+    """Tensors that islands upload, to supply a longer history or to prove that payloads reach the hub."""
 
     def __init__(self, workshop: MergeBackend) -> None:
-        self._workshop = workshop
+        self._backend = workshop
         self._coming: dict[Member, dict[str, Upload]] = {}
         self._owing: set[int] = set()
 
     def stuck(
         self, open_: Mapping[int, OpenSlot], seats: Membership, now: float, wait_s: float
     ) -> list[MemberEntry]:
-        """Give up who lives, and holds up the oldest slot with a payload of which nothing comes: a proxy may refuse bulk and
-        let messages pass. Nobody waits for such an island again before it has brought some bulk, see ``owed``."""
+        """Drop live islands whose stalled upload blocks the oldest slot.
+
+        A proxy may pass messages but reject payloads. Such an island must upload a sample to rejoin; see ``owed``.
+        """
         stuck = open_[min(open_)].stuck(now, wait_s) if open_ else []
         self._owing.update(stuck)
         why = f"nothing of its payload has come for {wait_s:g} s (syncer.wait_s)"
         return [seats.give_up(island, why) for island in stuck]
 
     def owed(self, member: Member, sizes: Sequence[int]) -> dict[str, list[tuple[int, int]]]:
-        """What it has yet to bring for that, as ``adopt`` says it. sizes: of the fragments. Raises RequestError."""
+        """Return the missing ranges of the sample, like ``adopt``. ``sizes`` are fragment sizes. Raises RequestError."""
         if member.island not in self._owing:
             return {}
         largest = max(range(len(sizes)), key=sizes.__getitem__)
         name, coming = f"anchor.{largest}", self._coming.setdefault(member, {})
         if name not in coming:
-            coming[name] = self._workshop.upload("anchor", largest, min(SAMPLE, 4 * sizes[largest]), member)
+            coming[name] = self._backend.upload("anchor", largest, min(SAMPLE, 4 * sizes[largest]), member)
         if missing := coming[name].missing():
             return {name: missing}
         self._owing.discard(member.island)
@@ -105,10 +107,13 @@ class StateUploads:
     def adopt(
         self, member: Member, state: OuterState, described: Mapping[str, Any], founding: bool
     ) -> dict[str, list[tuple[int, int]]]:
-        """Make ``state`` the described one (where it is further, unless it founds the run) from what the member has brought.
+        """Update ``state`` from the member's uploads: all fragments at bootstrap, otherwise only the newer ones.
 
-        Returns what it has yet to bring, by tensor the ranges of bytes; nothing is changed then. Raises RequestError when what
-        it has brought does not fit the description.
+        Returns:
+            Missing byte ranges by tensor name. If there are any, ``state`` is unchanged.
+
+        Raises:
+            RequestError: The tensors do not match ``described``.
         """
         mine = state.describe()
         description = dict(described) if founding else combine(mine, described)
@@ -125,7 +130,7 @@ class StateUploads:
         coming = self._coming.setdefault(member, {})
         for name, (i, nbytes) in wanted.items():
             if name not in coming:
-                coming[name] = self._workshop.upload(name.partition(".")[0], i, nbytes, member)
+                coming[name] = self._backend.upload(name.partition(".")[0], i, nbytes, member)
         missing = {name: coming[name].missing() for name in wanted if not coming[name].complete}
         if missing:
             return missing
@@ -140,17 +145,17 @@ class StateUploads:
         self._coming.clear()
         if have_diverged(mine, described):
             logger.warning(
-                "the state of island %d, with %d committed tokens, takes the place of what this hub held with %d: the two "
-                "histories have parted; islands that hold the other one put it aside when they come",
+                "the state of island %d, with %d committed tokens, replaces the hub's state with %d: the two "
+                "histories have diverged; islands that hold the replaced history set it aside when they join",
                 member.island, tokens_of(described), tokens_of(mine),
             )  # fmt: skip
         return {}
 
     def of(self, member: Member, name: str) -> Upload:
-        """Where a tensor goes. Raises RequestError when nobody asks for it."""
+        """Return a tensor's buffer. Raises RequestError if the tensor was not requested."""
         upload = self._coming.get(member, {}).get(name)
         if upload is None:
-            raise RequestError("gone", f"nobody asks for {name} of island {member.island}")
+            raise RequestError("gone", f"the hub has not requested {name} of island {member.island}")
         return upload
 
     @property

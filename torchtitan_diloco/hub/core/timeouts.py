@@ -1,21 +1,23 @@
-"""How long the hub waits for whom."""
+"""The hub's timeouts and the clock that measures them."""
 
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
 HOUR_S = 3600.0
-WINDOWS = (
-    2.0  # of an island that is waited for: one for the window that it is in, one for what may slow it down
-)
+WINDOWS = 2.0  # sync intervals to wait for an island: the current one, plus one as margin
 
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    """Seconds: lease_s, hang_s as in ``Seats``. wait_s: from a slot's first header until it goes on without the others'.
+    """Hub timeouts.
 
-    windows: but not before this many windows of the slowest of them, by the pace that it has shown; 0 = whatever that is.
-    resume_together: all islands are starting now, so a stored run waits for them as a new run does.
+    Attributes:
+        lease_s: Heartbeat timeout; see ``Membership``.
+        hang_s: Training progress timeout; see ``Membership``.
+        wait_s: Time from a slot's first header until it proceeds without the missing ones.
+        windows: Minimum wait, in measured sync intervals of the slowest awaited island; 0 sets no minimum.
+        resume_together: All islands are starting now, so a stored run waits for them as a new run does.
     """
 
     lease_s: float = 5.0
@@ -25,17 +27,17 @@ class Timeouts:
     resume_together: bool = False
 
     def patience_s(self, window_s: float) -> float:
-        """For how long a slot waits for islands of which the slowest takes so long from one slot to the next."""
+        """Return the header timeout, given the sync interval of the slowest awaited island."""
         return max(self.wait_s, self.windows * window_s)
 
 
-AWAY_S = 1.0  # without a look at the clock; a hub that runs looks several times a second
+AWAY_S = 1.0  # a longer gap between clock reads is a stall; a running hub reads several times a second
 
 
 class ActiveClock:
-    """Seconds for which this process has run: a frozen machine and a disk that hangs take none.
+    """Monotonic clock that excludes hub stalls, such as a frozen machine or a hung disk.
 
-    What islands have said meanwhile is still to be read, so no lease and no patience may run out over it.
+    Messages sent during a stall are still unread, so the stall must not expire leases or timeouts.
     """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:

@@ -1,4 +1,4 @@
-"""The hub's door: who is let in, and to what."""
+"""Authentication and authorization of hub requests."""
 
 import hmac
 import ipaddress
@@ -13,20 +13,20 @@ from torchtitan_diloco.net.errors import Busy, RequestError
 
 logger = logging.getLogger(__name__)
 
-FAILURES = 10  # wrong tokens from one address within WINDOW_S, after which it is told to wait with others
+FAILURES = 10  # wrong tokens per address and WINDOW_S before further ones are rate-limited
 WINDOW_S = 60.0
-PEERS = 4096  # addresses that are remembered for it
+PEERS = 4096  # addresses tracked for rate limiting
 
 ISLANDS: frozenset[str] = frozenset()
-"""Of a request that is one island's: only the one whose number it carries."""
+"""Role of island requests: only the island named in the request is authorized."""
 SPOOL = "spool"
-"""In the place of an address: of messages that came as files, and were checked one by one (see ``Access.proves``)."""
+"""Peer address of spool messages, which are authenticated individually (see ``Access.proves``)."""
 READERS = frozenset({READER, OPERATOR})
 OPERATORS = frozenset({OPERATOR})
 
 
 class Access:
-    """tokens: name -> digest, as ``tokens.read_tokens`` gives them; none: all who reach the hub may do everything."""
+    """Access control. ``tokens`` maps names to digests (see ``auth_tokens.read_tokens``); None allows every request."""
 
     def __init__(
         self, tokens: Mapping[str, bytes] | None = None, now: Callable[[], float] = time.monotonic
@@ -35,41 +35,45 @@ class Access:
         self._failures: dict[str, list[float]] = {}
 
     def require_loopback(self, host: str) -> None:
-        """Raises UserError where strangers could reach a hub that asks nobody who they are."""
+        """Raise UserError if a hub without tokens would listen beyond loopback."""
         if self._tokens is None and not is_loopback(host):
             raise UserError(
-                f"syncer.bind = {host}: beyond loopback a hub needs syncer.tokens, since whoever reaches it could read and "
-                "change the run; set syncer.tokens, or bind 127.0.0.1 and let islands come through `ssh -L`"
+                f"syncer.bind = {host}: beyond loopback a hub needs syncer.tokens, or any client could read and "
+                "change the run; set syncer.tokens, or bind 127.0.0.1 and connect islands through `ssh -L`"
             )
 
     def check(self, who: frozenset[str], island: str | None, authorization: str | None, peer: str) -> None:
-        """who: may make this request, by name. island: the number in an island's request. peer: the address it is from.
+        """Authorize a request from address ``peer``. ``who`` lists the allowed names; if empty, only ``island`` is allowed.
 
-        Raises RequestError; Busy for a wrong token where too many from that address were wrong. A right one always counts: many
-        islands may come from one address, and who guesses there must not lock them out.
+        Raises RequestError, or Busy after too many wrong tokens from the address. A valid token is always accepted, so that
+        guessing cannot lock out islands that share an address.
         """
         if self._tokens is None or (peer == SPOOL and not who):
             return
         scheme, _, token = (authorization or "").partition(" ")
         if scheme.lower() != "bearer" or not token:
-            raise RequestError("forbidden", "this hub asks for a token, and none came")
+            raise RequestError("forbidden", "this hub requires a token, but none was sent")
         name = self._name(token.strip())
         if name is None:
             self._count(_network(peer))
             raise RequestError("forbidden", "the hub does not know this token")
         if name not in (who or {f"island-{island}"}):
-            asked = f"act as island {island}" if not who else f"do what is for {' and '.join(sorted(who))}"
+            asked = (
+                f"act as island {island}"
+                if not who
+                else f"use routes reserved for {' and '.join(sorted(who))}"
+            )
             raise RequestError("forbidden", f"this is the token of {name}, who may not {asked}")
 
     def proves(self, island: int, said: bytes, proof: str) -> bool:
-        """Whether a message that came as a file is from who knows the island's token, which must not lie in files."""
+        """Verify that a spool message's sender knows the island's token, which is never written to the spool."""
         if self._tokens is None:
             return True
         key = self._tokens.get(f"island-{island}")
         return key is not None and hmac.compare_digest(proof_of(key, said).encode(), proof.encode())
 
     def _count(self, source: str) -> None:
-        """A wrong token. Raises Busy."""
+        """Count a wrong token. Raises Busy above the limit."""
         recent = [at for at in self._failures.get(source, ()) if self._now() - at < WINDOW_S]
         if len(recent) >= FAILURES:
             raise Busy(f"too many wrong tokens from {source}", WINDOW_S - (self._now() - recent[0]))
@@ -80,7 +84,7 @@ class Access:
     def _name(self, token: str) -> str | None:
         given, found = digest(token), None
         assert self._tokens is not None
-        for name, known in self._tokens.items():  # all of them, so that the time says nothing
+        for name, known in self._tokens.items():  # compare all, to avoid a timing leak
             if hmac.compare_digest(given, known):
                 found = name
         return found
@@ -92,7 +96,7 @@ class Access:
 
 
 def _network(peer: str) -> str:
-    """An IPv6 host has 2^64 addresses of its own."""
+    """Return the rate-limit key: the address, or its /64 for IPv6, since one host owns the whole prefix."""
     try:
         address = ipaddress.ip_address(peer)
     except ValueError:

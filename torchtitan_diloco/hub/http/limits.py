@@ -1,4 +1,4 @@
-"""What a request may cost before anybody looks at it: bodies are bounded before they are read, and each has its time."""
+"""Size and time limits applied to requests before they are handled."""
 
 import asyncio
 from typing import Any
@@ -8,13 +8,13 @@ from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-HEADERS_S = 20.0  # from a connection, or the first byte of a request, until all its headers are here
-BODY_S = 300.0  # from then until its body is
+HEADERS_S = 20.0  # from the connection, or a request's first byte, to the end of the headers
+BODY_S = 300.0  # from the end of the headers to the end of the body
 HEADERS_LIMIT = 64 << 10  # bytes
 
 
 class RequestLimits:
-    """ASGI middleware. A body of unknown length, or a longer one than any request of ours has, is not read at all."""
+    """ASGI middleware that rejects a body of unknown or excessive length without reading it."""
 
     def __init__(self, app: ASGIApp, limit: int) -> None:
         self._app, self._limit = app, limit
@@ -22,22 +22,22 @@ class RequestLimits:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         app = self._app
         if scope["type"] == "http" and (refused := self._refused(dict(scope["headers"]))):
-            # The connection is closed as well, or what follows would be taken in after all.
+            # Close the connection, or the server would still read the body.
             status, error = refused
             app = JSONResponse({"error": error, "kind": "malformed"}, status, headers={"connection": "close"})
         await app(scope, receive, send)
 
     def _refused(self, headers: dict[bytes, bytes]) -> tuple[int, str] | None:
         if b"transfer-encoding" in headers:
-            return 411, "a body has to come with its length, not in chunks"
+            return 411, "Content-Length is required; chunked encoding is not supported"
         length = headers.get(b"content-length", b"0")
         if len(length) > 18 or int(length) > self._limit:
-            return 413, f"a body has at most {self._limit} bytes"
+            return 413, f"a request body may have at most {self._limit} bytes"
         return None
 
 
 class TimeoutProtocol(H11Protocol):
-    """uvicorn's, which would wait for ever for who sends a request byte by byte, or not at all."""
+    """uvicorn's HTTP protocol with deadlines for slow or silent clients."""
 
     headers_s, body_s = HEADERS_S, BODY_S
 

@@ -1,7 +1,7 @@
-"""The hub over HTTP/1.1: short requests, which may all be said again. Starlette and uvicorn do the protocol.
+"""The hub's HTTP/1.1 routes: short, idempotent requests served by Starlette and uvicorn.
 
-Every request names run, island and incarnation in its headers, and every answer the hub's epoch. Bulk travels as chunks
-with a checksum, over as many connections as the island likes.
+Request headers carry the run, island and incarnation; responses carry the hub's epoch. Payloads are sent as checksummed
+chunks over any number of connections.
 """
 
 import asyncio
@@ -48,22 +48,22 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Service:
-    """The ASGI application. All calls of the hub are made in the event loop, merges in a thread beside it."""
+    """The ASGI application. Hub methods run in the event loop, merges in a separate thread."""
 
     def __init__(
         self, hub: Hub, run_id: str, stop: Callable[[BaseException], None], access: Access | None = None
     ) -> None:
-        """stop: is told what makes it impossible to go on."""
+        """Build the routes. ``stop`` is called with any fatal error."""
         self.hub, self._run_id, self._stop = hub, run_id, stop
         self.access = access or Access()
         self._merging = ThreadPoolExecutor(1, thread_name_prefix="merge")
-        self._news = asyncio.Condition()
+        self._condition = asyncio.Condition()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._said: deque[str] = deque(maxlen=64)
+        self._warned: deque[str] = deque(maxlen=64)
         self.beside: list[Callable[[], Coroutine[Any, Any, None]]] = []
-        """What else runs in the event loop for as long as the service does."""
+        """Background tasks that run in the event loop for the service's lifetime."""
         self.ending: Callable[[], bool] = lambda: False
-        """Whether the server is about to end, so that nobody is kept waiting."""
+        """Whether the server is shutting down, so that long polls return early."""
         routes: list[tuple[str, str, Handler]] = [
             ("POST", "/join", self._join),
             ("POST", "/admit", self._admit),
@@ -71,7 +71,7 @@ class Service:
             ("POST", "/leave", self._leave),
             ("GET", "/state", self._state),
             ("GET", "/state/{key}/{name}", self._tensor),
-            ("PUT", "/state/{name}", self._bring),
+            ("PUT", "/state/{name}", self._upload_state),
             ("POST", "/slots/{slot}/header", self._header),
             ("PUT", "/slots/{slot}/payload", self._upload),
             ("GET", "/slots/{slot}/outcome", self._outcome),
@@ -103,12 +103,12 @@ class Service:
             await asyncio.sleep(TICK_S)
             try:
                 await self.hub.workshop.sync()
-                for seat in self.hub.tick():
-                    logger.warning("island %d is gone: %s", seat.member.island, seat.why)
+                for entry in self.hub.tick():
+                    logger.warning("island %d is gone: %s", entry.member.island, entry.why)
                 await self._changed()
             except asyncio.CancelledError:
                 raise
-            except BaseException as error:  # noqa: BLE001 - nothing goes on without it
+            except BaseException as error:  # noqa: BLE001 - any failure here is fatal
                 self._stop(error)
                 return
 
@@ -122,15 +122,15 @@ class Service:
                 raise RequestError("refused", f"{OTHER_RUN} {self._run_id}")
             response = await handler(request)
         except RequestError as refusal:
-            if refusal.kind in ("refused", "unseated"):  # which comes after its token was looked at
-                self._say(f"island {request.headers.get(ISLAND)} is refused: {refusal}")
+            if refusal.kind in ("refused", "unseated"):  # raised only after authentication
+                self._warn_once(f"island {request.headers.get(ISLAND)} is refused: {refusal}")
             response = problem(str(refusal), refusal.kind, STATUS[refusal.kind])
             if isinstance(refusal, Busy):
                 response.headers["retry-after"] = str(math.ceil(refusal.retry_s))
-        except asyncio.CancelledError:  # it has waited for a worker that hangs, and the server ends
+        except asyncio.CancelledError:  # shutdown while waiting for a hung worker
             if not self.ending():
                 raise
-            response = problem("the hub is ending", "broken", 503)
+            response = problem("the hub is shutting down", "broken", 503)
         except ClientDisconnect:
             response = problem("the request was cut off", "malformed", 400)
         except (Fenced, Resumable, UserError, OSError) as error:  # nothing can be made durable any more
@@ -139,10 +139,10 @@ class Service:
         response.headers[EPOCH] = str(self.hub.store.epoch)
         return response
 
-    def _say(self, words: str) -> None:
-        """For the hub's log, once, as who is refused may ask again and again."""
-        if words not in self._said:
-            self._said.append(words)
+    def _warn_once(self, words: str) -> None:
+        """Log a warning once, since a rejected client may keep retrying."""
+        if words not in self._warned:
+            self._warned.append(words)
             logger.warning("%s", words)
 
     async def _no_endpoint(self, request: Request, error: Exception) -> Response:
@@ -154,14 +154,14 @@ class Service:
         return message(await body_of(request, MESSAGE_LIMIT))
 
     async def _changed(self) -> None:
-        """Something has happened in the hub: start what it can do now, and tell those who wait."""
+        """Start any merge that is ready and wake the long polls."""
         job = self.hub.take_job()
         if job is not None:
             task = asyncio.create_task(self._merge(job))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        async with self._news:
-            self._news.notify_all()
+        async with self._condition:
+            self._condition.notify_all()
 
     async def _merge(self, job: Any) -> None:
         try:
@@ -169,12 +169,12 @@ class Service:
             self.hub.done(job)
         except asyncio.CancelledError:
             raise
-        except BaseException as error:  # noqa: BLE001 - nothing goes on without it
+        except BaseException as error:  # noqa: BLE001 - any failure here is fatal
             self._stop(error)
             return
         await self._changed()
 
-    # ---- coming and going ------------------------------------------------------------------------------------------
+    # ---- membership ------------------------------------------------------------------------------------------------
 
     async def _join(self, request: Request) -> Response:
         member, data = member_of(request), await self._json(request)
@@ -184,11 +184,11 @@ class Service:
             overdue, amend = (data.get(name) is True for name in ("overdue", "amend"))
             hello = Hello(member, terms, natural(data, "step"), state, overdue, amend)
         except (ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
-            raise RequestError("malformed", f"not a hello: {error!r}") from None
+            raise RequestError("malformed", f"invalid join request: {error!r}") from None
         before = self.hub.terms if self.hub.state else terms
         reply = self.hub.join(hello)
         if before and (changed := before.differences(terms)) and self.hub.terms == terms:
-            logger.warning("by island %d's settings, the run goes on with another %s", member.island, changed)
+            logger.warning("resuming the run with island %d's settings; changed: %s", member.island, changed)
         if "missing" in reply and self.hub.workshop.far:
             await self.hub.workshop.sync()
             reply = self.hub.join(hello)
@@ -242,7 +242,7 @@ class Service:
         tensor = self.hub.shelf.tensor(request.path_params["key"], request.path_params["name"])
         return chunk_of(request, here(tensor).view(torch.uint8))
 
-    async def _bring(self, request: Request) -> Response:
+    async def _upload_state(self, request: Request) -> Response:
         await take_chunk(request, lambda: self.hub.bring(member_of(request), request.path_params["name"]))
         return JSONResponse({})
 
@@ -253,14 +253,14 @@ class Service:
         try:
             header = Header.from_json(data)
             if header.slot != slot:
-                raise ValueError(f"it is of slot {header.slot}")
+                raise ValueError(f"it belongs to slot {header.slot}")
             for name in ("island", "version", "tokens_total", "steps", "tokens"):
                 natural(data, name)
         except (ValueError, TypeError) as error:
-            raise RequestError("malformed", f"not a header: {error}") from None
+            raise RequestError("malformed", f"invalid slot header: {error}") from None
         reply = self.hub.announce(member_of(request), header)
         await self._changed()
-        return await self._told(member_of(request), slot, reply)
+        return await self._slot_response(member_of(request), slot, reply)
 
     async def _upload(self, request: Request) -> Response:
         where = partial(self.hub.upload, member_of(request), number_of(request), query(request, "of"))
@@ -269,21 +269,21 @@ class Service:
         return JSONResponse({})
 
     async def _outcome(self, request: Request) -> Response:
-        """Answers at once when the slot is settled or waits for this island, else when it is, or after a while."""
+        """Long-poll until the slot is finalized, needs data from this island, or the poll times out."""
         member, slot = member_of(request), number_of(request)
         seconds = min(query(request, "wait"), LONGEST_POLL_S)
         outcome = lambda: self.hub.outcome(member, slot)
         deadline = asyncio.get_running_loop().time() + seconds
         if self.hub.workshop.far:
-            await self._learn(member, slot)
+            await self._poll_outcome(member, slot)
         while (reply := outcome())["status"] == "open" and not reply["missing"]:
             left = deadline - asyncio.get_running_loop().time()
             if left <= 0 or self.ending():
                 break
-            async with self._news:
+            async with self._condition:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._news.wait(), min(left, 2 * TICK_S))
-        return await self._told(member, slot, reply)
+                    await asyncio.wait_for(self._condition.wait(), min(left, 2 * TICK_S))
+        return await self._slot_response(member, slot, reply)
 
     async def _result(self, request: Request) -> Response:
         return chunk_of(request, here(self.hub.payload(member_of(request), number_of(request))))
@@ -292,22 +292,22 @@ class Service:
         member, slot = member_of(request), number_of(request)
         reply = self.hub.withdraw(member, slot)
         await self._changed()
-        return await self._told(member, slot, reply)
+        return await self._slot_response(member, slot, reply)
 
-    async def _learn(self, member: Member, slot: int) -> dict[str, Any]:
-        """How a slot stands, now that the worker has said what it has of this island's contribution. Raises RequestError."""
+    async def _poll_outcome(self, member: Member, slot: int) -> dict[str, Any]:
+        """Return the slot's outcome after polling the worker for this island's upload. Raises RequestError."""
         reply = self.hub.outcome(member, slot)
         if reply["status"] == "open" and reply["missing"]:
-            self.hub.upload(member, slot)  # the worker learns of it with this
+            self.hub.upload(member, slot)  # registers the upload for the worker's next sync
             if await self.hub.workshop.sync():
                 await self._changed()
             reply = self.hub.outcome(member, slot)
         return reply
 
-    async def _told(self, member: Member, slot: int, reply: dict[str, Any]) -> Response:
-        """How a slot stands, with the place at a worker, if there are any, where its bulk goes to or comes from."""
+    async def _slot_response(self, member: Member, slot: int, reply: dict[str, Any]) -> Response:
+        """Build the slot response, with the payload's or result's location if a worker holds it."""
         if self.hub.workshop.far and reply["status"] == "open" and reply["missing"]:
-            reply = await self._learn(member, slot)
+            reply = await self._poll_outcome(member, slot)
             if reply["status"] == "open" and reply["missing"]:
                 reply["at"] = require_memory(self.hub.upload(member, slot)).place
         if self.hub.workshop.far and reply["status"] == "committed" and slot in self.hub.payloads:
@@ -316,27 +316,27 @@ class Service:
 
 
 def here(tensor: torch.Tensor) -> torch.Tensor:
-    """Raises RequestError where a worker has it."""
+    """Return a local tensor. Raises RequestError if a worker holds it."""
     if place_of(tensor):
-        raise RequestError("gone", "a worker has it; ask again where")
+        raise RequestError("gone", "a worker holds this tensor; request its location again")
     return tensor
 
 
 def require_memory(upload: Upload) -> Upload:
-    """Raises RequestError where a worker has no memory for it."""
+    """Return the upload. Raises RequestError if its worker lacks the memory."""
     if isinstance(upload, RemoteUpload) and upload.refused:
         raise RequestError("refused", upload.refused)
     return upload
 
 
 def member_of(request: Request) -> Member:
-    """Who asks. Raises RequestError."""
+    """Parse the requesting member from the headers. Raises RequestError."""
     island, incarnation = request.headers.get(ISLAND, ""), request.headers.get(INCARNATION, "")
     if not 0 < len(incarnation) < 200:
-        raise RequestError("malformed", f"the headers {ISLAND} and {INCARNATION} say who asks")
+        raise RequestError("malformed", f"the headers {ISLAND} and {INCARNATION} are required")
     return Member(whole(island, f"the header {ISLAND}"), incarnation)
 
 
 def number_of(request: Request) -> int:
-    """The slot. Raises RequestError."""
+    """Parse the slot number from the path. Raises RequestError."""
     return whole(request.path_params["slot"], "the slot")

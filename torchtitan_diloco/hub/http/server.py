@@ -1,4 +1,4 @@
-"""A hub that listens: the service in uvicorn, on a socket that is bound before anything is promised."""
+"""The hub server: the service in uvicorn, on a socket that is bound before its address is announced."""
 
 import logging
 import threading
@@ -23,18 +23,22 @@ logger = logging.getLogger(__name__)
 
 
 class HubServer:
-    """``run`` serves until ``stop`` is called, in any thread, or something makes it impossible to go on."""
+    """Hub server. ``run`` serves until any thread calls ``stop`` or a fatal error occurs."""
 
     def __init__(
         self, host: str, port: int, run_id: str, rules: Timeouts, folder: Path | None = None, every: int = 1,
         access: Access | None = None, cert: str = "", key: str = "", spools: Sequence[Path] = (),
         spool_timeout_s: float = 86400.0, crewed: PoolConfig | None = None, tokens: str = "",
     ) -> None:  # fmt: skip
-        """folder: of the durable state; without one, nothing outlasts the process. cert, key: PEM files, for https. spools:
-        folders that islands are heard through as well, and the silence after which one of those is gone. crewed: the
-        workers, if any; tokens: the file that those which are started here read.
+        """Bind the socket and load the stored state. Raises UserError.
 
-        Raises UserError.
+        Args:
+            folder: Directory of the durable state; None keeps state in memory only.
+            cert, key: PEM files for HTTPS.
+            spools: Spool directories to serve as well.
+            spool_timeout_s: Heartbeat timeout of spool islands.
+            crewed: Worker pool settings, if any.
+            tokens: Token file for workers started by this process.
         """
         access = access or Access()
         access.require_loopback(host)
@@ -43,27 +47,25 @@ class HubServer:
         self.port: int = self._socket.getsockname()[1]
         self.url = url_of(host, self.port, "https" if cert else "http")
         self._fault: BaseException | None = None
-        self._crew: WorkerPool | None = None
+        self._pool: WorkerPool | None = None
         parts: TensorFiles | None = None
         if crewed is not None and (crewed.count or crewed.urls):
             if spools:
-                raise UserError(
-                    "syncer.spools cannot be had together with syncer.workers; remove one of them"
-                )
+                raise UserError("syncer.spools cannot be combined with syncer.workers; remove one of them")
             at = WorkerEndpoint(host, port, run_id, str((folder or Path()) / "parts"), tokens, cert, key)
-            self._crew = WorkerPool(start_pool(crewed, at))
-            parts = RemoteTensorFiles(self._crew)
+            self._pool = WorkerPool(start_pool(crewed, at))
+            parts = RemoteTensorFiles(self._pool)
         try:
             self.store = FileStore(folder, every, parts) if folder else NoStore()
-            if self._crew is not None:
-                self._crew.begin(self.store.epoch)
-            hub = self._hub = Hub(rules, self.store, ActiveClock(), self._crew)
+            if self._pool is not None:
+                self._pool.begin(self.store.epoch)
+            hub = self._hub = Hub(rules, self.store, ActiveClock(), self._pool)
         except BaseException:
-            if self._crew is not None:
-                self._crew.close()
+            if self._pool is not None:
+                self._pool.close()
             raise
         if hub.state is not None:
-            logger.info("going on with the state of slot %d", hub.state.slot)
+            logger.info("resuming from the state of slot %d", hub.state.slot)
         service = Service(hub, run_id, self._broken, access)
         service.beside = [
             SpoolReader(spool, service, run_id, spool_timeout_s, self._broken).run for spool in spools
@@ -72,7 +74,7 @@ class HubServer:
         service.ending = lambda: self._server.should_exit
 
     def run(self) -> None:
-        """Raises what has made it impossible to go on."""
+        """Serve until stopped, and re-raise any fatal error."""
         try:
             self._server.run(sockets=[self._socket])
             self._socket.hang_up()
@@ -85,8 +87,8 @@ class HubServer:
             except UserError as error:
                 self._fault = self._fault or error
             finally:
-                if self._crew is not None:
-                    self._crew.close()
+                if self._pool is not None:
+                    self._pool.close()
         if self._fault is not None:
             raise self._fault
 

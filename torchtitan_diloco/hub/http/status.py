@@ -1,14 +1,14 @@
-"""What the hub says of itself to people. No tensors, no settings, nobody's token."""
+"""The hub's status report. It contains no tensors, settings or tokens."""
 
 from typing import Any
 
 from torchtitan_diloco.hub.core.coordinator import Hub
 
-LAST = 10  # settled slots that are shown
+LAST = 10  # finalized slots shown
 
 
 def status_of(hub: Hub) -> dict[str, Any]:
-    """JSON. Seconds are those on the hub's clock."""
+    """Return the status as JSON data, with durations on the hub's clock."""
     state, now = hub.state, hub.now()
     workers = hub.workshop.describe()
     return ({"workers": workers} if workers else {}) | {
@@ -17,16 +17,16 @@ def status_of(hub: Hub) -> dict[str, Any]:
         "slot": state.slot if state else None,
         "islands": [
             {
-                "island": seat.member.island,
-                "incarnation": seat.member.incarnation,
-                "phase": seat.phase.value,
-                "why": seat.why,
-                "step": seat.step,
-                "slot": seat.slot,
-                "heard_s": round(now - seat.heard, 1),
-                "idle_s": round(seat.idle_s, 1),
+                "island": entry.member.island,
+                "incarnation": entry.member.incarnation,
+                "phase": entry.phase.value,
+                "why": entry.why,
+                "step": entry.step,
+                "slot": entry.slot,
+                "heard_s": round(now - entry.heard, 1),
+                "idle_s": round(entry.idle_s, 1),
             }
-            for seat in hub.seats.all()
+            for entry in hub.seats.all()
         ],
         "open": [
             {

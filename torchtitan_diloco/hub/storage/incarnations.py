@@ -1,7 +1,7 @@
-"""Which starts of an island are over, in the order in which the hub took them: clocks of an island's nodes differ.
+"""Log of each island's incarnations, in order of acceptance, because node clocks differ.
 
-A start is over when the hub has taken a later one, or when it has said goodbye by files, which may come again one day.
-Kept beside the hub's state, so that a hub that was started anew is not taken in by one that it had replaced.
+An incarnation ends when the hub accepts a later one, or when it leaves through a spool, whose files may be replayed. The
+log is stored with the hub's state, so that a restarted hub still rejects replaced incarnations.
 """
 
 import json
@@ -13,11 +13,11 @@ from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.outer.quorum import Member
 
 FILE = "incarnations.json"
-REMEMBERED = 1000  # starts of each island
+REMEMBERED = 1000  # incarnations per island
 
 
 class IncarnationLog:
-    """folder: of the hub's state; without one, nothing outlasts the process. check: raises where another hub has it now."""
+    """Incarnation log stored in ``folder``, or in memory if None. ``check`` raises if another hub owns the folder."""
 
     def __init__(self, folder: Path | None = None, check: Callable[[], None] = lambda: None) -> None:
         """Raises OSError, or UserError where the file is damaged."""
@@ -26,42 +26,42 @@ class IncarnationLog:
         if folder is not None and (folder / FILE).exists():
             try:
                 read = json.loads((folder / FILE).read_bytes())
-                self._over = {island: dict(starts) for island, starts in read.items()}
+                self._over = {island: dict(incarnations) for island, incarnations in read.items()}
             except (ValueError, TypeError, AttributeError):
                 raise UserError(
                     f"{folder / FILE} is damaged; remove it, and make sure that each island runs only once"
                 ) from None
 
     def rank(self, member: Member) -> int:
-        """Of two starts of an island the later one has the higher: 0 is over, 1 is the last that was taken, 2 is new here."""
-        over = self._starts(member).get(member.incarnation)
+        """Order incarnations by recency: 0 if ended, 1 if current, 2 if not seen before."""
+        over = self._incarnations(member).get(member.incarnation)
         return 2 if over is None else 0 if over else 1
 
     def is_over(self, member: Member) -> bool:
         return self.rank(member) == 0
 
     def why(self, member: Member) -> str:
-        """Of one that is over, in words for the island's user."""
-        latest = next(reversed(self._starts(member)))
+        """Explain to the user why an incarnation has ended."""
+        latest = next(reversed(self._incarnations(member)))
         if latest == member.incarnation:
-            return f"incarnation {latest} of island {member.island} has left; start the island again where it is to come back"
+            return f"incarnation {latest} of island {member.island} has left; restart the island to rejoin"
         return f"incarnation {latest} of island {member.island}, which is newer than this one, has taken its place"
 
     def begin(self, member: Member) -> None:
-        """It takes its island's seat; all before it are over. Raises UserError where the disk refuses."""
-        self._keep(member, dict.fromkeys(self._starts(member), True) | {member.incarnation: False})
+        """Make an incarnation current and end all earlier ones. Raises UserError if the write fails."""
+        self._keep(member, dict.fromkeys(self._incarnations(member), True) | {member.incarnation: False})
 
     def end(self, member: Member) -> None:
-        """It does not come back. Raises UserError where the disk refuses."""
-        self._keep(member, self._starts(member) | {member.incarnation: True})
+        """End an incarnation permanently. Raises UserError if the write fails."""
+        self._keep(member, self._incarnations(member) | {member.incarnation: True})
 
-    def _starts(self, member: Member) -> dict[str, bool]:
+    def _incarnations(self, member: Member) -> dict[str, bool]:
         return self._over.get(str(member.island), {})
 
-    def _keep(self, member: Member, starts: dict[str, bool]) -> None:
-        if starts == self._starts(member):
+    def _keep(self, member: Member, incarnations: dict[str, bool]) -> None:
+        if incarnations == self._incarnations(member):
             return
-        self._over[str(member.island)] = dict(list(starts.items())[-REMEMBERED:])
+        self._over[str(member.island)] = dict(list(incarnations.items())[-REMEMBERED:])
         if self._folder is not None:
             self._check()
             try:

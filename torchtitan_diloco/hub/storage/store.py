@@ -1,17 +1,17 @@
-"""The hub's durable state: immutable files of tensors, a manifest that names a consistent set of them, and a journal.
+"""The hub's durable state: immutable tensor files, a manifest that names a consistent set of them, and a journal.
 
-    epoch            of the hub that was started last on this folder; one that finds another than its own stops
-    journal.jsonl    a line for every settled slot, with its checksum, on the disk before any island can learn of it
-    state.json       the manifest: terms, outer state, files with length and checksum, and a checksum of its own
-    incarnations.json  which starts of each island are over
-    parts/           anchor and momentum of each fragment, one file for each version
+Files:
+    epoch              epoch of the latest hub on this folder; a hub that reads a different one stops
+    journal.jsonl      one checksummed line per finalized slot, synced before islands see the outcome
+    state.json         checksummed manifest: run spec, outer state, and files with length and checksum
+    incarnations.json  the incarnation log
+    parts/             anchor and momentum of each fragment, one file per version
 
-What the journal has and the manifest has not, because the tensors were still on their way to the disk, some island may
-hold; whom to ask is in the journal as well.
+The journal may contain commits whose tensors were never saved. It also lists the islands that may hold them.
 
-Lines of the journal are numbered, and the manifest says how many there were, so that lines a disk has lost are noticed. But
-of those behind the last manifest nothing else tells: a file that ends there, at the end of a line, is that of a hub that was
-killed before it wrote more. The hub then goes on with what it has, and islands that hold later state bring it when they join.
+Journal lines are numbered and the manifest records their count, so lost lines are detected. Losing whole trailing lines
+written after the last manifest is indistinguishable from a killed hub. The hub then resumes from its stored state, and
+islands with newer state upload it when they join.
 """
 
 import json
@@ -47,8 +47,7 @@ RESIDUAL = "residual."
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What a hub keeps of a run. records: of slots, by number. residuals: what the hub's own encoding has lost, see
-    ``Merger.residuals``."""
+    """The persisted run: spec, outer state, slot records in order, and error feedback (see ``Merger.residuals``)."""
 
     terms: RunSpec
     state: OuterState
@@ -58,17 +57,21 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class StoredState(Snapshot):
-    """What an earlier hub has left, with records of slots that the state does not hold as well.
+    """State loaded from disk, including records of slots that the outer state does not reflect.
 
-    members: islands that were in the run when it last settled a slot; they may hold later state than this.
+    ``members`` lists the islands present at the last finalized slot; they may hold newer state.
     """
 
     members: tuple[int, ...] = ()
 
 
 class Store(ABC):
-    """epoch: of this hub; higher than that of any before it, whatever has become of their folder. succession: of the islands'
-    starts, also of those that earlier hubs have seen."""
+    """Interface of the hub's storage.
+
+    Attributes:
+        epoch: Higher than that of any earlier hub, even if its folder was lost.
+        succession: Incarnation log, including entries from earlier hubs.
+    """
 
     epoch = 0
     succession: IncarnationLog
@@ -78,22 +81,19 @@ class Store(ABC):
 
     @abstractmethod
     def commit(self, record: SlotRecord, members: Sequence[int]) -> None:
-        """A slot is settled. It is on the disk when this returns. Raises Fenced, or UserError where the disk refuses."""
+        """Durably record a finalized slot. Raises Fenced, or UserError if the write fails."""
 
     @abstractmethod
     def save(self, run: Snapshot, at_once: bool = False) -> None:
-        """The run as it is now; written in the background, and only as far as it is not there yet. Raises Fenced.
-
-        at_once: it has to be written however short ago the last one was.
-        """
+        """Save a snapshot incrementally in the background. ``at_once`` ignores the save interval. Raises Fenced."""
 
     @abstractmethod
     def close(self) -> None:
-        """What was given to ``save`` is on the disk when this returns. Raises UserError where it could not be written."""
+        """Wait for pending saves. Raises UserError if the last one failed."""
 
 
 class NoStore(Store):
-    """Nothing outlasts the process."""
+    """A store that persists nothing."""
 
     def __init__(self) -> None:
         self.succession = IncarnationLog()
@@ -112,21 +112,21 @@ class NoStore(Store):
 
 
 class Fenced(Exception):
-    """Another hub was started on the same state; this one must not go on."""
+    """Another hub was started on the same state; this one must stop."""
 
 
 class FileStore(Store):
-    """every: committed versions between two saves of the tensors."""
+    """A store in a folder. Tensors are saved once per ``every`` committed versions."""
 
     def __init__(self, folder: Path, every: int = 1, parts: TensorFiles | None = None) -> None:
-        """parts: where the tensors' files are; by default in the same folder. Raises UserError when it cannot be used."""
+        """Open the store. ``parts`` defaults to tensor files in the same folder. Raises UserError if it is unusable."""
         self._folder, self._every = folder, every
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._parts = parts or TensorFiles(folder / "parts")
-            # By the clock as well: islands that have seen an epoch take none below it, even from an empty folder.
+            # Use the clock too: islands reject a lower epoch, even from a hub with an empty folder.
             self.epoch = max(self._last_epoch() + 1, int(time.time()))
-            # Of two hubs that start at once, the one whose word stays there goes on.
+            # If two hubs start at once, the one whose nonce remains in the file wins.
             self._mine = f"{self.epoch} {secrets.token_hex(8)}\n"
             write_whole(folder / "epoch", [self._mine.encode()])
             self.succession = IncarnationLog(folder, self._check_epoch)
@@ -138,7 +138,7 @@ class FileStore(Store):
         self._versions = -1  # committed versions in the last save that was asked for
         self._pending: dict[str, Any] | None = None  # the next manifest
         self._unwritten: dict[str, tuple[str, torch.Tensor]] = {}  # file -> tensor's name, and tensor
-        self._news = threading.Condition()
+        self._condition = threading.Condition()
         self._closed = False
         self._fault: BaseException | None = None
         self._unsaved: UserError | None = None  # why the last save has failed
@@ -164,7 +164,7 @@ class FileStore(Store):
             raise unwritable(self._folder, error, "syncer.dir") from None
         if found != self._mine.encode():
             who = found.decode(errors="replace").partition(" ")[0]
-            raise Fenced(f"another hub, number {who}, was started on {self._folder}")
+            raise Fenced(f"another hub, epoch {who}, was started on {self._folder}")
 
     # ---- reading ---------------------------------------------------------------------------------------------------
 
@@ -172,7 +172,7 @@ class FileStore(Store):
         """Raises UserError naming the file that is damaged."""
         manifest = self._folder / "state.json"
         if not manifest.exists():
-            return None  # whatever the run's state is, the islands that found it anew bring it with them
+            return None  # the islands will bootstrap the run from their own state
         try:
             data = _checked(manifest.read_bytes())
             if data["format"] != FORMAT:
@@ -186,12 +186,12 @@ class FileStore(Store):
             records = {r.slot: r for r in map(SlotRecord.from_json, data["records"])}
             if self._count < data["journal"]:
                 raise ValueError(
-                    f"it knows of {data['journal']} lines of journal.jsonl, whose end is missing ({self._count})"
+                    f"it expects {data['journal']} lines of journal.jsonl, whose end is missing ({self._count})"
                 )
         except (OSError, ValueError, KeyError, TypeError) as error:
             raise UserError(
                 f"{manifest} cannot be used: {error}; restore the folder from a copy, or move it away and start the hub "
-                "without it: islands bring the run's state with them"
+                "without it: islands upload the run's state on joining"
             ) from error
         self._known = {entry["file"]: entry for entry in data["files"].values()}
         self._parts.keep(self._known)
@@ -205,7 +205,7 @@ class FileStore(Store):
         return StoredState(terms, state, sorted(records.values(), key=lambda r: r.slot), residuals, members)
 
     def _read_journal(self) -> list[dict[str, Any]]:
-        """A last line that was cut off is removed: nobody has learnt of its slot. Raises UserError for any other damage."""
+        """Read the journal, dropping a truncated last line, which no island saw. Raises UserError for other damage."""
         path = self._folder / "journal.jsonl"
         content = path.read_bytes() if path.exists() else b""
         whole = content.rfind(b"\n") + 1
@@ -225,7 +225,7 @@ class FileStore(Store):
             except (ValueError, KeyError) as error:
                 raise UserError(
                     f"{path} is damaged in line {number}: {error}; restore the folder from a copy, or move it away and "
-                    "start the hub without it: islands bring the run's state with them"
+                    "start the hub without it: islands upload the run's state on joining"
                 ) from None
         return lines
 
@@ -250,7 +250,7 @@ class FileStore(Store):
             return
         self._versions = versions
         files = {}
-        with self._news:
+        with self._condition:
             if self._fault is not None:
                 raise self._fault
             for name, tensor in {**run.state.tensors(), **run.residuals}.items():
@@ -269,14 +269,14 @@ class FileStore(Store):
                 "records": [record.to_json() for record in run.records],
                 "journal": self._count,
             }
-            # What a later version has replaced need not be written, or held, any more.
+            # Release unwritten tensors that a later version has replaced.
             self._unwritten = {f: what for f, what in self._unwritten.items() if f in files.values()}
-            self._news.notify_all()
+            self._condition.notify_all()
 
     def _run(self) -> None:
         while True:
-            with self._news:
-                self._news.wait_for(lambda: self._pending is not None or self._closed)
+            with self._condition:
+                self._condition.wait_for(lambda: self._pending is not None or self._closed)
                 if self._pending is None:
                     return
                 manifest, self._pending = self._pending, None
@@ -289,7 +289,7 @@ class FileStore(Store):
                 self._publish(manifest)
                 self._unsaved = None
             except (OSError, UserError) as error:
-                # The state before it is still whole, and the journal says what is missing.
+                # The previous snapshot is intact, and the journal records the missing commits.
                 named = (
                     error if isinstance(error, UserError) else unwritable(self._folder, error, "syncer.dir")
                 )
@@ -303,17 +303,17 @@ class FileStore(Store):
 
     def _write(self, file: str, name: str, tensor: torch.Tensor) -> None:
         entry = self._parts.write(file, name, tensor)
-        with self._news:
+        with self._condition:
             self._known[file] = entry
             self._unwritten.pop(file, None)
 
     def _publish(self, manifest: dict[str, Any]) -> None:
-        """Name the files that are there; then those of earlier versions may go."""
+        """Write the manifest, then delete the files of earlier versions."""
         manifest["files"] = {name: self._known[file] for name, file in manifest["files"].items()}
         self._check_epoch()
         write_whole(self._folder / "state.json", [_with_checksum(manifest)])
         kept = {entry["file"] for entry in manifest["files"].values()}
-        with self._news:
+        with self._condition:
             if self._pending is not None:
                 kept |= set(self._pending["files"].values())
             gone = self._known.keys() - kept
@@ -321,23 +321,23 @@ class FileStore(Store):
         self._parts.remove(gone)
 
     def close(self) -> None:
-        with self._news:
+        with self._condition:
             self._closed = True
-            self._news.notify_all()
+            self._condition.notify_all()
         self._thread.join()
-        with suppress(OSError):  # what it could not take before: nobody has learnt of that slot
+        with suppress(OSError):  # a failed write may still be buffered; no island saw that slot
             self._journal.close()
         if self._unsaved is not None:
             raise self._unsaved
 
 
 def _with_checksum(content: dict[str, Any]) -> bytes:
-    """A line of JSON that says what the rest of it has to be."""
+    """Serialize ``content`` as a JSON line that includes its checksum."""
     return json.dumps({**content, CHECKSUM: xxhash.xxh3_128_hexdigest(json.dumps(content).encode())}).encode()
 
 
 def _checked(line: bytes) -> dict[str, Any]:
-    """What ``_with_checksum`` was given. Raises ValueError for anything but its exact bytes."""
+    """Parse the output of ``_with_checksum``. Raises ValueError if any byte differs."""
     content = json.loads(line)
     if (
         not isinstance(content, dict)

@@ -15,7 +15,7 @@ CHECKSUM = "xxh3_128"
 
 
 class TensorFiles:
-    """In a folder of this machine. An entry of the manifest names a file, with its length and the tensor's checksum."""
+    """Tensor files in a local folder. A manifest entry holds a file's name and length and the tensor's checksum."""
 
     def __init__(self, folder: Path) -> None:
         """Raises OSError."""
@@ -23,7 +23,7 @@ class TensorFiles:
         folder.mkdir(parents=True, exist_ok=True)
 
     def of(self, terms: RunSpec) -> None:
-        """The parts are those of this run."""
+        """Set the run that the files belong to."""
 
     def read(self, name: str, entry: Mapping[str, Any]) -> torch.Tensor:
         """Raises ValueError naming the file that is missing or damaged."""
@@ -38,7 +38,7 @@ class TensorFiles:
         return tensor
 
     def write(self, file: str, name: str, tensor: torch.Tensor) -> dict[str, Any]:
-        """It is on the disk when this returns: its entry. Raises OSError."""
+        """Write a tensor durably and return its manifest entry. Raises OSError."""
         write_whole(self._folder / file, safetensors_io.write(name, tensor))
         return {"file": file, "bytes": safetensors_io.length(name, tensor), CHECKSUM: checksum(tensor)}
 
@@ -47,7 +47,7 @@ class TensorFiles:
             (self._folder / file).unlink(missing_ok=True)
 
     def keep(self, files: Collection[str]) -> None:
-        """Remove all others."""
+        """Remove every file not in ``files``."""
         self.remove([path.name for path in self._folder.iterdir() if path.name not in files])
 
 
@@ -56,6 +56,6 @@ def checksum(tensor: torch.Tensor) -> str:
 
 
 def fragment_of(name: str) -> int:
-    """Of a part's name, or of its file's: anchor.3, momentum.3, residual.3[0:10]."""
+    """Parse the fragment index from a tensor or file name: anchor.3, momentum.3, residual.3[0:10]."""
     digits = name.partition(".")[2]
     return int(digits[: next((i for i, c in enumerate(digits) if not c.isdigit()), len(digits))])

@@ -1,8 +1,7 @@
-"""A hub's workers as its coordinator sees them: the parts spread over them by bytes, and how each is spoken to.
+"""The coordinator's side of the worker pool: fragment assignment by size, and a client for each worker.
 
-The hub's state machine is the same with and without them. Its tensors are then names (``far``), its merges are requests, and
-what the worker has made comes into force when the coordinator commits it, as everywhere; until then it is a tensor that
-nobody knows of.
+The hub's state machine is the same with workers. Its tensors become handles (``remote_tensor``) and its merges become
+requests. A worker's result stays invisible until the coordinator commits it.
 """
 
 import asyncio
@@ -25,8 +24,7 @@ from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
-from torchtitan_diloco.hub.workers.remote_tensor import Handle, RemoteTensor, RemoteUpload
-from torchtitan_diloco.hub.workers.remote_tensor import remote_tensor as far
+from torchtitan_diloco.hub.workers.remote_tensor import Handle, RemoteTensor, RemoteUpload, remote_tensor
 from torchtitan_diloco.hub.workers.service import FENCED, START
 from torchtitan_diloco.net.http_client import RUN, as_header
 from torchtitan_diloco.net.hub_messages import RunSpec
@@ -39,35 +37,35 @@ from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 
 logger = logging.getLogger(__name__)
 
-LOST_S = 30.0  # silence after which a worker is lost; one whose process has ended is at once
-REQUEST_S = 15.0  # longer than a worker lets work wait for its answer
+LOST_S = 30.0  # timeout for an unreachable worker; an exited process is lost immediately
+REQUEST_S = 15.0  # longer than a worker's long poll
 RETRY_S = 0.2
 PING_S = 2.0
 
 
 class WorkerLost(Resumable):
-    """A worker has died, was started anew, or is not to be reached: what it held is gone, and the hub has to start again."""
+    """A worker died, restarted or is unreachable. Its tensors are lost, so the hub must restart."""
 
 
 class Worker:
-    """How one of them is spoken to, in the event loop (``sync``) and from threads (``do``)."""
+    """Client of one worker, used from the event loop (``sync``) and from threads (``do``)."""
 
     def __init__(
         self, url: str, place: str, run_id: str, secret: str, trusted: ssl.SSLContext | bool = True, ca: str = "",
         process: subprocess.Popen[bytes] | None = None,
     ) -> None:  # fmt: skip
-        """place: what islands put before a path; a port of the host by which they know the hub, or a whole address."""
+        """Create the client. ``place`` is the URL prefix for islands: a port on the hub's host, or a full address."""
         self.url, self._place, self._process, self._ca = url, place, process, ca
         self._headers = {RUN: as_header(run_id), "authorization": f"Bearer {secret}"}
         self._thread_client = httpx.Client(verify=trusted, trust_env=False, timeout=REQUEST_S)
         self._loop_client = httpx.AsyncClient(verify=trusted, trust_env=False, timeout=REQUEST_S)
         self._lock = asyncio.Lock()
-        self._dropped: deque[str] = deque()  # by whichever thread lets go of something
-        self._leaving: list[str] = []  # of those, what the worker may not have heard of yet
+        self._dropped: deque[str] = deque()  # released keys, appended from any thread
+        self._leaving: list[str] = []  # released keys that the worker has not acknowledged
         self._handles: WeakValueDictionary[str, Handle] = WeakValueDictionary()
         self._uploads: WeakValueDictionary[str, RemoteUpload] = WeakValueDictionary()
         self._syncs = 0
-        self._heard = 0.0
+        self._last_reply = 0.0
         self._fault: WorkerLost | Fenced | None = None
 
     def handle(self, key: str = "") -> Handle:
@@ -81,12 +79,12 @@ class Worker:
         return upload
 
     def begin(self, start: str) -> None:
-        """Raises WorkerLost, Fenced, or UserError where the settings are wrong."""
+        """Claim the worker for this hub incarnation. Raises WorkerLost, Fenced, or UserError for wrong settings."""
         self._headers[START] = start
         self._post("/worker/begin", {})
 
     def do(self, op: str, **what: Any) -> dict[str, Any]:
-        """Blocks until it is done. Raises OSError and ValueError as the worker has seen them, Lost or Fenced."""
+        """Run an operation to completion. Raises WorkerLost, Fenced, or the worker's OSError or ValueError."""
         body = {"op": op, "work": secrets.token_hex(8), **what}
         while (reply := self._post("/worker/do", body)).get("wait"):
             pass
@@ -99,12 +97,12 @@ class Worker:
         return reply
 
     async def sync(self) -> bool:
-        """Say what is needed and what is not; whether something has arrived. Raises WorkerLost, Fenced."""
+        """Send open uploads and released keys; return whether an upload progressed. Raises WorkerLost or Fenced."""
         async with self._lock:
             uploads = [upload for upload in list(self._uploads.values()) if not upload.complete]
             while self._dropped:
                 self._leaving.append(self._dropped.popleft())
-            if not uploads and not self._leaving and time.monotonic() - self._heard < PING_S:
+            if not uploads and not self._leaving and time.monotonic() - self._last_reply < PING_S:
                 return False
             listed = [
                 (u.handle.key, u.nbytes, u.kind, u.member.island, u.member.incarnation) for u in uploads
@@ -112,11 +110,11 @@ class Worker:
             self._syncs += 1
             body = {"serial": self._syncs, "uploads": listed, "drop": self._leaving}
             reply = await self._post_in_loop("/worker/sync", body)
-            self._heard = time.monotonic()
+            self._last_reply = time.monotonic()
             self._leaving = []
             for key in reply["read"]:
                 if handle := self._handles.get(key):
-                    handle.read = self._heard
+                    handle.read = self._last_reply
             news = [upload.hear(reply["uploads"][upload.handle.key]) for upload in uploads]
             return any(news)
 
@@ -141,7 +139,7 @@ class Worker:
                 )
             except httpx.TransportError as error:
                 since = since or time.monotonic()
-                self._require_hope(error, since)
+                self._raise_if_lost(error, since)
             time.sleep(RETRY_S)
 
     async def _post_in_loop(self, path: str, body: Mapping[str, Any]) -> dict[str, Any]:
@@ -152,7 +150,7 @@ class Worker:
                 return self._checked(response)
             except httpx.TransportError as error:
                 since = since or time.monotonic()
-                self._require_hope(error, since)
+                self._raise_if_lost(error, since)
             await asyncio.sleep(RETRY_S)
 
     def _checked(self, response: httpx.Response) -> dict[str, Any]:
@@ -173,8 +171,8 @@ class Worker:
             )
         raise self._lost(reason)
 
-    def _require_hope(self, error: httpx.TransportError, since: float) -> None:
-        """Raises WorkerLost where it makes no sense to try again. since: the first failure, as this process may have been away."""
+    def _raise_if_lost(self, error: httpx.TransportError, since: float) -> None:
+        """Raise if retrying is futile. The timeout runs from ``since``, the first failure, as the hub may have stalled."""
         if self._fault is not None:
             raise self._fault
         if mistake := distrust(error, self.url, self._ca):
@@ -185,7 +183,7 @@ class Worker:
             raise self._lost(f"not reached for {LOST_S:g} s: {str(error) or type(error).__name__}")
 
     def _lost(self, why: str) -> "WorkerLost | Fenced":
-        first = "" if self._process else "see that it runs, and "
+        first = "" if self._process else "make sure that it is running, then "
         self._fault = self._fault or WorkerLost(
             f"worker {self.url} is lost ({why}); {first}start the hub again, its state is kept"
         )
@@ -193,7 +191,7 @@ class Worker:
 
 
 class WorkerPool(MergeBackend):
-    """Whole fragments belong to workers, the largest first, each to the one that has least so far."""
+    """Merge backend that distributes whole fragments over workers; see ``assign_fragments``."""
 
     far = True
 
@@ -224,7 +222,7 @@ class WorkerPool(MergeBackend):
         self, slot: int, fragment: int, contributions: list[Contribution], merger: Merger, state: OuterState
     ) -> MergeJob:
         assert self._terms is not None
-        step = state.outer_step(fragment, slot)  # the worker's own; this one is not called
+        step = state.outer_step(fragment, slot)  # never called here: the worker runs its own
         return RemoteMergeJob(
             slot, fragment, contributions, merger, step, self.of(fragment), self._terms, state.copy()
         )
@@ -233,7 +231,7 @@ class WorkerPool(MergeBackend):
         return any(await asyncio.gather(*(worker.sync() for worker in self._workers)))
 
     def each(self, op: str, **what: Any) -> None:
-        """Raises OSError, Lost or Fenced."""
+        """Run an operation on every worker. Raises OSError, WorkerLost or Fenced."""
         for worker in self._workers:
             worker.do(op, **what)
 
@@ -253,7 +251,7 @@ class WorkerPool(MergeBackend):
 
 
 class RemoteMergeJob(MergeJob):
-    """As ``MergeJob``, at the fragment's worker. Its ``run`` waits for the worker."""
+    """A ``MergeJob`` executed by the fragment's worker. ``run`` blocks until the worker finishes."""
 
     def __init__(
         self, slot: int, fragment: int, contributions: list[Contribution], merger: Merger, outer_step: Any,
@@ -292,7 +290,7 @@ class RemoteMergeJob(MergeJob):
         def result(
             name: str, numel: int, dtype: torch.dtype = torch.float32, digest: str = ""
         ) -> RemoteTensor:
-            return far(worker.handle(f"{made}.{name}"), numel, dtype, digest)
+            return remote_tensor(worker.handle(f"{made}.{name}"), numel, dtype, digest)
 
         numel, digest = self.terms.sizes[fragment], str(reply["digest"])
         self.payload = result("payload", int(reply["nbytes"]), torch.uint8)
@@ -306,32 +304,32 @@ class RemoteMergeJob(MergeJob):
 
 
 class RemoteTensorFiles(TensorFiles):
-    """Each worker writes and reads those of its fragments in its own folder."""
+    """Tensor files that each fragment's worker stores in its own folder."""
 
     def __init__(self, crew: WorkerPool) -> None:
-        self._crew = crew
+        self._pool = crew
 
     def of(self, terms: RunSpec) -> None:
-        self._crew.merger(terms)
+        self._pool.merger(terms)
 
     def read(self, name: str, entry: Mapping[str, Any]) -> torch.Tensor:
-        worker = self._crew.of(fragment_of(name))
+        worker = self._pool.of(fragment_of(name))
         handle = worker.handle()
         reply = worker.do("load", name=name, entry=dict(entry), key=handle.key)
-        return far(handle, int(reply["numel"]), torch.float32, str(reply["digest"]))
+        return remote_tensor(handle, int(reply["numel"]), torch.float32, str(reply["digest"]))
 
     def write(self, file: str, name: str, tensor: torch.Tensor) -> dict[str, Any]:
-        reply = self._crew.of(fragment_of(name)).do("write", file=file, name=name, key=key_of(tensor))
+        reply = self._pool.of(fragment_of(name)).do("write", file=file, name=name, key=key_of(tensor))
         return dict(reply["entry"])
 
     def remove(self, files: Collection[str]) -> None:
         for file in files:
-            # One that cannot be removed stays until the hub is started again.
+            # A file that cannot be removed stays until the hub restarts.
             with suppress(OSError):
-                self._crew.of(fragment_of(file)).do("remove", files=[file])
+                self._pool.of(fragment_of(file)).do("remove", files=[file])
 
     def keep(self, files: Collection[str]) -> None:
-        self._crew.each("keep", files=sorted(files))
+        self._pool.each("keep", files=sorted(files))
 
 
 def key_of(tensor: torch.Tensor) -> str:
@@ -340,7 +338,7 @@ def key_of(tensor: torch.Tensor) -> str:
 
 
 def assign_fragments(sizes: Sequence[int], count: int) -> list[int]:
-    """Whose each part is: the largest first, each to who has least so far."""
+    """Return each fragment's worker, assigning the largest fragment first to the least loaded worker."""
     owners, weight = [0] * len(sizes), [0] * count
     for i in sorted(range(len(sizes)), key=lambda i: (-sizes[i], i)):
         owners[i] = min(range(count), key=lambda k: (weight[k], k))

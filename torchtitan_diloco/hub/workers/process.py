@@ -1,4 +1,4 @@
-"""A worker that listens: by itself on another host, or as a child of the hub's process, which it does not outlive."""
+"""The worker server, run standalone on another host or as a child process that exits with the hub."""
 
 import json
 import os
@@ -27,10 +27,14 @@ from torchtitan_diloco.process import die_with_parent
 
 @dataclass(frozen=True, slots=True)
 class PoolConfig:
-    """How a hub gets its workers. count: processes that it starts itself, on ports from first_port on (0: free ones).
+    """Worker pool settings.
 
-    urls: of those that were started elsewhere. secret: file of the secret that these have. ca_file: PEM file of the
-    authorities that their certificates are checked against.
+    Attributes:
+        count: Number of worker processes that the hub starts.
+        first_port: First of their consecutive ports; 0 picks free ports.
+        urls: Addresses of external workers.
+        secret: File containing the secret shared with external workers.
+        ca_file: PEM file of the CAs that verify their certificates.
     """
 
     count: int = 0
@@ -42,9 +46,12 @@ class PoolConfig:
 
 @dataclass(frozen=True, slots=True)
 class WorkerEndpoint:
-    """Where a worker listens, and for whom: as the hub itself, see ``HubServer``. tokens: a file. folder: of its parts.
+    """A worker's address and credentials; see ``HubServer``.
 
-    setting: to name where it cannot listen.
+    Attributes:
+        folder: Directory of its tensor files.
+        tokens: Path of the token file.
+        setting: Setting to name in the error if binding fails.
     """
 
     host: str
@@ -73,7 +80,7 @@ class WorkerServer:
             self.service = WorkerService(place.run_id, Path(place.folder), secret, access)
         except OSError as error:
             raise UserError(
-                f"syncer.dir: {place.folder} cannot be written ({error.strerror}); give it another"
+                f"syncer.dir: {place.folder} cannot be written ({error.strerror}); choose another folder"
             ) from None
         self._server = server_of(self.service.app, place.cert, place.key)
 
@@ -88,7 +95,7 @@ class WorkerServer:
 
 
 def start_pool(crewed: PoolConfig, at: WorkerEndpoint) -> list[Worker]:
-    """at: of the hub. Starts those that it has to start; who gets them has to ``close`` them. Raises UserError."""
+    """Start or connect to the workers of the hub at ``at``. The caller must ``close`` them. Raises UserError."""
     if crewed.urls:
         secret, trusted = read_secret(crewed.secret), client_context(crewed.ca_file)
         return [Worker(url, url, at.run_id, secret, trusted, crewed.ca_file) for url in crewed.urls]
@@ -115,28 +122,30 @@ class Child:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "torchtitan_diloco.hub.workers.process"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )  # fmt: skip
-        # Not in its arguments or environment, where others may read it.
-        told = {"place": asdict(place), "secret": self._secret, "parent": os.getpid()}
+        # Pass the secret on stdin: other users may read arguments and environment.
+        startup = {"place": asdict(place), "secret": self._secret, "parent": os.getpid()}
         assert self._process.stdin is not None
         with suppress(OSError):
-            self._process.stdin.write(json.dumps(told).encode() + b"\n")
-            self._process.stdin.flush()  # and stays open: at its end the child ends
+            self._process.stdin.write(json.dumps(startup).encode() + b"\n")
+            self._process.stdin.flush()  # keep stdin open: the child exits at EOF
 
     def worker(self) -> Worker:
-        """It listens. Raises UserError when it does not."""
+        """Wait for the child to listen and return its client. Raises UserError if startup fails."""
         place = self._place
         assert self._process.stdout is not None
         try:
-            said = json.loads(self._process.stdout.readline())
+            reply = json.loads(self._process.stdout.readline())
         except ValueError:
-            raise UserError("syncer.workers: a worker has ended at once; the lines above say why") from None
-        if "error" in said:
-            raise UserError(said["error"])
+            raise UserError("syncer.workers: a worker exited during startup; see the log above") from None
+        if "error" in reply:
+            raise UserError(reply["error"])
         # The hub's own machine, under whatever name islands know it.
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(place.host, place.host)
-        url = url_of(host, said["port"], "https" if place.cert else "http")
+        url = url_of(host, reply["port"], "https" if place.cert else "http")
         trusted = _pinned(place.cert) if place.cert else True
-        return Worker(url, f":{said['port']}", place.run_id, self._secret, trusted, place.cert, self._process)
+        return Worker(
+            url, f":{reply['port']}", place.run_id, self._secret, trusted, place.cert, self._process
+        )
 
     def end(self) -> None:
         self._process.kill()
@@ -144,7 +153,7 @@ class Child:
 
 
 def _pinned(cert: str) -> ssl.SSLContext:
-    """Who shows this very certificate, whatever names are in it."""
+    """Build a TLS context that trusts only this certificate, regardless of host name."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
@@ -153,15 +162,15 @@ def _pinned(cert: str) -> ssl.SSLContext:
 
 
 def main() -> None:
-    """The child. It ends when its parent does, or closes its standard input, and leaves signals to it."""
-    told = json.loads(sys.stdin.buffer.readline())
-    die_with_parent(parent=told["parent"])
+    """Run a child worker until the parent exits or closes stdin. The parent handles signals."""
+    startup = json.loads(sys.stdin.buffer.readline())
+    die_with_parent(parent=startup["parent"])
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     log_to_stderr()
     answer = sys.stdout.buffer
     try:
-        server = WorkerServer(WorkerEndpoint(**told["place"]), told["secret"])
+        server = WorkerServer(WorkerEndpoint(**startup["place"]), startup["secret"])
     except UserError as error:
         answer.write(json.dumps({"error": str(error)}).encode() + b"\n")
         answer.flush()

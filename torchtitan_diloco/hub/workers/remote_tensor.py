@@ -1,6 +1,6 @@
-"""Tensors that are at a worker. Here each is a name with shape and dtype, which all but arithmetic can treat as a tensor.
+"""Proxies for tensors held by workers. They have a shape and dtype but support no arithmetic.
 
-Nothing here says when a worker may let go of one: it is told so once nothing in this process refers to it any more.
+A worker frees a tensor once this process drops the last reference to its handle.
 """
 
 import weakref
@@ -17,17 +17,17 @@ from torchtitan_diloco.outer.state import OuterState
 
 
 class Handle:
-    """What a tensor is called at a worker. place: where islands find it. read: when one last did (monotonic seconds)."""
+    """A tensor's key at a worker. ``place`` is its URL for islands; ``read`` is the monotonic time of the last read."""
 
     def __init__(self, key: str, place: str, dropped: "deque[str]") -> None:
-        """dropped: the key is appended, in any thread, once nothing refers to the handle."""
+        """Create a handle whose key is appended to ``dropped``, from any thread, when it is no longer referenced."""
         self.key, self.place = key, place
         self.read = 0.0
         weakref.finalize(self, dropped.append, key).atexit = False
 
 
 class RemoteTensor(torch.Tensor):
-    """digest: of an anchor, as the worker has computed it."""
+    """Proxy of a worker's tensor. For an anchor, ``digest`` is the digest that the worker computed."""
 
     handle: Handle
     digest: str
@@ -43,22 +43,22 @@ def remote_tensor(handle: Handle, numel: int, dtype: torch.dtype, digest: str = 
 
 
 def digest_of(tensor: torch.Tensor) -> str:
-    """As ``outer.digest.digest``, wherever the tensor is."""
+    """Return ``outer.digest.digest`` of a local or remote tensor."""
     return tensor.digest if isinstance(tensor, RemoteTensor) else digest(tensor)
 
 
 def place_of(tensor: torch.Tensor) -> str:
-    """Where islands find its bytes; empty where they ask this process for it."""
+    """Return the tensor's URL at a worker, or "" if this process serves it."""
     return tensor.handle.place if isinstance(tensor, RemoteTensor) else ""
 
 
 def last_read(state: OuterState) -> float:
-    """When an island last asked a worker for some of it (monotonic seconds)."""
+    """Return the monotonic time at which an island last read part of the state from a worker."""
     return max((t.handle.read for t in state.tensors().values() if isinstance(t, RemoteTensor)), default=0.0)
 
 
 class RemoteUpload(Upload):
-    """What arrives at a worker, as this process last heard of it. refused: why the worker cannot take it in."""
+    """Last known progress of an upload to a worker. ``refused`` is the reason if the worker rejected it."""
 
     def __init__(self, handle: Handle, nbytes: int, kind: str, member: Member) -> None:
         """kind: "payload", "anchor" or "momentum"."""
@@ -72,13 +72,13 @@ class RemoteUpload(Upload):
         return self.handle.place
 
     def check(self, offset: int, size: int) -> None:
-        raise RequestError("gone", "these bytes go to a worker; ask again where it is")
+        raise RequestError("gone", "this upload goes to a worker; request its location again")
 
     def missing(self) -> list[tuple[int, int]]:
         return list(self._gaps)
 
     def hear(self, told: dict[str, Any]) -> bool:
-        """What the worker says of it; whether that is new."""
+        """Apply the worker's report and return whether the missing ranges changed."""
         before = self._gaps
         self._gaps = [(int(start), int(stop)) for start, stop in told["missing"]]
         self.digest, self.refused = str(told["digest"]), str(told["refused"])

@@ -1,8 +1,8 @@
-"""A worker of a hub: it receives, merges, keeps and serves tensors as the coordinator says, and decides nothing.
+"""The worker service: receive, merge, store and serve tensors as the coordinator directs.
 
-Islands PUT and GET /parts/KEY, with the tokens that they have for the hub; the rest is the coordinator's, with a secret of
-the workers. All of it may be said twice. A worker serves one start of one coordinator at a time: that with the highest
-epoch, for which it forgets whatever it held for the one before.
+Islands PUT and GET /parts/KEY with their hub tokens. The other routes are the coordinator's and require the worker secret.
+All requests are idempotent. A worker serves only the coordinator incarnation with the highest epoch, and discards the state
+of earlier ones.
 """
 
 import asyncio
@@ -41,17 +41,17 @@ logger = logging.getLogger(__name__)
 
 COORDINATOR = "coordinator"
 START = "x-diloco-start"
-"""Of a coordinator: its epoch, and a word that no other start of one has."""
+"""Header that identifies a coordinator incarnation by epoch and nonce."""
 FENCED = 412
-ANSWER_S = 10.0  # after which who has asked for some work is told to ask again
-REMEMBERED = 64  # pieces of work whose result is kept for that
+ANSWER_S = 10.0  # long-poll timeout, after which the coordinator repeats the request
+REMEMBERED = 64  # results retained for repeated requests
 
 Handler = Callable[[Request], Awaitable[Response]]
 
 
 @dataclass(slots=True)
 class Arrival:
-    """kind: "payload", which is merged and nothing else, or "anchor" or "momentum"."""
+    """An incoming upload. ``kind`` is "payload" (only ever merged), "anchor" or "momentum"."""
 
     upload: Upload
     kind: str
@@ -60,7 +60,7 @@ class Arrival:
 
 @dataclass(slots=True)
 class WorkerState:
-    """All that a worker has for one start of a coordinator. tensors: those that islands may read, by key."""
+    """A worker's state for one coordinator incarnation. ``tensors`` holds those that islands may read, by key."""
 
     start: str
     tensors: dict[str, torch.Tensor] = field(default_factory=dict)
@@ -81,7 +81,7 @@ class WorkerState:
                 held.pop(key, None)
 
     def finish(self, key: str) -> None:
-        """Of something that has arrived: it can be read, if it is not a payload."""
+        """Make a complete upload readable, unless it is a payload."""
         arrival = self.arrivals[key]
         if arrival.kind != "payload" and arrival.upload.complete:
             self.tensors[key] = values = arrival.upload.values()
@@ -90,10 +90,10 @@ class WorkerState:
 
 
 class WorkerService:
-    """The ASGI application. Merges run in one thread beside the event loop, files in another."""
+    """The ASGI application. Merges and file I/O each run in their own thread."""
 
     def __init__(self, run_id: str, folder: Path, secret: str, access: Access) -> None:
-        """folder: for the files of its parts. secret: of the coordinator. access: of islands. Raises OSError."""
+        """Store tensors in ``folder``. ``secret`` authenticates the coordinator, ``access`` the islands. Raises OSError."""
         self._run_id, self._access, self._parts = run_id, access, TensorFiles(folder)
         self._coordinator = Access({COORDINATOR: hashed(secret)})
         self._held = WorkerState("")
@@ -104,7 +104,7 @@ class WorkerService:
         self._merger: Merger | None = None
         self._one_merge = (
             asyncio.Lock()
-        )  # a later start of the hub may ask for one while the last of the earlier goes on
+        )  # a restarted hub may request a merge while its predecessor's is still running
         routes: list[tuple[str, str, Handler, Callable[[Request], None]]] = [
             ("PUT", "/parts/{key}", self._put, self._from_island),
             ("GET", "/parts/{key}", self._get, self._from_island),
@@ -152,14 +152,12 @@ class WorkerService:
         start = request.headers.get(START, "")
         if start != self._held.start:
             if epoch_of(start) <= self._held.epoch:
-                raise Superseded(f"a later start of the hub, number {self._held.epoch}, has this worker")
-            raise RequestError(
-                "stranger", "this worker was started anew, or serves an earlier start of the hub"
-            )
+                raise Superseded(f"a newer hub, epoch {self._held.epoch}, has claimed this worker")
+            raise RequestError("stranger", "this worker was restarted, or serves an earlier hub incarnation")
 
     def _require_run(self, request: Request) -> None:
         if request.headers.get(RUN) != as_header(self._run_id):
-            raise RequestError("refused", f"this worker is one of run {self._run_id}")
+            raise RequestError("refused", f"this worker belongs to run {self._run_id}")
 
     # ---- islands ---------------------------------------------------------------------------------------------------
 
@@ -169,7 +167,7 @@ class WorkerService:
         def where() -> Upload:
             arrival = held.arrivals.get(key)
             if arrival is None or arrival.member != member or held is not self._held:
-                raise RequestError("gone", f"nothing more of island {member.island} is asked for under {key}")
+                raise RequestError("gone", f"no upload from island {member.island} is open under {key}")
             return arrival.upload
 
         await take_chunk(request, where)
@@ -192,16 +190,16 @@ class WorkerService:
         start = request.headers.get(START, "")
         if start != self._held.start:
             if epoch_of(start) <= self._held.epoch:
-                raise Superseded(f"a later start of the hub, number {self._held.epoch}, has this worker")
+                raise Superseded(f"a newer hub, epoch {self._held.epoch}, has claimed this worker")
             self._held = WorkerState(start)
-            logger.info("serving start %d of the hub", self._held.epoch)
+            logger.info("serving hub epoch %d", self._held.epoch)
         return JSONResponse({})
 
     async def _sync(self, request: Request) -> Response:
-        """uploads: that are open and were incomplete as far as the coordinator knows. drop: keys that it does not need."""
+        """Register the open ``uploads``, report their progress, and free the keys in ``drop``."""
         data, held = message(await body_of(request, MESSAGE_LIMIT)), self._held
-        told: dict[str, dict[str, Any]] = {}
-        if data["serial"] < held.serial:  # a copy that has come late; what it asks for may be let go already
+        progress: dict[str, dict[str, Any]] = {}
+        if data["serial"] < held.serial:  # a late duplicate, whose uploads may already be freed
             return JSONResponse({"uploads": {}, "read": []})
         held.serial = data["serial"]
         for key, nbytes, kind, island, incarnation in data["uploads"]:
@@ -213,13 +211,13 @@ class WorkerService:
                     refused = str(refusal)
             missing = held.arrivals[key].upload.missing() if key in held.arrivals else []
             missing = [(0, nbytes)] if refused else missing
-            told[key] = {"missing": missing, "digest": held.digests.get(key, ""), "refused": refused}
+            progress[key] = {"missing": missing, "digest": held.digests.get(key, ""), "refused": refused}
         held.drop(data["drop"])
         read, held.read = held.read, set()
-        return JSONResponse({"uploads": told, "read": sorted(read)})
+        return JSONResponse({"uploads": progress, "read": sorted(read)})
 
     async def _do(self, request: Request) -> Response:
-        """What takes a while. Asked again by the same name, it goes on waiting for the same work."""
+        """Run a slow operation. A repeated request with the same id waits for the same task."""
         data, held = message(await body_of(request, MESSAGE_LIMIT)), self._held
         work = held.work.get(data["work"])
         if work is None:
@@ -250,7 +248,7 @@ class WorkerService:
         return {}
 
     async def _merge(self, held: WorkerState, data: Mapping[str, Any]) -> dict[str, Any]:
-        """By the code of a hub without workers, on named tensors; what comes out is held by new names."""
+        """Run the hub's ``MergeJob`` on held tensors and store the results under new keys."""
         async with self._one_merge:
             return await self._merge_alone(held, data)
 
@@ -265,7 +263,7 @@ class WorkerService:
             held.tensors[data["anchor"]], momentum, 0, "", amendments=amendments
         )
         merger.restore({name: held.residuals[key] for name, key in data["residuals"].items()})
-        # What is merged takes no more chunks: its memory may become that of the merged delta.
+        # Stop accepting chunks: the merged delta may reuse these buffers.
         contributions = [
             Contribution(island, steps, tokens, held.arrivals.pop(key).upload.data, spare=True)
             for island, steps, tokens, key in data["contributions"]
@@ -305,15 +303,15 @@ class WorkerService:
 
 
 class Superseded(Exception):
-    """The coordinator that asks is not the last one that was started."""
+    """The request comes from a coordinator that has been replaced."""
 
 
 class Unready(Exception):
-    """No coordinator has come yet."""
+    """No coordinator has connected yet."""
 
 
 def epoch_of(start: str) -> int:
-    """-1 of no start."""
+    """Parse the epoch from a ``START`` header; -1 if missing or invalid."""
     number = start.partition(" ")[0]
     return int(number) if number.isascii() and number.isdigit() and len(number) < 16 else -1
 

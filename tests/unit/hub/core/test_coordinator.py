@@ -1,4 +1,4 @@
-"""The hub's decisions, called directly: who founds and joins, what becomes of slots, and what a restart leaves undecided."""
+"""The hub's state machine: bootstrap, joins, slot outcomes and restart recovery."""
 
 from functools import partial
 from pathlib import Path
@@ -23,7 +23,7 @@ def tokens(hub: Hub) -> int:
     return hub.state.tokens_total
 
 
-def test_a_run_is_founded_by_the_longest_history_once_all_are_there() -> None:
+def test_a_run_is_bootstrapped_by_the_longest_history_once_all_are_there() -> None:
     hub = a_hub()
     commit(hub, a_run(hub), 0)
     assert hub.state is not None
@@ -63,7 +63,7 @@ def test_a_slot_waits_for_everybody_and_commits_what_all_have_sent() -> None:
     assert a.outcome(0)["participants"] == (0, 1) and tokens(hub) == 80
 
 
-def test_saying_everything_again_changes_nothing() -> None:
+def test_requests_are_idempotent() -> None:
     hub = a_hub()
     talkers = a_run(hub)
     commit(hub, talkers, 0)
@@ -71,7 +71,7 @@ def test_saying_everything_again_changes_nothing() -> None:
     before = hub.state.describe()
     for talker in talkers:
         assert talker.say(0)["status"] == "committed"
-        with pytest.raises(RequestError, match="takes no payload") as refusal:
+        with pytest.raises(RequestError, match="does not accept a payload") as refusal:
             talker.send(0)
         assert refusal.value.kind == "gone"
         assert talker.join()["status"] == "take"
@@ -124,7 +124,7 @@ def a_run_of_three(hub: Hub) -> list[Talker]:
     return talkers
 
 
-def test_after_wait_s_a_slot_goes_on_without_the_silent_who_is_then_behind() -> None:
+def test_slot_skips_a_silent_island_after_wait_s() -> None:
     clock = Clock()
     hub = a_hub(clock, wait_s=3.0)
     a, b = a_run(hub)
@@ -163,7 +163,7 @@ def test_a_slot_waits_two_windows_of_a_slow_island_but_not_for_one_that_is_gone(
     assert merge(hub) and a.outcome(1)["participants"] == (0,)
 
 
-def test_an_island_whose_bulk_does_not_come_holds_up_one_slot_and_returns_once_some_does() -> None:
+def test_stalled_uploader_delays_one_slot_and_rejoins_after_a_sample() -> None:
     clock = Clock()
     hub = a_hub(clock, wait_s=60.0)
     a, b = a_run(hub)
@@ -192,7 +192,7 @@ def test_an_island_whose_bulk_does_not_come_holds_up_one_slot_and_returns_once_s
     assert a.outcome(2)["participants"] == (0, 1)
 
 
-def test_an_island_that_lives_and_says_nothing_holds_up_one_slot_and_no_memory() -> None:
+def test_live_straggler_delays_one_slot_and_pins_no_memory() -> None:
     clock = Clock()
     hub = a_hub(clock, wait_s=60.0)
     a, b = a_run(hub)
@@ -292,7 +292,7 @@ def test_a_slot_that_the_run_does_not_have_is_refused() -> None:
     hub = a_hub()
     a, _ = a_run(hub)
     slots = terms_of().clock().slots
-    with pytest.raises(RequestError, match=f"has {slots} slots, none of number {slots}"):
+    with pytest.raises(RequestError, match=f"has {slots} slots; slot {slots} is out of range"):
         a.say(slots)
     assert not hub.open
 
@@ -354,7 +354,7 @@ def test_after_a_restart_the_islands_bring_back_all_that_was_committed(tmp_path:
     hub.store.close()
 
 
-def test_what_nobody_has_taken_is_committed_anew_once_all_have_said_so(tmp_path: Path) -> None:
+def test_lost_commit_is_repeated_once_no_island_holds_it(tmp_path: Path) -> None:
     hub, a, b = a_run_that_lost_its_hub(tmp_path)
     a.state = b.state.copy()
     assert "islands [1], which may hold later state" in a.join()["why"]
@@ -366,7 +366,7 @@ def test_what_nobody_has_taken_is_committed_anew_once_all_have_said_so(tmp_path:
     hub.store.close()
 
 
-def test_after_a_restart_the_first_island_back_does_not_go_on_alone(tmp_path: Path) -> None:
+def test_after_a_restart_the_first_island_back_does_not_continue_alone(tmp_path: Path) -> None:
     clock = Clock()
     hub = a_hub(store=FileStore(tmp_path))
     a, b = a_run(hub)
@@ -423,7 +423,7 @@ def test_islands_that_began_from_other_seeds_do_not_mix_them() -> None:
     assert hub.state is not None and not hub.state.states[0].anchor.any()
 
 
-def test_after_a_restart_a_joiner_starts_at_the_step_of_the_run_though_nobody_is_there_to_say_it(
+def test_sole_joiner_starts_at_the_run_step_after_a_restart(
     tmp_path: Path,
 ) -> None:
     """An island with an empty folder would else train from step 0 to where the run is, in one window."""
@@ -439,7 +439,7 @@ def test_after_a_restart_a_joiner_starts_at_the_step_of_the_run_though_nobody_is
     again.store.close()
 
 
-def test_a_joiner_starts_where_the_others_are_by_now_not_where_they_were_when_they_last_said_so() -> None:
+def test_joiner_starts_at_the_extrapolated_step() -> None:
     """They would wait for it at its first slot as long as it is behind them."""
     clock = Clock()
     hub = a_hub(clock)
@@ -479,7 +479,7 @@ def a_stopped_run(folder: Path, clock: Clock) -> tuple[Hub, list[Talker]]:
     return again, talkers
 
 
-def test_a_run_that_has_ended_may_get_more_steps_from_whoever_is_alone(tmp_path: Path) -> None:
+def test_sole_island_may_extend_a_finished_run(tmp_path: Path) -> None:
     hub, (a, b) = a_stopped_run(tmp_path, Clock())
     digests = [held.digest for held in a.state.states]
     more = {"training.steps": 5000}
@@ -541,9 +541,7 @@ def test_while_others_are_in_the_run_nobody_changes_it() -> None:
 
 
 @pytest.mark.parametrize("found, islands, present", [("majority", 3, 2), ("any", 3, 1)])
-def test_when_an_island_has_no_patience_left_enough_of_them_found_the_run(
-    found: str, islands: int, present: int
-) -> None:
+def test_quorum_bootstraps_once_an_island_times_out(found: str, islands: int, present: int) -> None:
     hub = a_hub()
     terms = terms_of(islands, **{"semi_sync.found": found})
     talkers = [Talker(hub, island) for island in range(present)]
@@ -556,7 +554,7 @@ def test_when_an_island_has_no_patience_left_enough_of_them_found_the_run(
     assert sorted(hub.seats.members) == list(range(present))
 
 
-def test_a_minority_does_not_found_the_run_however_long_it_waits() -> None:
+def test_a_minority_does_not_bootstrap_the_run_however_long_it_waits() -> None:
     hub = a_hub()
     terms = terms_of(3, **{"semi_sync.found": "majority"})
     reply = Talker(hub, 0).hello(terms, overdue=True)
@@ -597,7 +595,7 @@ def test_a_newcomer_whose_history_has_more_tokens_than_the_running_one_brings_it
     commit(hub, [a, b], hub.state.slot)
 
 
-def test_a_newcomer_whose_parted_history_has_fewer_tokens_takes_the_hubs() -> None:
+def test_a_newcomer_whose_diverged_history_has_fewer_tokens_takes_the_hubs() -> None:
     hub = a_hub()
     a, b = a_run(hub)
     commit(hub, [a, b], 0)
@@ -620,16 +618,14 @@ def test_a_hub_takes_a_longer_history_only_once_the_merge_that_is_under_way_has_
     assert job is not None
     b = Talker(hub, 1, "again")
     b.state = went_on(b.state, 3, 1000, 1)
-    assert "the end of a merge" in b.join()["why"]
+    assert "a merge to finish" in b.join()["why"]
     job.run()
     hub.done(job)
     assert b.join()["status"] == "take"
 
 
 @pytest.mark.parametrize("steps, brings", [(8, False), (12, True)], ids=["ended", "with more steps to go"])
-def test_what_a_run_has_ended_with_is_not_changed_by_whoever_comes_when_nobody_is_there(
-    steps: int, brings: bool
-) -> None:
+def test_late_joiner_cannot_change_a_finished_run(steps: int, brings: bool) -> None:
     """As when islands are in it: an island that was away all the time holds a longer history of its own."""
     hub, of_run = a_hub(), {"training.steps": 8}
     talkers = a_run(hub, **of_run)

@@ -1,4 +1,4 @@
-"""One seat for each island: who holds it, who has to wait for it, and when it is empty."""
+"""Acquiring, waiting for and losing an island's membership entry."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ def seats(clock: Clock) -> Membership:
     return Membership(5.0, 600.0, clock)
 
 
-def test_silence_beyond_the_lease_empties_the_seat(seats: Membership, clock: Clock) -> None:
+def test_silence_beyond_the_lease_ends_membership(seats: Membership, clock: Clock) -> None:
     seats.take(OLD)
     clock.t += 4.9
     seats.hear(OLD, 0.0)
@@ -35,7 +35,7 @@ def test_silence_beyond_the_lease_empties_the_seat(seats: Membership, clock: Clo
     (lost,) = seats.expired()
     assert lost.phase is Phase.LOST and "syncer.heartbeat_timeout_s" in lost.why
     assert seats.expired() == []
-    with pytest.raises(RequestError, match="given up: not heard") as refusal:
+    with pytest.raises(RequestError, match="dropped from the run: not heard") as refusal:
         seats.hear(OLD, 0.0)
     assert refusal.value.kind == "stranger"
 
@@ -50,13 +50,13 @@ def test_an_island_that_beats_but_does_not_train_is_given_up(seats: Membership) 
 def test_a_second_live_copy_is_refused(seats: Membership, clock: Clock) -> None:
     seats.take(OLD)
     for _ in range(5):  # it cannot be told from one that has just died, for as long as the lease
-        assert "old of island 0 to be gone" in str(seats.take(NEW))
+        assert "old of island 0 to leave" in str(seats.take(NEW))
         clock.t += 1.0
         seats.hear(OLD, 0.0)
     clock.t += 1.0
     seats.hear(OLD, 0.0)
     with pytest.raises(
-        RequestError, match="old of island 0 is in the run and alive; each island has its own"
+        RequestError, match="old of island 0 is in the run and alive; give each island its own"
     ):
         seats.take(NEW)
     assert seats[OLD].phase is Phase.JOINING
@@ -81,12 +81,12 @@ def test_who_has_left_may_come_again_and_be_replaced_at_once(
 ) -> None:
     seats.take(OLD)
     assert seats.leave(OLD, reason).phase is phase
-    with pytest.raises(RequestError, match=f"given up: {reason}"):
+    with pytest.raises(RequestError, match=f"dropped from the run: {reason}"):
         seats.leave(OLD, reason)
     assert isinstance(seats.take(NEW), MemberEntry)
 
 
-def test_slots_wait_for_members_from_their_first_slot_on_and_for_founders(seats: Membership) -> None:
+def test_slots_wait_for_members_from_their_first_slot_on_and_for_initial_members(seats: Membership) -> None:
     for island, phase, first, founder in (
         (0, Phase.MEMBER, 0, False),
         (1, Phase.MEMBER, 7, False),
@@ -100,7 +100,7 @@ def test_slots_wait_for_members_from_their_first_slot_on_and_for_founders(seats:
     assert seats.awaited(7) == [0, 1, 3]
 
 
-def test_a_hub_that_is_started_anew_still_knows_who_was_replaced(tmp_path: Path, clock: Clock) -> None:
+def test_a_hub_that_is_restarted_still_knows_who_was_replaced(tmp_path: Path, clock: Clock) -> None:
     first = FileStore(tmp_path)
     seats = Membership(5.0, 600.0, clock, first.succession)
     seats.take(OLD)

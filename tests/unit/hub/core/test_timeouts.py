@@ -1,4 +1,4 @@
-"""Time in which the hub itself stood still counts against nobody."""
+"""Hub stalls do not count towards timeouts."""
 
 from tests.helpers.hub_words import Clock, a_hub, a_run, merge
 from torchtitan_diloco.hub.core.coordinator import Hub
@@ -14,7 +14,7 @@ def run(hub: Hub, clock: Clock, seconds: float) -> list[int]:
     return lost
 
 
-def test_after_a_pause_of_the_hub_leases_and_patience_go_on_where_they_were() -> None:
+def test_hub_stall_does_not_count_towards_timeouts() -> None:
     clock = Clock()
     hub = a_hub(ActiveClock(clock), wait_s=8.0)
     a, b = a_run(hub)

@@ -1,4 +1,4 @@
-"""Secrets in files, and the door they open."""
+"""Token files and access control."""
 
 from pathlib import Path
 
@@ -37,15 +37,15 @@ def test_a_file_that_others_can_read_is_refused_with_the_remedy(tmp_path: Path, 
 @pytest.mark.parametrize(
     "text, says",
     [
-        ("", "names nobody"),
-        (f'island-0 = "{SECRET}" oops', "is no TOML (at line 1)"),
-        (f'island-0 = "{SECRET}', "is no TOML (at "),
+        ("", "has no entries"),
+        (f'island-0 = "{SECRET}" oops', "is not valid TOML (at line 1)"),
+        (f'island-0 = "{SECRET}', "is not valid TOML (at "),
         (f'island-00 = "{SECRET}"', "names 'island-00'"),
         (f'admin = "{SECRET}"', "names 'admin'"),
         ('island-0 = "short"', "island-0 needs a token of at least 16 visible ASCII characters"),
         (f'island-0 = "{SECRET} {SECRET}"', "island-0 needs a token"),
         ("island-0 = 1234567890123456", "island-0 needs a token"),
-        (f'island-0 = "{SECRET}"\nreader = "{SECRET}"', "reader has the token of another"),
+        (f'island-0 = "{SECRET}"\nreader = "{SECRET}"', "reader has a duplicate token"),
     ],
 )
 def test_a_mistake_in_the_tokens_is_named_and_no_token_quoted(tmp_path: Path, text: str, says: str) -> None:
@@ -68,7 +68,7 @@ def test_a_missing_file_is_named_with_its_setting(tmp_path: Path) -> None:
     path = tmp_path / "bytes"
     path.write_bytes(b"\xff\xfe" + SECRET.encode())
     path.chmod(0o600)
-    with pytest.raises(UserError, match=r"^transport\.token_file: .* is no text"):
+    with pytest.raises(UserError, match=r"^transport\.token_file: .* is not a text file"):
         read_token(str(path))
 
 

@@ -1,4 +1,4 @@
-"""The hub's folder belongs to one run: another run's state is moved aside or refused by name, never gone on from."""
+"""A hub folder belongs to one run; another run's state is moved aside or rejected."""
 
 import json
 from io import StringIO
@@ -34,9 +34,7 @@ def state_of(folder: Path) -> object:
 
 
 @pytest.mark.parametrize("plan", [Plan.NEW, Plan.ASIDE, Plan.REPLACE])
-def test_a_run_that_starts_anew_does_not_go_on_from_what_lies_in_syncer_dir(
-    tmp_path: Path, plan: Plan
-) -> None:
+def test_fresh_run_ignores_state_in_syncer_dir(tmp_path: Path, plan: Plan) -> None:
     leave_state(tmp_path / "hub", "an earlier run")
     config = RunConfig()
     config.semi_sync.method, config.transport.kind = "diloco", "hub"
@@ -56,7 +54,7 @@ def test_a_run_that_starts_anew_does_not_go_on_from_what_lies_in_syncer_dir(
     assert state_of(aside) is not None
 
 
-def test_a_run_that_is_continued_goes_on_from_its_own_hub_s_state(tmp_path: Path) -> None:
+def test_a_run_that_is_continued_continues_from_its_own_hub_s_state(tmp_path: Path) -> None:
     leave_state(tmp_path, "this run")
     assert set_aside(tmp_path, {"this run"}, 0.0) == ""
     claim(tmp_path, "this run", "trial")
@@ -79,11 +77,11 @@ def test_what_does_not_belong_to_the_hub_stays_where_it_is(tmp_path: Path) -> No
 
 def test_a_hub_refuses_the_state_of_another_run_by_name(tmp_path: Path) -> None:
     leave_state(tmp_path, "theirs", "theirs")
-    with pytest.raises(UserError, match=r"^syncer\.dir: .* run theirs .*give syncer\.dir another folder"):
+    with pytest.raises(UserError, match=r"^syncer\.dir: .* run theirs .*set syncer\.dir to another folder"):
         claim(tmp_path, "mine", "mine")
 
 
-def test_a_state_from_before_it_said_whose_it_is_tells_by_its_terms(tmp_path: Path) -> None:
+def test_owner_of_legacy_state_is_read_from_the_run_spec(tmp_path: Path) -> None:
     leave_state(tmp_path, "any")
     (tmp_path / "run.json").unlink()
     terms = json.loads((tmp_path / "state.json").read_bytes())["terms"]

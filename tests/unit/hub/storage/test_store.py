@@ -1,4 +1,4 @@
-"""The hub's folder: what was written comes back, damage is named, and only one hub goes on with it."""
+"""Hub storage: round trips, corruption errors and fencing."""
 
 from pathlib import Path
 
@@ -138,14 +138,14 @@ def test_a_torn_last_line_of_the_journal_is_removed_and_the_next_one_is_whole(tm
 
 
 def test_a_second_hub_on_the_folder_fences_the_first(tmp_path: Path) -> None:
-    """FR-42: no folder has two writers."""
+    """No folder has two writers."""
     first = FileStore(tmp_path)
     hub = a_hub(store=first)
     talkers = a_run(hub)
     commit(hub, talkers, 0)
     second = FileStore(tmp_path)
     assert second.epoch > first.epoch
-    with pytest.raises(Fenced, match=f"another hub, number {second.epoch}, was started on"):
+    with pytest.raises(Fenced, match=f"another hub, epoch {second.epoch}, was started on"):
         first.commit(SlotRecord(1, "failed", (0,)), [0])
     assert hub.terms is not None and hub.state is not None
     with pytest.raises(Fenced):
@@ -155,7 +155,7 @@ def test_a_second_hub_on_the_folder_fences_the_first(tmp_path: Path) -> None:
     second.close()
 
 
-def test_a_hub_that_was_fenced_while_it_wrote_tells_nobody_of_the_slot(tmp_path: Path) -> None:
+def test_hub_fenced_during_a_write_does_not_publish_the_slot(tmp_path: Path) -> None:
     """The other one may have read the journal without that line."""
     store = FileStore(tmp_path)
     hub = a_hub(store=store)
@@ -206,7 +206,7 @@ def test_a_journal_that_ends_at_a_line_before_the_manifest_is_noticed(tmp_path: 
     lines = journal.read_bytes().splitlines(keepends=True)
     journal.write_bytes(b"".join(lines[:kept]))
     with pytest.raises(
-        UserError, match=rf"knows of 5 lines of journal\.jsonl, whose end is missing \({kept}\)"
+        UserError, match=rf"expects 5 lines of journal\.jsonl, whose end is missing \({kept}\)"
     ):
         loaded(tmp_path)
 

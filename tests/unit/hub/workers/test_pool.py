@@ -1,4 +1,4 @@
-"""How parts are dealt to workers, and what stands for a tensor that is at one."""
+"""Fragment assignment to workers, and remote tensor proxies."""
 
 from collections import deque
 
@@ -29,7 +29,7 @@ def test_parts_are_dealt_by_bytes_the_largest_first() -> None:
 
 
 @gc_disabled()
-def test_a_worker_is_told_to_let_go_once_nothing_refers_to_a_tensor() -> None:
+def test_unreferenced_remote_tensor_is_released() -> None:
     dropped: deque[str] = deque()
     anchor = remote_tensor(Handle("a", "http://w/parts/a", dropped), 10, torch.float32, "its digest")
     assert (anchor.numel(), anchor.nbytes, anchor.shape, anchor.dtype) == (10, 40, (10,), torch.float32)
@@ -61,7 +61,7 @@ def test_tensors_here_are_as_they_were() -> None:
     assert place_of(tensor) == "" and digest_of(tensor) == digest(tensor)
 
 
-def test_a_parts_name_tells_its_fragment() -> None:
+def test_fragment_is_parsed_from_the_tensor_name() -> None:
     names = (
         "anchor.3",
         "momentum.12-v5-0a.safetensors",

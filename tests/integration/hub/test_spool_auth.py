@@ -1,4 +1,4 @@
-"""Who may speak through a spool, and what its files may not do: islands in folders that the hub reads without a mirror."""
+"""Authentication and validation of spool messages, without a mirror."""
 
 import contextlib
 import shutil

@@ -1,4 +1,4 @@
-"""An island whose messages pass while its bulk does not (a proxy, a firewall) holds up one slot, says why, and comes back."""
+"""An island whose payloads are blocked delays one slot, reports the reason, and rejoins."""
 
 import threading
 import time
@@ -14,7 +14,7 @@ WAIT_S = 3.0
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("way", ["PUT", "GET"])
-def test_one_slot_waits_for_an_island_whose_bulk_does_not_pass(make_hub, way: str) -> None:
+def test_one_slot_waits_for_an_island_whose_payload_does_not_pass(make_hub, way: str) -> None:
     hub = make_hub(rules=Timeouts(wait_s=WAIT_S))
     refusing = threading.Event()
 

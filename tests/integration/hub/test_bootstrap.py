@@ -1,4 +1,4 @@
-"""Who founds a run over a hub that listens, where not everybody comes: by HTTP, and by files."""
+"""Bootstrap with missing islands, over HTTP and over a spool."""
 
 from pathlib import Path
 
@@ -27,7 +27,7 @@ def went_on(island: HubIsland, slots: int, tokens: int) -> None:
 
 
 @pytest.mark.parametrize("found, islands, present", [("majority", 3, 2), ("any", 3, 1)])
-def test_when_patience_is_over_enough_islands_found_the_run_and_a_later_one_joins_it(
+def test_quorum_bootstraps_after_the_timeout_and_a_late_island_joins(
     found: str, islands: int, present: int, make_hub
 ) -> None:
     hub = make_hub()
@@ -43,7 +43,7 @@ def test_when_patience_is_over_enough_islands_found_the_run_and_a_later_one_join
 
 
 @pytest.mark.parametrize("found", ["wait_all", "majority"])
-def test_too_few_of_them_end_when_patience_is_over_and_say_who_is_there(found: str, make_hub) -> None:
+def test_bootstrap_timeout_without_quorum_lists_the_islands_present(found: str, make_hub) -> None:
     island = HubIsland(0, [make_hub().url], 3, found=found, patience_s=1.0)
     with pytest.raises(
         Resumable, match=r"waited 1 s \(lighthouse.patience_s\) for 3 islands; islands present: 0"
@@ -52,7 +52,7 @@ def test_too_few_of_them_end_when_patience_is_over_and_say_who_is_there(found: s
     island.transport.leave("failure")
 
 
-def test_an_island_behind_a_spool_founds_the_run_alone_where_it_may(tmp_path: Path) -> None:
+def test_spool_island_bootstraps_alone_if_allowed(tmp_path: Path) -> None:
     folders = tmp_path / "hub", tmp_path / "site"
     hub = HubServer(
         "127.0.0.1",

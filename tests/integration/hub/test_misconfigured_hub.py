@@ -1,4 +1,4 @@
-"""A mistake at the hub while islands train: those that are in the run wait for it to be put right, newcomers end at once."""
+"""With a misconfigured hub, members wait for a fix and new islands exit immediately."""
 
 import threading
 import time
@@ -92,7 +92,7 @@ def test_islands_in_the_run_wait_for_a_hub_to_be_put_right(hubs: Hubs, tmp_path:
     while MISTAKES[mistake] not in str(islands[1].transport.waiting()):
         assert not errors and time.monotonic() < deadline, (errors, islands[1].transport.waiting())
         time.sleep(0.05)
-    assert "start the hub as it was then" in str(islands[1].transport.waiting())
+    assert "restart the hub with its previous settings" in str(islands[1].transport.waiting())
     hubs.start()
     going.join(60)
     assert not errors and not going.is_alive()
@@ -111,9 +111,7 @@ def test_an_island_that_is_not_in_the_run_yet_ends_at_once(hubs: Hubs, tmp_path:
 
 
 @pytest.mark.timeout(60)
-def test_an_island_in_the_run_ends_so_that_it_can_go_on_once_its_patience_is_over(
-    hubs: Hubs, tmp_path: Path
-) -> None:
+def test_member_exits_resumably_after_its_timeout(hubs: Hubs, tmp_path: Path) -> None:
     url = hubs.start()
     only = island(hubs, url, tmp_path, 1, islands=1, patience_s=2.0)
     only.join()

@@ -1,4 +1,4 @@
-"""Workers that are started by themselves: whom they serve, and what is said where a hub and its workers do not fit."""
+"""Standalone workers: authentication, and errors for mismatched hub and worker settings."""
 
 import asyncio
 import threading
@@ -92,7 +92,7 @@ def test_a_worker_serves_one_start_of_one_hub_of_its_run_that_knows_the_secret(m
     assert say(worker, sync, SECRET, "5 a", "another")[0] == 409
     for start in ("4 b", "5 b", "", "x"):
         status, text = say(worker, begin, SECRET, start)
-        assert status == 412 and "a later start of the hub, number 5, has this worker" in text
+        assert status == 412 and "a newer hub, epoch 5, has claimed this worker" in text
     assert say(worker, begin, SECRET, "6 b")[0] == 200
     assert say(worker, sync, SECRET, "5 a")[0] == 412
     assert say(worker, sync, SECRET, "6 b")[0] == 200
@@ -108,7 +108,7 @@ def test_what_a_hub_had_at_a_worker_is_gone_with_the_next_start_of_it(make_worke
     handle = old.handle()
     assert old.do("load", name=name, entry=entry, key=handle.key)["numel"] == 8
     new.begin("2 b")
-    with pytest.raises(Fenced, match="a later start of the hub, number 2"):
+    with pytest.raises(Fenced, match="a newer hub, epoch 2"):
         old.do("write", file="f", name=name, key=handle.key)
     who = {RUN_HEADER: RUN, ISLAND: "0", INCARNATION: "a"}
     answer = httpx.get(handle.place, params={"offset": 0, "size": 8}, headers=who, trust_env=False)
@@ -121,7 +121,7 @@ def test_what_a_hub_had_at_a_worker_is_gone_with_the_next_start_of_it(make_worke
         worker.close()
 
 
-def test_an_island_brings_and_takes_only_what_the_hub_has_told_the_worker(make_worker, tokens: str) -> None:
+def test_worker_allows_only_transfers_registered_by_the_hub(make_worker, tokens: str) -> None:
     server = make_worker(tokens=tokens)
     hub = Worker(server.url, server.url, RUN, SECRET)
 
@@ -299,7 +299,7 @@ def test_processes_of_its_own_over_https_with_tokens(
     assert islands[0].state.lineage == islands[1].state.lineage and islands[0].state.slot == 5
 
 
-def test_a_hub_and_workers_that_do_not_fit_are_told_apart(make_worker, make_hub, tmp_path: Path) -> None:
+def test_a_hub_and_workers_that_do_not_fit_are_distinguished(make_worker, make_hub, tmp_path: Path) -> None:
     worker = make_worker()
     wrong = private(tmp_path / "wrong", WRONG)
     with pytest.raises(
@@ -309,14 +309,14 @@ def test_a_hub_and_workers_that_do_not_fit_are_told_apart(make_worker, make_hub,
     open_to_all = tmp_path / "open"
     open_to_all.write_text(SECRET)
     open_to_all.chmod(0o644)
-    with pytest.raises(UserError, match=r"^syncer.worker_secret: others than its owner .*chmod 600"):
+    with pytest.raises(UserError, match=r"^syncer.worker_secret: users other than its owner .*chmod 600"):
         make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=[worker.url], secret=str(open_to_all)))
     short = private(tmp_path / "short", "short")
     with pytest.raises(UserError, match=r"^syncer.worker_secret: .* must hold a token of at least 16"):
         make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=[worker.url], secret=short))
     with pytest.raises(UserError, match=r"^syncer.worker_port = .*cannot listen on .*choose another"):
         make_hub(folder=tmp_path / "hub", crewed=PoolConfig(1, worker.port))
-    with pytest.raises(UserError, match=r"^syncer.spools cannot be had together with"):
+    with pytest.raises(UserError, match=r"^syncer.spools cannot be combined with"):
         make_hub(folder=tmp_path / "hub", crewed=PoolConfig(1), spools=[tmp_path])
 
 
@@ -356,7 +356,7 @@ def test_the_command_of_a_worker(tmp_path: Path) -> None:
         worker.kill()
         worker.start()
         assert hub.ended() == 75
-        assert "this worker was started anew" in hub.log.read_text() or "401" in hub.log.read_text()
+        assert "this worker was restarted" in hub.log.read_text() or "401" in hub.log.read_text()
         assert "Traceback" not in hub.log.read_text() + worker.log.read_text()
         hub.start()
         together([lambda i=i: (i.run(9), i.transport.leave("done")) for i in islands])
