@@ -34,7 +34,7 @@ def test_a_name_that_does_not_resolve_is_refused_at_once() -> None:
 @pytest.mark.parametrize("setting", ["127.0.0.1", "localhost", "lo", "::1"])
 def test_loopback_is_not_advertised_where_the_lighthouse_is_on_another_machine(setting: str) -> None:
     with pytest.raises(
-        UserError, match=r"island\.advertise = .*: peers on other machines would dial themselves"
+        UserError, match=r"island\.advertise = .*: peers on other machines would connect to themselves"
     ):
         advertised(setting, ELSEWHERE)
 
@@ -55,7 +55,7 @@ def test_a_name_that_resolves_to_a_loopback_address_is_not_advertised(
         return real("127.0.1.1" if host == "node7" else host, *arguments, **more)  # type: ignore[arg-type]
 
     monkeypatch.setattr(socket, "getaddrinfo", debian)
-    with pytest.raises(UserError, match="would dial themselves"):
+    with pytest.raises(UserError, match="would connect to themselves"):
         advertised("node7", ELSEWHERE)
 
 
