@@ -43,7 +43,7 @@ def test_fresh_run_ignores_state_in_syncer_dir(tmp_path: Path, plan: Plan) -> No
     said = Console(file=StringIO(), width=500)
     try:
         request = launch.Request(config=config, ranks={0: 1}, max_restarts=0, fresh=True)
-        run_id = launch.(run, request, Decision(plan, "why"), DataIdentity(), said)
+        run_id = launch._prepare_folder(run, request, Decision(plan, "why"), DataIdentity(), said)
     finally:
         run.close()
     assert isinstance(said.file, StringIO)
