@@ -1,4 +1,4 @@
-"""Runs in which deltas travel encoded, over the memory transport, and what must come of them."""
+"""Runs with lossy codecs over the memory transport, and their expected results."""
 
 from tests.golden.island import Case, Plan
 from tests.golden.memory_run import MemoryRun

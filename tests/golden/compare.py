@@ -1,4 +1,4 @@
-"""Holds the run folder of finished islands against the reference, bit for bit. Knows file formats, nothing of our code.
+"""Compare a finished run folder with the reference, bit for bit, using only the file formats.
 
 Reads, per island, ``sends/`` (debug.dump_sends), the ``round`` events, and the outer part of the last checkpoint; where the
 island has recorded them, its parameters before and after the exchange of every step too.

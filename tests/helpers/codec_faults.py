@@ -1,4 +1,4 @@
-"""Faults of the codecs, each with the name of what shows it: a codec, or what is done with one.
+"""Codec mutations, each with the name of the check that detects it.
 
 Those of the compiled loops are apart, since they are compiled for it.
 """

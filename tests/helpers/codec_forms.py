@@ -1,4 +1,4 @@
-"""Which form of the codecs and the outer step a test looks at; left alone, they begin with torch and go on with the loops."""
+"""Pin a test to the torch or compiled kernels. By default, torch is used until compilation finishes."""
 
 import functools
 import inspect

@@ -1,4 +1,4 @@
-"""Islands that read samples and exchange slots over the in-memory network, and an account of ids kept beside them.
+"""Islands that read samples and exchange slots in memory, with an independent record of sample ids.
 
 The islands use the real method, outer state, shares, walk through the data and ledger. The account (``Truth``) knows nothing
 of streams or positions: it sees the ids that inner steps used and which offers entered which committed slot, and does set

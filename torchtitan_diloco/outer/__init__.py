@@ -1,5 +1,5 @@
-"""The pure part of semi-synchronous training: fragments, slots, merge rules, outer optimizers, policy, digests.
+"""The pure part of semi-synchronous training: fragments, slots, merge rules, outer optimizers, quorum and digests.
 
-Nothing here knows torch.distributed, TorchTitan, sockets or clocks: it is arithmetic on tensors and decisions on plain
-values, so that production, the in-memory harness and the planner run the very same code.
+Nothing here uses torch.distributed, TorchTitan, sockets or clocks, so production, the in-memory harness and the planner run
+the same code.
 """

@@ -1,8 +1,8 @@
-"""Settings that a run changes on its way. Each change holds from one slot on, for every island alike.
+"""Setting changes during a run. Each takes effect at the same slot on every island.
 
-An island that is asked for a change (``torchtitan-diloco amend``) says so in its headers. The next slot that commits adopts
-it, and it holds from the same fragment's next slot on: by then everybody has applied the one that adopted it. So all changes
-are part of the outer state, and the slots' clock, the outer optimizer and the mixture of the data are functions of it.
+An island puts a request from ``torchtitan-diloco amend`` in its headers. The next committed slot adopts it, and it takes
+effect at that fragment's next slot, when every island has applied the adopting slot. Amendments are therefore part of the
+outer state, which determines the slot clock, the outer optimizer and the data mixture.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -18,7 +18,7 @@ WEIGHTS = "data.sources.weight"
 """Source (its name in streams) -> weight."""
 
 Changes = Mapping[str, list[Any]]
-"""Setting -> [what held before, what holds from now on]."""
+"""Setting -> [old value, new value]."""
 
 
 def _is_number(value: Any, low: float, high: float) -> bool:
@@ -33,11 +33,11 @@ AMENDABLE: dict[str, Callable[[Any], bool]] = {
     MIN_LR_FACTOR: lambda value: _is_number(value, 0, 1),
     WEIGHTS: lambda value: isinstance(value, dict) and all(_is_number(w, 0, 1e9) for w in value.values()),
 }
-"""What can be changed while a run goes on -> whether a value is one that it can have."""
+"""Amendable setting -> validator of its values."""
 
 
 def check(changes: Any) -> Changes:
-    """Raises ValueError for what no run could go on with."""
+    """Raise ValueError if a change is invalid."""
     if not isinstance(changes, dict) or not changes:
         raise ValueError(f"{changes!r} changes nothing")
     for key, pair in changes.items():
@@ -58,7 +58,7 @@ def check(changes: Any) -> Changes:
 
 @dataclass(frozen=True, slots=True)
 class Amendment:
-    """id: of the request; later ones are larger. slot: the first that it is for."""
+    """An adopted request. ``id`` increases with each request; ``slot`` is the first slot affected."""
 
     id: str
     slot: int
@@ -69,19 +69,19 @@ class Amendment:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "Amendment":
-        """Raises ValueError, KeyError or TypeError for anything but what ``to_json`` gives."""
+        """Parse the result of ``to_json``. Raises ValueError, KeyError or TypeError if malformed."""
         return cls(str(data["id"]), int(data["slot"]), check(data["changes"]))
 
 
 def adopt(held: Iterable[Amendment], asked: Mapping[str, Changes], slot: int) -> tuple[Amendment, ...]:
-    """What is held, and what is new of that which was asked for, from ``slot`` on."""
+    """Return the existing amendments plus the new requests, which take effect at ``slot``."""
     held = tuple(held)
     known = {amendment.id for amendment in held}
     return held + tuple(Amendment(i, slot, asked[i]) for i in sorted(asked.keys() - known))
 
 
 def in_order(amendments: Iterable[Amendment]) -> tuple[Amendment, ...]:
-    """Each once, by the first slot that it is for: slots of several fragments may have adopted it."""
+    """Sort amendments by first slot, removing duplicates adopted by several fragments."""
     first: dict[str, Amendment] = {}
     for amendment in sorted(amendments, key=lambda a: (a.slot, a.id)):
         first.setdefault(amendment.id, amendment)
@@ -89,22 +89,22 @@ def in_order(amendments: Iterable[Amendment]) -> tuple[Amendment, ...]:
 
 
 def history(amendments: Iterable[Amendment], key: str, founded: Any) -> list[tuple[int, Any]]:
-    """(first slot, value) of a setting, from slot 0 on. founded: its value where it was never changed."""
+    """Return a setting's (first slot, value) pairs from slot 0. ``founded`` is its value if never amended."""
     changes = [(a.slot, *a.changes[key]) for a in amendments if key in a.changes]
     before = changes[0][1] if changes else founded
     return [(0, before), *((slot, after) for slot, _, after in changes)]
 
 
 def at(amendments: Iterable[Amendment], key: str, founded: Any, slot: int) -> Any:
-    """The value of a setting at a slot."""
+    """Return the value of a setting at a slot."""
     return [value for first, value in history(amendments, key, founded) if first <= slot][-1]
 
 
 def amended(amendments: Iterable[Amendment]) -> set[str]:
-    """The settings that were ever changed: what an island's own file says of them does not count any more."""
+    """Return the amended settings, whose values override the islands' configuration files."""
     return {key for amendment in amendments for key in amendment.changes}
 
 
 def differences(mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collection[str]) -> list[str]:
-    """Settings in which two islands of a run differ, but for some."""
+    """Return the settings that differ between two islands, apart from the exempt ones."""
     return sorted(k for k in (mine.keys() | theirs.keys()) - set(but) if mine.get(k) != theirs.get(k))

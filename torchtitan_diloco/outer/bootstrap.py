@@ -1,4 +1,4 @@
-"""When islands may found a run that nobody holds yet. Pure: the same answer for everybody who sees the same islands."""
+"""Decide when islands may bootstrap a new run. Islands that see the same members reach the same decision."""
 
 from typing import Literal
 
@@ -6,17 +6,17 @@ Rule = Literal["wait_all", "majority", "any"]
 
 
 def least(rule: str, islands: int) -> int:
-    """How many of a run's ``islands`` may found it once patience is over."""
+    """Return the minimum number of islands that may bootstrap the run after the timeout."""
     return {"majority": islands // 2 + 1, "any": 1}.get(rule, islands)
 
 
 def may_bootstrap(rule: str, islands: int, present: int, overdue: bool) -> bool:
-    """Whether ``present`` islands are enough. overdue: one of them has waited for as long as it has patience."""
+    """Return whether ``present`` islands are enough. ``overdue`` means that one of them has timed out."""
     return present >= (least(rule, islands) if overdue else islands)
 
 
 def awaited(rule: str, islands: int, patience_s: float) -> str:
-    """For whom a founder waits, in words: "3 islands, after 600 s (lighthouse.patience_s) for 2 of them"."""
+    """Describe the bootstrap condition, such as "3 islands, after 600 s (lighthouse.patience_s) for 2 of them"."""
     fewer = least(rule, islands)
     if fewer >= islands:
         return f"{islands} islands"

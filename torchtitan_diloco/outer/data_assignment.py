@@ -1,12 +1,13 @@
-"""Which island reads which part of the data: a pure function of the outer state, so every member knows it of all others.
+"""Assign data to islands as a pure function of the outer state, so that every member knows all assignments.
 
-A source is cut into shards that are fixed for the run. A *stream* ("<source>/<shard>") is one shard read on and on, over
-epochs; a position in it counts samples. Streams change hands at committed slots only, when everybody knows how far each
-was read. One shard in ``RESERVE`` is left to nobody until the next slot, another one each time: an island that was not in
-the last committed slot reads those or, where they are too few, what belongs to members that are not there, so it need not
-wait for its first slot. If two read the same after all, ``policy.call_roll`` lets one of them count.
+Each source has a fixed set of shards. A *stream* ("<source>/<shard>") is one shard repeated over epochs; positions count
+samples. Streams are reassigned only at committed slots, when all islands know their positions.
 
-Where training goes on while a slot is under way, shards cannot change hands, and nothing is in reserve: ``lasting_share``.
+A rotating one in ``RESERVE`` shards stays unassigned. An island that missed the last committed slot reads those or, if they
+are too few, the shards of absent members, so it need not wait for its first slot. If two islands still read the same stream,
+``quorum.select_participants`` counts only one.
+
+If training overlaps with slots, shards are permanent and there is no reserve: see ``lasting_share``.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -23,7 +24,7 @@ def stream(source: str, shard: int) -> str:
 
 
 def split(name: str) -> tuple[str, int]:
-    """(source, shard) of a stream. Raises ValueError when it is not the name of one."""
+    """Parse a stream name into (source, shard). Raises ValueError if it is malformed."""
     source, slash, shard = name.rpartition("/")
     if not slash or not source or not shard.isascii() or not shard.isdigit():
         raise ValueError(f"{name!r} is not the name of a stream")
@@ -42,7 +43,7 @@ def compact(shards: Iterable[int]) -> str:
 
 
 def expand(ranges: str) -> list[int]:
-    """The opposite of ``compact``, sorted. Raises ValueError for anything else."""
+    """Invert ``compact``, returning sorted shards. Raises ValueError for malformed input."""
     shards: set[int] = set()
     for part in filter(None, ranges.split(",")):
         first, dash, last = part.partition("-")
@@ -54,13 +55,14 @@ def expand(ranges: str) -> list[int]:
 
 
 def owners(members: Mapping[int, Holds | None], turn: int, assumed: Holds) -> dict[str, int]:
-    """The member that reads each stream; streams in reserve (of sources with ``RESERVE`` shards or more) have none.
+    """Map streams to members, except the reserved streams of sources with at least ``RESERVE`` shards.
 
-    An island that founds a run by itself reads all until the first slot, and so trains as it would without one.
+    An island that bootstraps alone reads everything until the first slot, as in single-island training.
 
-    members: islands of the last committed slot with what they hold, None where that is not known yet (at the founding),
-    which counts as ``assumed``. turn: committed slots so far; shards move on by one member at each, so that islands of
-    different speed do not drift apart in epochs.
+    Args:
+        members: Islands of the last committed slot and their shards. None (unknown at bootstrap) counts as ``assumed``.
+        turn: Number of committed slots. Shards rotate by one member per slot, so that islands of different speeds do not
+            drift apart in epochs.
     """
     alone = list(members.values()) == [None]
     held: dict[str, dict[int, list[int]]] = {}
@@ -79,7 +81,7 @@ def owners(members: Mapping[int, Holds | None], turn: int, assumed: Holds) -> di
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """The streams an island reads until the next committed slot. guest: none of them is its own."""
+    """The streams an island reads until the next committed slot. A ``guest`` owns none of them."""
 
     streams: tuple[str, ...]
     guest: bool
@@ -92,21 +94,21 @@ def share_of(
     turn: int,
     present: Collection[int],
 ) -> Share:
-    """What ``island`` reads. present: the islands it believes to be there; only guests are led by it."""
+    """Return the streams for ``island``. ``present``, the islands believed to be alive, affects only guests."""
     owner = owners(members, turn, holds)
     held = {stream(source, shard) for source, ranges in holds.items() for shard in expand(ranges)}
     mine = tuple(name for name, member in owner.items() if member == island and name in held)
     if mine:
         return Share(mine, guest=False)
     guests = sorted(set(present) - set(owner.values()) | {island})
-    # The reserve, and what nobody in the last slot held: a source that comes with a newcomer, for instance.
+    # The reserve, plus shards that no member of the last slot held, such as a newcomer's own source.
     free = sorted(held - owner.keys())
-    if len(free) < len(guests):  # who is not there may be on its way back, and reads its own then
+    if len(free) < len(guests):  # an absent member may return and read its own shards
         free = [name for name, member in owner.items() if member not in present and name in held] + free
     return Share(tuple(free[guests.index(island) :: len(guests)]), guest=True)
 
 
 def lasting_share(island: int, holds: Holds, islands: int) -> Share:
-    """What ``island`` reads for good, of a run whose shards stay with the ``islands`` that found it: all others have none."""
+    """Return the permanent streams of ``island``. Only the ``islands`` initial members have any."""
     shards = [(source, shard) for source, ranges in sorted(holds.items()) for shard in expand(ranges)]
     return Share(tuple(stream(source, k) for source, k in shards if k % islands == island), guest=False)

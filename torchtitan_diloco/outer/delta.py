@@ -8,14 +8,14 @@ from torchtitan_diloco.outer.kernels.flat_view import Concatenated
 
 
 class PseudoGradient:
-    """Anchor minus local parameters, made as it is read (``Values``).
+    """Anchor minus local parameters, computed lazily (see ``Values``). ``finite`` covers the values read so far.
 
-    finite: whether everything read so far is. Where the island trains in a lower precision, its parameters started from the
-    rounded anchor; the delta counts from there, or each slot would pull the anchor towards its own rounding.
+    In lower-precision training the parameters start from the rounded anchor, so the delta is measured from that. Otherwise
+    each slot would pull the anchor towards its rounded value.
     """
 
     def __init__(self, fragment: Fragment, anchor: torch.Tensor, local: Concatenated) -> None:
-        """anchor: 1-D, of the fragment's length. local: the present values."""
+        """Wrap the fragment's flat ``anchor`` and its current ``local`` values."""
         self.numel, self.spare = local.numel, local.spare
         self.finite = True
         self._anchor, self._local = anchor, local
@@ -29,7 +29,7 @@ class PseudoGradient:
         self.finite = self.finite and is_finite(out)
 
     def _start(self, here: slice) -> torch.Tensor:
-        """What the parameters at ``here`` were when they were last set to the anchor."""
+        """Return the parameters at ``here`` as they were when last set to the anchor."""
         start = self._anchor[here]
         if not self._rounded:
             return start

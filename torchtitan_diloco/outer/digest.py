@@ -12,33 +12,33 @@ import xxhash
 
 
 class Checksum:
-    """XXH3-128 of the bytes of a tensor that is seen piece by piece.
+    """Incremental XXH3-128 of a tensor's bytes.
 
-    As fast as memory, where SHA-256 takes ten times as long; it tells bits that differ by accident, not by intent.
-    Little-endian hosts only, as torch's own formats.
+    It runs at memory speed, ten times faster than SHA-256, and detects accidental differences, not tampering. Like torch's
+    formats, it requires a little-endian host.
     """
 
     def __init__(self) -> None:
         self._state = xxhash.xxh3_128()
 
     def add(self, piece: np.ndarray) -> None:
-        """The next values, contiguous. Of a tensor ``numpy()``, which is cut faster than the tensor."""
+        """Hash the next contiguous values. Pass a tensor's ``numpy()`` view, which is faster to slice."""
         self._state.update(piece.data)
 
     def hex(self) -> str:
-        """Of everything added so far."""
+        """Return the checksum so far, in hex."""
         return self._state.hexdigest()
 
     def digest(self) -> str:
-        """The same as a digest, see ``digest``."""
+        """Return the checksum in the format of the function ``digest``."""
         return hashlib.sha256(self._state.digest()).hexdigest()
 
 
 def digest(flat: torch.Tensor) -> str:
-    """What names an anchor: SHA-256 (hex) of the XXH3-128 of the bytes of a contiguous CPU tensor.
+    """Return an anchor's identifier: the SHA-256 (hex) of the XXH3-128 of a contiguous CPU tensor.
 
-    Islands tell by it whether they hold the same bits. They trust one another with the run's weights, so the slower hash of
-    all bytes would protect nobody.
+    Islands compare digests to check bitwise equality. They already trust each other with the weights, so a slower
+    cryptographic hash of all bytes would add no protection.
     """
     checksum = Checksum()
     checksum.add(flat.detach().contiguous().numpy())
@@ -64,11 +64,12 @@ def link(
     members: Iterable[int],
     amendments: Sequence[Any] = (),
 ) -> str:
-    """The next element of a run's lineage: a hash chain over its committed slots.
+    """Extend a lineage, the hash chain over committed slots.
 
-    members: all who take the result. If one of them commits and is lost, and the others do so in an attempt of their own, the
-    anchor is the same where it did not contribute, but not what was settled of its data. amendments: adopted by this slot, as
-    JSON.
+    Args:
+        members: All recipients of the result. If a non-contributing member commits and is lost, and the others commit in a
+            separate attempt, the anchors match but the committed data positions do not.
+        amendments: Amendments adopted by this slot, as JSON.
     """
     entry = [lineage, slot, fragment, anchor_digest, participants, sorted(members)]
     if amendments:

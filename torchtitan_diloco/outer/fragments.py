@@ -1,4 +1,4 @@
-"""Fragments: which rows of which parameters are exchanged together, and where they lie in one flat buffer."""
+"""Fragments: sets of parameter rows that are exchanged together, and their layout in a flat buffer."""
 
 import hashlib
 import json
@@ -16,8 +16,10 @@ LAYER = re.compile(r"(?:^|\.)layers\.(\d+)\.")
 class TensorSpec:
     """One exchanged tensor of the unsharded model.
 
-    name: canonical name (wrapper prefixes removed). shape: of the whole tensor. dtype: that the island trains in; the
-    outer state is float32 whatever it says, so islands may differ in it.
+    Attributes:
+        name: Canonical name, without wrapper prefixes.
+        shape: Shape of the whole tensor.
+        dtype: The island's training dtype. It may differ between islands, because the outer state is always float32.
     """
 
     name: str
@@ -44,7 +46,7 @@ class Piece:
 
     @property
     def name(self) -> str:
-        """The tensor's, with the range of rows if it is not all of them."""
+        """The tensor's name, with the row range if the piece is partial."""
         whole = self.start == 0 and self.stop == self.spec.rows
         return self.spec.name if whole else f"{self.spec.name}[{self.start}:{self.stop}]"
 
@@ -93,7 +95,7 @@ Rows = tuple[TensorSpec, int, int]
 
 
 def _fragment(index: int, rows: Sequence[Rows]) -> Fragment:
-    """In the order of names and rows, neighbouring ranges joined."""
+    """Build a fragment sorted by name and row, merging adjacent ranges."""
     pieces: list[Piece] = []
     offset = 0
     for spec, start, stop in sorted(rows, key=lambda r: (r[0].name, r[1])):
@@ -175,7 +177,7 @@ def by_modules(specs: Sequence[TensorSpec], modules: Sequence[Sequence[str]]) ->
     """
     bins: list[list[Rows]] = [[] for _ in modules]
     named = [m for names in modules for m in names]
-    # First, since what a misspelled name leaves out would else be blamed for it.
+    # Check this first, or a misspelled module would be reported as unassigned tensors.
     if unknown := [m for m in named if not any(f"{spec.name}.".startswith(f"{m}.") for spec in specs)]:
         there = ", ".join(dict.fromkeys(spec.name.partition(".")[0] for spec in specs))
         raise ValueError(

@@ -1,7 +1,7 @@
-"""Whether two histories of a run have parted, and which of them is the run's. Pure, on descriptions of outer states.
+"""Detect diverged histories and decide which takes precedence, from outer state descriptions.
 
-A fragment's description holds a *trail*: a mark (the beginning of the lineage) of each of its last versions. So an island
-that comes back can be told from one that has gone on by itself, without the run's whole history.
+A fragment's ``trail`` field holds a prefix of each recent lineage hash. This distinguishes an island that is merely behind
+from one that continued alone, without storing the full history.
 """
 
 from collections.abc import Iterable, Mapping
@@ -10,21 +10,21 @@ from typing import Any
 from torchtitan_diloco.errors import UserError
 
 MARK = 8
-"""Characters of a version's lineage; against accidents, for which 32 bits are plenty."""
+"""Length of a lineage prefix. 32 bits are enough against accidental collisions."""
 KEPT = 512
-"""Versions of a fragment that leave a mark."""
+"""Number of recent versions whose lineage prefix is kept."""
 
 State = Mapping[str, Any]
-"""As ``OuterState.describe`` gives it."""
+"""The result of ``OuterState.describe``."""
 
 
 def extend(trail: str, lineage: str) -> str:
-    """The trail once a version with this lineage is committed."""
+    """Append a committed version's lineage to the recent hashes."""
     return (trail + lineage[:MARK])[-MARK * KEPT :]
 
 
 def _mark(entry: Mapping[str, Any], version: int) -> str | None:
-    """What the fragment's history had at that version, not a later one than its own; None where that is forgotten."""
+    """Return the lineage prefix at the current or an earlier version, or None if it is no longer kept."""
     back = entry["version"] - version
     trail = entry.get("trail") or entry["lineage"][:MARK]  # earlier formats have none
     start = len(trail) - MARK * (back + 1)
@@ -33,20 +33,20 @@ def _mark(entry: Mapping[str, Any], version: int) -> str | None:
 
 def _has_parted(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> bool:
     version = min(mine["version"], theirs["version"])
-    if version == 0:  # what islands begin with is no history
+    if version == 0:  # initial weights are not history
         return False
     before, after = _mark(mine, version), _mark(theirs, version)
-    # Where it is too long ago to tell, nothing that may be the only copy is given up unseen.
+    # Treat a history too old to compare as diverged, because it may be the only copy.
     return before is None or after is None or before != after
 
 
 def have_diverged(mine: State, theirs: State) -> bool:
-    """Whether either holds committed slots that the other does not go on from, in any fragment, or may do so."""
+    """Return whether the histories have, or may have, conflicting committed slots in any fragment."""
     return any(_has_parted(a, b) for a, b in zip(mine["fragments"], theirs["fragments"], strict=True))
 
 
 def require_one_beginning(mine: State, theirs: State) -> None:
-    """Raises UserError where both still hold nothing but weights that were trained before the run, and not the same."""
+    """Raise UserError if both states are still at their pretrained weights, and these differ."""
     for a, b in zip(mine["fragments"], theirs["fragments"], strict=True):
         # Random weights have no lineage yet, those of ``OuterState.begin`` have.
         if a["version"] == b["version"] == 0 and a["lineage"] and b["lineage"] and a["digest"] != b["digest"]:
@@ -54,7 +54,7 @@ def require_one_beginning(mine: State, theirs: State) -> None:
 
 
 def begins_with_others(mine: str, theirs: str) -> str:
-    """What is wrong then; both are digests."""
+    """Format the error for mismatched initial weights, given both digests."""
     return (
         f"checkpoint.initial_load_path: the weights that this island has loaded (digest {mine[:12]}) are not those that the "
         f"run begins with ({theirs[:12]}); give all islands the same checkpoint, or leave the setting out here, and the "
@@ -74,17 +74,17 @@ def _rank(state: State) -> tuple[int, int, list[str]]:
 
 
 def takes_precedence(mine: State, theirs: State) -> bool:
-    """Of two histories the one with more committed tokens is the run's; of equals, one that everybody picks alike."""
+    """Rank two histories by committed tokens, breaking ties deterministically."""
     return _rank(mine) > _rank(theirs)
 
 
 def has_more(mine: State, theirs: State) -> bool:
-    """Whether it has more committed tokens: enough for a newcomer to bring a running run to its state."""
+    """Compare committed tokens strictly. A newcomer needs more to replace the state of a running run."""
     return tokens_of(mine) > tokens_of(theirs)
 
 
 def several_ends(island: int, mine: State, others: Mapping[int, State]) -> str:
-    """What there is to tell where ``island`` has ended a run and others hold another history; "" where none does."""
+    """Return a warning if ``island`` finished while other islands hold a diverged history, else ""."""
     parted = {other: theirs for other, theirs in sorted(others.items()) if have_diverged(mine, theirs)}
     if not parted:
         return ""
@@ -96,9 +96,9 @@ def several_ends(island: int, mine: State, others: Mapping[int, State]) -> str:
 
 
 def is_superseded(mine: tuple[int, int], others: Iterable[tuple[int, int]]) -> bool:
-    """Whether somebody has more committed tokens after fewer slots, which no two states of one history have.
+    """Return whether another island has more committed tokens after fewer slots, which implies divergence.
 
-    Those who go on from there cannot get past the slots that this island has behind it: it has to enter their run anew. All
-    given as (slot, committed tokens).
+    That history cannot get past the slots this island has already completed, so this island must rejoin. States are given as
+    (slot, committed tokens).
     """
     return any(slot < mine[0] and tokens > mine[1] for slot, tokens in others)

@@ -1,4 +1,4 @@
-"""How a slot ended, as everybody who took part in it knows it."""
+"""The result of a slot, shared by all its members."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -6,16 +6,21 @@ from dataclasses import dataclass, field
 from torchtitan_diloco.outer.amendments import Changes
 
 IDLE = "no island has made a step since it last applied the fragment"
-"""Why a slot is not committed where nothing is wrong, as at the end of a run whose deltas travel while it trains."""
+"""Reason for a harmless uncommitted slot, such as at the end of a run with overlap."""
 
 
 @dataclass(frozen=True, slots=True)
 class SlotResult:
-    """participants, weights: whose deltas were merged, and how much each counted. tokens: of those deltas.
+    """The agreed result of a slot.
 
-    positions, skipped: by island, how far streams are settled, and up to where their samples are passed over. members:
-    everybody who takes the result, with the shards they hold. contested: see ``policy.Roll``. present: the islands that were
-    there when it ended. asked: changes of settings that it adopts, where it is committed.
+    Attributes:
+        participants, weights: The islands whose deltas were merged, and their weights.
+        tokens: Tokens behind those deltas.
+        positions, skipped: Committed stream positions and ends of skipped ranges, by island.
+        members: All recipients of the result, with their shards.
+        contested: See ``quorum.ParticipantSet``.
+        present: The islands present when the slot ended.
+        asked: Amendments that the slot adopts if it commits.
     """
 
     slot: int
@@ -38,5 +43,5 @@ class SlotResult:
 
     @property
     def advanced(self) -> dict[str, int]:
-        """How far the streams are that a committed slot settles, whether their samples count or are passed over."""
+        """Stream positions after a committed slot, including skipped samples."""
         return {name: end for positions in self.positions.values() for name, end in positions.items()}

@@ -1,4 +1,4 @@
-"""Who takes part in a slot: a pure function of the headers, which every member of the exchange evaluates alike."""
+"""Select a slot's participants as a pure function of the headers, so that all members agree."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
@@ -10,7 +10,7 @@ from torchtitan_diloco.outer.data_assignment import expand, split
 
 @dataclass(frozen=True, slots=True, order=True)
 class Member:
-    """One start of one island. A restarted island is another member: what its predecessor promised does not bind it."""
+    """One incarnation of an island. A restarted island is a new member, not bound by its predecessor's promises."""
 
     island: int
     incarnation: str
@@ -18,15 +18,18 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """What an island says about its contribution before any bulk moves.
+    """Metadata of an island's contribution, sent before the payload.
 
-    version, digest: of the anchor the delta is based on. lineage: the fragment's history that led to it. steps, tokens: since
-    the island last applied this fragment. tokens_total: committed tokens of that history. finite: the delta has no NaN
-    or infinity. positions: how far the island has read each stream it has read since the last committed slot (see
-    ``shares``). skipped: up to where its streams were passed over, since the weights they led to were thrown away. holds:
-    the shards it can read.
-    guest: it reads streams that belong to members it believes to be gone. asked: changes of settings, by id, that it was
-    asked for and the run has not adopted yet (see ``amendments``).
+    Attributes:
+        version, digest, lineage: Identify the anchor that the delta is based on, and its history.
+        tokens_total: Committed tokens of that history.
+        steps, tokens: Counts since the island last applied this fragment.
+        finite: Whether the delta is free of NaN and infinity.
+        positions: Positions of the streams read since the last committed slot (see ``data_assignment``).
+        skipped: Ends of the stream ranges whose updates were discarded.
+        holds: The shards that the island can read.
+        guest: Whether it reads streams of members that it believes absent.
+        asked: Requested amendments not yet adopted, by id (see ``amendments``).
     """
 
     island: int
@@ -50,10 +53,10 @@ class Header:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "Header":
-        """Raises ValueError when a field is missing or of another type."""
+        """Parse a header. Raises ValueError if a field is missing or has the wrong type."""
         values: dict[str, Any] = {}
         for f in fields(cls):
-            value = data.get(f.name, {} if f.name == "asked" else None)  # earlier versions do not say
+            value = data.get(f.name, {} if f.name == "asked" else None)  # absent in earlier versions
             if not isinstance(value, f.type if isinstance(f.type, type) else object) or (
                 f.type is int and isinstance(value, bool)
             ):
@@ -82,10 +85,12 @@ def _mapping(values: Mapping[str, Any], name: str, kind: type) -> dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class ParticipantSet:
-    """The decision on a slot: whose delta counts, who merely applies the result, who has to heal first.
+    """The islands that contribute to a slot, only apply its result, or must heal first.
 
-    skipped: listeners whose delta is not finite; the samples that led to it are passed over for good. contested: listeners
-    that read a stream another one has read as well. asked: changes of settings that its members want.
+    Attributes:
+        skipped: Non-contributing members with a non-finite delta. Their samples are skipped permanently.
+        contested: Non-contributing members that read the same stream as another island.
+        asked: Amendments requested by the members.
     """
 
     contributors: tuple[int, ...]
@@ -102,12 +107,12 @@ class ParticipantSet:
 
 
 def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
-    """Decide who takes part, from the headers of all members of the membership epoch.
+    """Select the participants from the headers of all members of the membership epoch.
 
-    The history with most committed tokens is the run's (then the higher version, then the lexically larger lineage, so
-    that the choice is total); islands on another base are behind. Of the rest, an island whose delta is not finite, or
-    that made no step, applies the result without contributing to it. So does one that has read a stream which another
-    has read too (members go before guests, then lower ids): no sample enters the anchor twice, whatever led to it.
+    The history with the most committed tokens wins, then the higher version, then the lexically larger lineage. Islands on
+    another base are behind. An island applies the result without contributing if its delta is non-finite, it ran no step, or
+    it read the same stream as another island (members win over guests, then lower ids). No sample therefore enters the anchor
+    twice.
     """
     best = max(headers.values(), key=lambda h: (h.tokens_total, h.version, h.lineage, h.digest))
     base = (best.version, best.digest, best.lineage)
@@ -132,7 +137,7 @@ def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
         behind=tuple(sorted(headers.keys() - current.keys())),
         skipped=tuple(sorted(skipped)),
         contested=tuple(sorted(contested)),
-        # Islands of one site are asked together; should they say it differently, the lowest one's word counts.
+        # Islands of one site receive a request together. If their copies differ, the lowest id wins.
         asked={
             name: changes for i in sorted(current, reverse=True) for name, changes in current[i].asked.items()
         },
@@ -140,7 +145,7 @@ def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
 
 
 def settled(roll: ParticipantSet, headers: Mapping[int, Header]) -> dict[str, Any]:
-    """What everybody knows alike of a slot that was merged by this roll: fields of an ``outcome.Settlement``."""
+    """Return the ``outcome.SlotResult`` fields of a slot merged with this participant set."""
     contributors = roll.contributors
     return {
         "participants": contributors,

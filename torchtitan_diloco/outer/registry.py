@@ -1,4 +1,4 @@
-"""The names that settings choose from, known without importing what they stand for, so that a look at them takes no torch.
+"""Valid names for settings such as the method and codec, available without importing torch.
 
 A third party's name is known once its module has registered it in this process, or where its package declares the module
 as an entry point: group ``torchtitan_diloco.`` + the setting, name = the registered one, for instance in its pyproject.toml
@@ -20,7 +20,7 @@ SHIPPED: dict[str, tuple[str, ...]] = {
     OUTER: ("sgd",),
     MERGE: ("mean",),
 }
-"""Setting -> the names that it can have without third parties."""
+"""Setting -> built-in names."""
 
 WIRE_SETTINGS: dict[str, tuple[str, ...]] = {
     "fp32": (),
@@ -30,13 +30,13 @@ WIRE_SETTINGS: dict[str, tuple[str, ...]] = {
     "fp4_e3m0": ("block", "stochastic"),
     "topk": ("density", "stochastic"),
 }
-"""Shipped codec -> which settings it takes."""
+"""Built-in codec -> supported settings."""
 
 LARGEST_BLOCK = 65536
-"""Values that share a scale, at most; with shipped codecs an even number of them."""
+"""Maximum number of values per scale. Built-in codecs require an even number."""
 
 Shape = Literal["constant", "linear", "cosine"]
-"""Of the outer learning rate's schedule."""
+"""Shape of the outer learning-rate schedule."""
 
 EXTENSIBLE = frozenset({METHOD, TRANSPORT, WIRE})
 """Settings whose names third parties can add to."""
@@ -45,20 +45,20 @@ _added: dict[str, set[str]] = {setting: set() for setting in EXTENSIBLE}
 
 
 def add(setting: str, name: str) -> None:
-    """What registries do with every name."""
+    """Record a registered name. Every registry calls this."""
     _added[setting].add(name)
 
 
 def is_known(setting: str, name: str) -> bool:
-    """Whether the setting can have this name, here and now."""
+    """Return whether the name is currently valid for the setting."""
     if name in SHIPPED[setting]:
         return True
-    # Installed packages are looked through, which takes longer than all the rest, only for a name that is not ours.
+    # Scanning the installed packages is slow, so do it only for unknown names.
     return setting in EXTENSIBLE and (name in _added[setting] or name in _declared(setting))
 
 
 def load_declared(setting: str, name: str) -> None:
-    """Import the module that an installed package declares for the name, if one does; it registers it then."""
+    """Import the entry point declared for the name, if any, so that it registers itself."""
     for entry in entry_points(group=_group(setting), name=name):
         entry.load()
 

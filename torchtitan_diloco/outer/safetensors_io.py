@@ -1,4 +1,4 @@
-"""One flat tensor as a safetensors file, written and read piece by piece: neither side holds the file beside the tensor."""
+"""Stream one flat tensor in safetensors format, without holding a second copy on either side."""
 
 import json
 import math
@@ -9,7 +9,7 @@ import torch
 from torchtitan_diloco.outer.kernels import buffer_pool
 
 PIECE = 1 << 20  # bytes
-HEADER_LIMIT = 1 << 16  # bytes; of one tensor it takes some 100
+HEADER_LIMIT = 1 << 16  # bytes; one tensor needs about 100
 NAMES = {torch.float32: "F32", torch.float64: "F64", torch.bfloat16: "BF16"}
 DTYPES = {name: dtype for dtype, name in NAMES.items()}
 
@@ -22,12 +22,12 @@ def _head(name: str, tensor: torch.Tensor) -> bytes:
 
 
 def length(name: str, tensor: torch.Tensor) -> int:
-    """Bytes that ``write`` gives."""
+    """Return the number of bytes that ``write`` yields."""
     return len(_head(name, tensor)) + tensor.nbytes
 
 
 def write(name: str, tensor: torch.Tensor) -> Iterator[bytes | memoryview]:
-    """The file. tensor: contiguous, on the CPU, not changed meanwhile."""
+    """Yield the file in chunks. The tensor must be contiguous, on the CPU, and not modified meanwhile."""
     yield _head(name, tensor)
     values = tensor.view(torch.uint8).numpy().data
     for start in range(0, len(values), PIECE):
@@ -35,9 +35,9 @@ def write(name: str, tensor: torch.Tensor) -> Iterator[bytes | memoryview]:
 
 
 def read(name: str, pieces: Iterator[bytes]) -> tuple[torch.Tensor, int]:
-    """The flat tensor of that name, which is all that the file holds, and the file's length.
+    """Read a file that holds only the named flat tensor. Return the tensor and the file's length.
 
-    Raises ValueError when it is anything else, before any memory is taken for it, or when it ends early.
+    Raises ValueError for other content, before allocating memory, or for a truncated file.
     """
     start = b""
     while len(start) < 8 or len(start) < 8 + _head_length(start):
@@ -63,7 +63,7 @@ def read(name: str, pieces: Iterator[bytes]) -> tuple[torch.Tensor, int]:
 def _head_length(start: bytes) -> int:
     count = int.from_bytes(start[:8], "little")
     if count > HEADER_LIMIT:
-        raise ValueError(f"a header of {count} bytes is none of ours")
+        raise ValueError(f"a header of {count} bytes is too large")
     return count
 
 

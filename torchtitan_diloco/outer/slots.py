@@ -7,26 +7,25 @@ from torchtitan_diloco.outer.amendments import SYNC_EVERY, Amendment, history
 
 
 def own_steps(steps: int, sync_every: int, own: int | None) -> int:
-    """Inner steps of an island with ``own`` steps a window (None: as the run) in a run of ``steps`` steps of progress."""
+    """Convert ``steps`` of run progress to inner steps of an island with sync interval ``own`` (None: the run's)."""
     return -(-steps * (own or sync_every) // sync_every)
 
 
 @dataclass(frozen=True, slots=True)
 class SlotClock:
-    """Slots of a run of ``steps`` steps of progress in which each of ``fragments`` fragments is sent every ``sync_every``.
+    """The slot schedule of a run of ``steps`` steps that sends each of ``fragments`` fragments every ``sync_every``.
 
-    Slot k exchanges fragment ``k mod fragments`` and is due once ``(k + 1) * sync_every / fragments`` steps of run progress
-    are done (Streaming DiLoCo, arXiv 2501.18512: fragments take turns, evenly spread over the window).
-    Every attempt uses up its slot, whether it commits or fails, so the number is a function of progress alone and islands
-    never disagree on what is sent. Where the run has changed ``sync_every`` on its way, each slot comes ``1 / fragments`` of
-    what held for it after the one before.
+    Slot k exchanges fragment ``k mod fragments`` and is due after ``(k + 1) * sync_every / fragments`` steps of run progress
+    (Streaming DiLoCo, arXiv 2501.18512). Every attempt consumes its slot, committed or not, so the slot number depends only
+    on progress and islands always agree on the fragment. If ``sync_every`` is amended, each slot follows the previous one by
+    ``1 / fragments`` of the interval in effect for it.
 
-    An island may have ``own`` inner steps in place of ``sync_every``. It counts its own steps, and is sent to and from run
-    progress here alone: at each slot the two meet exactly, between slots progress is interpolated and rounded down, so
-    neither direction ever passes a slot. With ``own`` = ``sync_every`` both are the same number. It keeps the ratio of the
-    two when the run's changes.
+    Only this class converts between island steps and run progress. The two match exactly at slots. In between, they are
+    interpolated and rounded down, so neither conversion passes a slot.
 
-    paces: (first slot, ``sync_every`` from there on), from slot 0 on; empty where it was never changed.
+    Attributes:
+        own: The island's override of ``sync_every``. Their ratio is preserved when ``sync_every`` is amended.
+        paces: (first slot, ``sync_every``) pairs from slot 0; empty if never amended.
     """
 
     sync_every: int
@@ -41,13 +40,13 @@ class SlotClock:
                 raise ValueError(f"fragments must lie in 1..sync_every, got {self.fragments} of {every}")
 
     def amended(self, amendments: Iterable[Amendment]) -> "SlotClock":
-        """The clock of the run once it has changed its settings like this."""
+        """Return the clock with these amendments applied."""
         paces = history(amendments, SYNC_EVERY, self.sync_every)
         return replace(self, paces=tuple(paces) if len(paces) > 1 else ())
 
     @property
     def slots(self) -> int:
-        """Slots of the whole run. At its end one for every fragment is due, so that no training is left out of the anchor."""
+        """Total number of slots. Every fragment gets a final slot, so that all training reaches the anchor."""
         return self._regular + self.fragments
 
     @property
@@ -56,7 +55,7 @@ class SlotClock:
         return own_steps(self.steps, self.sync_every, self.own)
 
     def reached(self, step: int) -> int:
-        """How many slots are due by the time the island has done ``step`` inner steps of its own."""
+        """Return the number of slots due after ``step`` island steps."""
         return self._reached(step, self._own, self.last_step)
 
     def due(self, slot: int) -> int:
@@ -64,11 +63,11 @@ class SlotClock:
         return self._due(slot, self._own, self.last_step)
 
     def progress(self, step: int) -> int:
-        """Run progress once the island has done ``step`` inner steps of its own."""
+        """Convert an island step to run progress."""
         return self._between(step, (self._own, self.last_step), (self.sync_every, self.steps))
 
     def own_step(self, progress: int) -> int:
-        """The island's own step at ``progress``."""
+        """Convert run progress to an island step."""
         return self._between(progress, (self.sync_every, self.steps), (self._own, self.last_step))
 
     def fragment_of(self, slot: int) -> int:
@@ -79,7 +78,7 @@ class SlotClock:
         return self._way(slot + 1) - self._way(slot)
 
     def share(self, slot: int) -> float:
-        """How much of the way from the run's first slot to its last one lies behind a slot: 0 to 1."""
+        """Return a slot's relative position between the first slot (0) and the last (1)."""
         return min(1.0, self._way(slot) / max(1, self._way(self.slots - 1)))
 
     @property
@@ -92,7 +91,7 @@ class SlotClock:
         return self._within((self.steps - 1) * self.fragments)
 
     def _way(self, slots: int) -> int:
-        """Run progress until so many slots are due, exactly: in steps times ``fragments``."""
+        """Return the exact run progress at which this many slots are due, in steps times ``fragments``."""
         if not self.paces:
             return slots * self.sync_every
         ends = [*(first for first, _ in self.paces[1:]), slots]
@@ -100,7 +99,7 @@ class SlotClock:
         return sum(length * every for length, (_, every) in zip(lengths, self.paces, strict=True))
 
     def _within(self, way: int) -> int:
-        """How many slots are due by then."""
+        """Return the number of slots due at this progress."""
         if not self.paces:
             return way // self.sync_every
         first, every = next((f, e) for f, e in reversed(self.paces) if self._way(f) <= way)
@@ -116,7 +115,7 @@ class SlotClock:
         return min(last, -(-self._way(slot + 1) * every // (self.sync_every * self.fragments)))
 
     def _between(self, step: int, here: tuple[int, int], there: tuple[int, int]) -> int:
-        """``step`` of one count in another; each is given by its steps a window and its last step."""
+        """Convert ``step`` between two step counts, each given by its sync interval and last step."""
         if step >= here[1]:
             return there[1]
         slot = self._reached(step, *here)

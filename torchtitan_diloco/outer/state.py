@@ -29,9 +29,9 @@ from torchtitan_diloco.outer.slots import SlotClock
 FORMAT = 3
 
 ARITHMETIC = 1
-"""Of codecs, merge rules and outer optimizers; islands must agree on it, as each computes the result of a slot for itself.
+"""Version of the codec, merge and optimizer arithmetic. It must match, because each island computes results locally.
 
-To be raised with every change by which the same input gives other bits.
+Increment it with every change that produces different bits from the same input.
 """
 
 
@@ -39,8 +39,11 @@ To be raised with every change by which the same input gives other bits.
 class FragmentState:
     """One fragment as of its last committed slot. Flat tensors are replaced, never changed in place.
 
-    lineage: hash chain over the fragment's committed slots, from "" or what ``OuterState.begin`` gave it. tokens: committed
-    into it so far. trail: see ``outer.history``. amendments: adopted by its slots.
+    Attributes:
+        lineage: Hash chain over the committed slots, starting from "" or the value set by ``OuterState.begin``.
+        tokens: Tokens committed so far.
+        trail: Recent lineage hashes (see ``outer.lineage``).
+        amendments: Amendments adopted by this fragment's slots.
     """
 
     anchor: torch.Tensor
@@ -55,10 +58,12 @@ class FragmentState:
 
 @dataclass(frozen=True, slots=True)
 class OuterStepResult:
-    """Where an outer step takes a fragment; in force once its slot is committed.
+    """The result of an outer step, which takes effect when its slot commits.
 
-    digest: of the anchor. merged: checksum of the delta that led there; where the anchor rounds to the same bits, the
-    momentum may differ. finite: the anchor is.
+    Attributes:
+        digest: Digest of the new anchor.
+        merged: Checksum of the merged delta. The momentum can differ even if the anchors round to the same bits.
+        finite: Whether the anchor is finite.
     """
 
     anchor: torch.Tensor
@@ -69,16 +74,18 @@ class OuterStepResult:
 
 
 OuterStep = Callable[[Merged], OuterStepResult]
-"""From a slot's merged delta (the fragment's length; used up) to where it leads. Callable in any thread."""
+"""Compute the outer step from a fragment's merged delta, overwriting it. Callable from any thread."""
 
 
 @dataclass(slots=True)
 class OuterState:
-    """What all islands share.
+    """The state shared by all islands.
 
-    slot: the next to attempt. positions: how far each stream was read (see ``shares``) as of the last committed slot.
-    members: the islands of that slot with the shards they hold (None: not known yet, only before the first one).
-    hand_over: whether shards change hands at committed slots; else each founding island keeps its own.
+    Attributes:
+        slot: The next slot to attempt.
+        positions: Stream positions at the last committed slot (see ``data_assignment``).
+        members: The islands of that slot and their shards (None until the first commit).
+        hand_over: Whether shards are reassigned at committed slots, rather than kept by the initial members.
     """
 
     fragments: Sequence[Fragment]
@@ -98,15 +105,14 @@ class OuterState:
         islands: int = 1,
         hand_over: bool = True,
     ) -> "OuterState":
-        """A run's first state, version 0 of every fragment, with ``islands`` founding islands."""
+        """Create a run's initial state, with every fragment at version 0 and ``islands`` initial members."""
         states = [FragmentState(a, None, 0, digest(a)) for a in anchors]
         return cls(fragments, optimizer, states, members=dict.fromkeys(range(islands)), hand_over=hand_over)
 
     def begin(self, progress: int, slot: int, positions: Mapping[str, int]) -> None:
-        """The run begins at ``progress``, before ``slot``, with weights that were trained elsewhere: this founding state's.
+        """Mark this initial state as pretrained, starting at ``progress``, before ``slot``, with streams at ``positions``.
 
-        They count as one token, so that whoever brings them founds the run, and not an island with random ones. positions: of
-        the streams that they were trained on.
+        Pretrained weights count as one token, so that they take precedence over random weights at bootstrap.
         """
         self.slot, self.positions = slot, {name: position for name, position in positions.items() if position}
         self.states = [
@@ -116,16 +122,16 @@ class OuterState:
 
     @property
     def turn(self) -> int:
-        """Committed slots so far, which shards move on with."""
+        """Number of committed slots, which drives shard rotation."""
         return sum(state.version for state in self.states)
 
     @property
     def amendments(self) -> tuple[Amendment, ...]:
-        """What the run has changed of its settings on its way."""
+        """The amendments that the run has adopted."""
         return in_order(amendment for state in self.states for amendment in state.amendments)
 
     def outer_step(self, fragment: int, slot: int) -> OuterStep:
-        """A slot's outer step, from where the fragment stands now."""
+        """Return a slot's outer step, bound to the fragment's current state."""
         return partial(_advance, self.optimizer.at(slot, self.amendments), self.states[fragment])
 
     def commit(
@@ -139,10 +145,13 @@ class OuterState:
         members: Mapping[int, Holds],
         asked: Mapping[str, Changes] = MappingProxyType({}),
     ) -> FragmentState:
-        """A slot is committed: its outer step makes a new anchor version. advance: from the fragment's present state.
+        """Commit a slot, creating a new anchor version.
 
-        positions: of the streams that were read. members: everybody who takes the result, with what they hold. asked: changes
-        of settings that they want, by id.
+        Args:
+            advance: The outer step result, computed from the fragment's current state.
+            positions: Positions of the streams that were read.
+            members: All recipients of the result, with their shards.
+            asked: Requested amendments, by id.
         """
         old = self.states[fragment]
         amendments = adopt(old.amendments, asked, slot + len(self.states))
@@ -160,21 +169,21 @@ class OuterState:
 
     @property
     def tokens_total(self) -> int:
-        """Committed tokens, summed over the fragments: of two histories, the one with more is the run's."""
+        """Committed tokens, summed over the fragments. The history with more takes precedence."""
         return sum(state.tokens for state in self.states)
 
     @property
     def lineage(self) -> str:
-        """Names the whole history: the lineages of all fragments; empty before the first committed slot."""
+        """The combined lineage of all fragments; empty before the first committed slot."""
         chains = "".join(state.lineage for state in self.states)
         return hashlib.sha256(chains.encode()).hexdigest() if chains else ""
 
     def fail(self, slot: int) -> None:
-        """A failed attempt uses up its slot and changes nothing else."""
+        """Consume a failed slot without changing anything else."""
         self.slot = max(self.slot, slot + 1)
 
     def copy(self) -> "OuterState":
-        """A consistent view at this moment that later commits do not touch (tensors are shared, not copied)."""
+        """Return a snapshot that later commits do not affect. Tensors are shared, not copied."""
         return replace(
             self, states=list(self.states), positions=dict(self.positions), members=dict(self.members)
         )
@@ -214,7 +223,7 @@ class OuterState:
         tensors: Mapping[str, torch.Tensor],
         digest_of: Callable[[torch.Tensor], str] = digest,
     ) -> None:
-        """Replace this state by one that ``describe`` and ``tensors`` gave, here or elsewhere.
+        """Load the results of ``describe`` and ``tensors``, from this island or another.
 
         Raises ValueError, and changes nothing, when a tensor is missing, has another length or dtype, or an anchor does
         not match its digest.
@@ -256,17 +265,17 @@ class OuterState:
 
 
 def amendments_of(entry: Mapping[str, Any]) -> tuple[Amendment, ...]:
-    """Of a fragment as ``describe`` gives it. Raises ValueError, KeyError or TypeError for any other."""
+    """Parse the amendments of a fragment description. Raises ValueError, KeyError or TypeError if malformed."""
     return tuple(map(Amendment.from_json, entry.get("amendments", ())))
 
 
 def agreed_in(description: Mapping[str, Any]) -> tuple[Amendment, ...]:
-    """``OuterState.amendments`` of a state that is described. Raises ValueError, KeyError or TypeError."""
+    """Parse the amendments of a state description. Raises ValueError, KeyError or TypeError if malformed."""
     return in_order(a for entry in description["fragments"] for a in amendments_of(entry))
 
 
 def _advance(optimizer: OuterSGD, state: FragmentState, merged: Merged) -> OuterStepResult:
-    """The outer step with its checks, in one pass over the memory: piece by piece, as the merged delta comes into being."""
+    """Run the outer step and its checks in one pass over memory, tile by tile as the delta is merged."""
     delta, old = merged.delta, state.momentum
     momentum = buffer_pool.empty(delta.numel(), delta.dtype) if optimizer.keeps_momentum else None
     scratch = torch.empty(min(piece_length(), delta.numel()), dtype=delta.dtype)
@@ -287,35 +296,35 @@ def _advance(optimizer: OuterSGD, state: FragmentState, merged: Merged) -> Outer
 
 
 def is_over(run: Mapping[str, Any], clock: SlotClock | None) -> bool:
-    """Whether a run that stands as described has no slot left in which others could take another history.
+    """Return whether the run has no slot left on ``clock`` in which islands could adopt another history.
 
-    What all have ended with is not changed any more. clock: the run's.
+    A finished run's final state never changes.
     """
     return clock is not None and bool(run["slot"] >= clock.amended(agreed_in(run)).slots)
 
 
 def keeps_own(mine: Mapping[str, Any], theirs: Mapping[str, Any], clock: SlotClock | None) -> bool:
-    """Whether a newcomer, which has more committed tokens, keeps its own history in place of the run's."""
+    """Return whether a newcomer with more committed tokens keeps its history instead of loading the run's."""
     return has_more(mine, theirs) and not is_over(theirs, clock)
 
 
 def to_hold(
     mine: Mapping[str, Any], theirs: Mapping[str, Any], whole: bool, clock: SlotClock | None = None
 ) -> dict[str, Any]:
-    """What to hold of two descriptions of one run, one's own and one that is offered.
+    """Choose the state to keep, given the local and an offered description.
 
-    whole: the island enters the run, and takes all of it; unless it brings more than the run has, which the others will take
-    in their turn (see ``keeps_own``). Raises UserError where the two were to begin the run with different weights.
+    With ``whole``, the island is joining and loads the entire offered state, unless it is ahead of the run, in which case the
+    others heal from it (see ``keeps_own``). Raises UserError if the initial pretrained weights differ.
     """
     require_one_beginning(mine, theirs)
     return dict(theirs) if whole and not keeps_own(mine, theirs, clock) else combine(mine, theirs)
 
 
 def combine(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any]:
-    """What to hold of two descriptions of one run: of each fragment the longer history, as ``policy.call_roll`` ranks them.
+    """Combine two descriptions, taking each fragment's longer history as ``quorum.select_participants`` ranks them.
 
-    Neither island need be ahead in everything: slots of different fragments commit in any order. Where the two histories
-    have parted, all fragments are those of one of them.
+    Slots of different fragments commit in any order, so neither island need be ahead in all of them. If the histories have
+    diverged, all fragments come from one.
     """
     parted, mine_wins = have_diverged(mine, theirs), takes_precedence(mine, theirs)
 
@@ -324,7 +333,7 @@ def combine(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any
 
     pairs = list(zip(mine["fragments"], theirs["fragments"], strict=True))
     ahead = mine_wins if parted else has_more(mine, theirs)
-    # What was read in a history that is not continued has not been read.
+    # Samples consumed in an abandoned history count as unread.
     positions = dict(mine["positions"] if parted and mine_wins else theirs["positions"])
     for name, position in ({} if parted else mine["positions"]).items():
         positions[name] = max(position, positions.get(name, 0))

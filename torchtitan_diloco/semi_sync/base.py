@@ -1,4 +1,4 @@
-"""The interface of a semi-synchronous method, what it is given, and the registry."""
+"""The interface, inputs and registry of semi-synchronous methods."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -24,13 +24,17 @@ from torchtitan_diloco.semi_sync.data_assignment import SampleFeed
 
 @dataclass(slots=True)
 class Setup:
-    """Everything a method works with, on each rank of the island.
+    """The inputs of a method on each rank of the island.
 
-    make_transport: builds the transport, called on the gateway only, with the merge rule. steps: of run progress.
-    sync_every: the island's own, in place of the run's.
-    settings: what all islands must agree on. feed: the data loader, if it accounts for its samples. ledger: on the gateway,
-    where that account is written. make_lockstep: builds this rank's link to the others for a method that acts within inner
-    steps, on the training state that ``replica`` is.
+    Attributes:
+        steps: Length of the run, in run progress.
+        make_transport: Builds the transport from the merge rule. Called on the gateway only.
+        sync_every: The island's override of the run's sync interval.
+        settings: Values that must match on all islands.
+        feed: The data loader, if it tracks its samples.
+        ledger: The record of consumed samples, on the gateway.
+        make_lockstep: Connects this rank to the other islands, for methods that act within inner steps.
+        replica: The training state that such methods act on.
     """
 
     config: SemiSyncConfig
@@ -54,80 +58,80 @@ class Setup:
 
 
 class Discarded(Exception):
-    """The inner step under way is not to be taken; its gradients are of no use. Raised on all ranks of the island."""
+    """Discard the current inner step and its gradients. Raised on all ranks of the island."""
 
 
 class SemiSync(ABC):
-    """A method. Every call is made on all ranks of the island together, at the same inner step.
+    """Base class of methods. All ranks of the island make each call together, at the same inner step.
 
-    Steps are those of the island, numbered through the run, unless called run progress.
+    Steps are the island's own, counted from the beginning of the run, unless described as run progress.
     """
 
     taken = 0
-    """How often the island has taken another's state, and may have gone back to a step that it had been at."""
+    """Number of times the island loaded another island's state, which may have moved it back to an earlier step."""
 
     @abstractmethod
     def __init__(self, setup: Setup) -> None: ...
 
     def begin(self, progress: int) -> int:
-        """The run begins at ``progress`` with what was trained elsewhere; before ``join``, in place of ``restore``.
+        """Start the run at ``progress`` from pretrained weights, and return the corresponding island step.
 
-        Returns the step at which this island stands there.
+        Called before ``join``, instead of ``restore``.
         """
         return progress
 
     @abstractmethod
     def join(self, step: int) -> int:
-        """Enter the run, before the first inner step. ``step``: where this island's own state stands.
+        """Join the run with local state at ``step``, before the first inner step.
 
-        Returns the step to go on from. Raises UserError or Resumable.
+        Returns the step to continue from. Raises UserError or Resumable.
         """
 
     def inner_step(self, step: int, train: Callable[[int], None]) -> int:
-        """Make the inner step that leads to ``step``: call ``train(step)``, again after it raised ``Discarded``.
+        """Call ``train(step)``, retrying whenever it raises ``Discarded``.
 
-        Returns the step that was made; another one where another island's state was taken first, and none at all where that
-        is the run's last. Raises UserError or Resumable.
+        Returns the completed step, which differs from ``step`` if the island healed first. No step runs if the heal reaches
+        the end of the run. Raises UserError or Resumable.
         """
         train(step)
         return step
 
     def after_backward(self) -> None:  # noqa: B027 - most methods leave gradients alone
-        """A backward pass is done (of several, with gradient accumulation); nothing has used the gradients yet."""
+        """Run after each backward pass (several per step with gradient accumulation), before the gradients are used."""
 
     @abstractmethod
     def after_inner_step(self, step: int, tokens: int) -> int:
-        """An inner step of the island, with ``tokens`` tokens, has brought it to ``step``.
+        """Run after inner step ``step``, which consumed ``tokens`` tokens.
 
-        Returns the step to go on from: ``step``, or where another island stands when this one had fallen behind and healed.
+        Returns the step to continue from: ``step``, or the source island's step after a heal.
         """
 
     def progress(self, step: int) -> int:
-        """Run progress at a step of this island."""
+        """Convert an island step to run progress."""
         return step
 
     def last_step(self) -> int | None:
-        """The step of this island at which the run ends; None where that is the run's own number of steps."""
+        """Return the island's final step, or None if it equals the run's step count."""
         return None
 
     def pause(self) -> None:  # noqa: B027 - most methods have nothing under way between inner steps
-        """Settle whatever is under way, since the island is about to save and stop."""
+        """Finalize pending work before the island checkpoints and stops."""
 
     def complete(self) -> bool:
-        """Whether nothing is left to exchange once all inner steps of the run are done. The same on all ranks."""
+        """Return whether nothing is left to exchange after the last inner step. Identical on all ranks."""
         return True
 
     @abstractmethod
     def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-        """What a checkpoint must hold beside the trainer's state: JSON and flat tensors (on the gateway; else empty)."""
+        """Return the method's checkpoint state as JSON and flat tensors. Both are empty except on the gateway."""
 
     @abstractmethod
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
-        """Take back what ``state`` gave, before ``join``. Raises ValueError when it does not fit."""
+        """Load the result of ``state``, before ``join``. Raises ValueError if it is incompatible."""
 
     @abstractmethod
     def leave(self, reason: str) -> None:
-        """The island goes. Idempotent; also called when training failed."""
+        """Leave the run. Idempotent; also called after a training failure."""
 
 
 _METHODS: dict[str, type[SemiSync]] = {}
@@ -145,7 +149,7 @@ def register_semi_sync(name: str) -> Callable[[type[SemiSync]], type[SemiSync]]:
 
 
 def method_class(name: str) -> type[SemiSync]:
-    """Raises UserError, listing what is registered, for an unknown method."""
+    """Look up a method. Raises UserError, listing the registered methods, if it is unknown."""
     if name not in _METHODS:
         load_declared(METHOD, name)
     if name not in _METHODS:
@@ -156,5 +160,5 @@ def method_class(name: str) -> type[SemiSync]:
 
 
 def make_method(setup: Setup) -> SemiSync:
-    """The method that ``[semi_sync] method`` names. Raises UserError when it is unknown."""
+    """Build the method selected by ``[semi_sync] method``. Raises UserError if it is unknown."""
     return method_class(setup.config.method)(setup)

@@ -1,6 +1,7 @@
-"""The island's share of the data: it changes at committed slots, on all ranks at the same inner step; and the ledger.
+"""Track the island's data shards and write the ledger.
 
-See ``outer.shares`` for who reads what. All calls are made on all ranks together; outer state and ledger are the gateway's.
+Assignments change at committed slots, at the same inner step on all ranks; ``outer.data_assignment`` computes them. All ranks
+make each call together. Only the gateway has the outer state and the ledger.
 """
 
 import logging
@@ -17,19 +18,20 @@ logger = logging.getLogger(__name__)
 
 
 class SampleFeed(Protocol):
-    """A data loader that reads streams it is assigned, ``data.loader.CorpusDataLoader`` for example.
+    """A data loader that reads assigned streams, such as ``data.loader.CorpusDataLoader``.
 
-    placed: whether a saved state has said where to go on.
+    Attributes:
+        placed: Whether the read positions were restored from a checkpoint.
     """
 
     placed: bool
 
     def holds(self) -> dict[str, str]:
-        """The shards this island may read, by source."""
+        """Return the shards this island may read, by source."""
         ...
 
     def positions(self) -> dict[str, int]:
-        """How far each stream is that it reads."""
+        """Return the position of each assigned stream."""
         ...
 
     def assign(self, positions: Mapping[str, int]) -> None:
@@ -37,18 +39,21 @@ class SampleFeed(Protocol):
         ...
 
     def weigh(self, weights: Mapping[str, float]) -> None:
-        """Mix the sources by these weights from now on; those that are not named have the weight of the settings."""
+        """Set the mixture weights. Sources that are not listed use their configured weight."""
         ...
 
     def describe(self) -> dict[str, Any]:
-        """Seed and sources, for the ledger."""
+        """Return the seed and sources, for the ledger."""
         ...
 
 
 class DataAssignment:
-    """feed: None for a loader without an account of its samples. ledger: on the gateway, where one is kept.
+    """The streams assigned to one island.
 
-    founders: of a run whose shards stay with the islands that found it, how many these are; None where shards change hands.
+    Args:
+        feed: None if the loader does not track its samples.
+        ledger: The gateway's ledger, if there is one.
+        founders: Number of initial members if shards are assigned permanently; None if they are reassigned at slots.
     """
 
     def __init__(
@@ -63,20 +68,20 @@ class DataAssignment:
         self._founders = founders
         self.guest = False
         self.idle = False
-        """There is nothing for this island to read before the next committed slot."""
-        self._skipped: dict[str, int] = {}  # up to where streams led to weights that were thrown away
-        self._lost = False  # the checkpoint did not say where it was in the data: nothing is read twice, then
-        self._weights: Mapping[str, float] = {}  # that the run has changed
-        self._kept = False  # the island's weights stand on this share: it was restored, or read from
+        """Whether the island has no data until the next committed slot."""
+        self._skipped: dict[str, int] = {}  # stream positions reached by discarded updates
+        self._lost = False  # the checkpoint has no data positions: skip everything already read
+        self._weights: Mapping[str, float] = {}  # amended mixture weights
+        self._kept = False  # the model depends on this assignment, which was restored or read from
         if ledger is not None and feed is not None:
             ledger.begin(feed.describe(), feed.holds())
 
     # ---- entering --------------------------------------------------------------------------------------------------
 
     def enter(self, outer: OuterState | None, present: Collection[int], *, healed: bool) -> None:
-        """The island is a member of the run, or has looked again where that stands. healed: its state is another island's.
+        """Update the assignment after a join or heal. ``healed`` means that another island's state was loaded.
 
-        Where it is not (the slots it had missed had failed), its weights keep what they were trained on, and the share stays.
+        Otherwise all missed slots had failed, and the island keeps its weights and its assignment.
         """
         if healed and self._ledger is not None:
             self._ledger.drop(f"island {self._island} took the state of another")
@@ -90,7 +95,7 @@ class DataAssignment:
         self._kept = True
 
     def catch_up(self, outer: OuterState | None) -> None:
-        """It has taken newer fragments, and its shards stay: what an earlier start of it had read is not read again."""
+        """After a heal with permanent shards, skip the samples that an earlier incarnation consumed."""
         if self._feed is None:
             return
         mine = self._feed.positions()
@@ -124,7 +129,7 @@ class DataAssignment:
     # ---- between slots ---------------------------------------------------------------------------------------------
 
     def header(self, outer: OuterState) -> dict[str, Any]:
-        """What a header says of the data."""
+        """Return the data fields of a slot header."""
         if self._feed is None:
             return {"positions": {}, "skipped": {}, "holds": {}, "guest": False}
         return {
@@ -139,22 +144,22 @@ class DataAssignment:
         return ranges(outer.positions, self._feed.positions())
 
     def stepped(self, outer: OuterState | None) -> None:
-        """An inner step is done: what it was trained on survives a crash of this process."""
+        """Record the samples of an inner step, so that the record survives a crash."""
         if self._ledger is not None and self._feed is not None and outer is not None:
             self._ledger.read(self._read(outer))
 
     def weigh(self, weights: Mapping[str, float]) -> None:
-        """The run mixes these sources by other weights than its islands' files say."""
+        """Apply amended mixture weights."""
         if self._feed is not None and weights != self._weights:
             self._feed.weigh(weights)
             self._weights = weights
 
     def sources(self) -> list[str]:
-        """By name, in the order of the settings."""
+        """Return the source names in configuration order."""
         return [] if self._feed is None else list(self._feed.describe()["sources"])
 
     def discard(self, outer: OuterState | None) -> None:
-        """The weights since the last committed slot are not finite and thrown away; the next samples are others."""
+        """Skip the samples read since the last committed slot, because they led to non-finite weights."""
         if self._feed is not None and outer is not None:
             self._skipped = {name: end for name, (_, end) in self._read(outer).items()}
 
@@ -163,13 +168,13 @@ class DataAssignment:
     def committed(
         self, parent: str, positions: Mapping[str, int], after: OuterState, outcome: Outcome
     ) -> None:
-        """On the gateway: write down a committed slot. parent, positions: before it. after: the outer state."""
+        """Record a committed slot on the gateway. ``parent`` and ``positions`` are from before the commit."""
         if self._ledger is None:
             return
         if self._island in outcome.contested:
             self._ledger.drop(f"island {self._island} read streams that another island had read")
             logger.warning(
-                "slot %d went on without what this island has learnt since the last: it had read what another had",
+                "slot %d excluded this island's update: another island had read the same samples",
                 outcome.slot,
             )
         self._ledger.commit(
@@ -186,7 +191,7 @@ class DataAssignment:
         )
 
     def settle(self, outer: OuterState | None, outcome: Outcome) -> None:
-        """The slot has ended: shards change hands after a commit; after a failure an idle island looks again for some."""
+        """Reassign shards after a commit, or after a failed slot if the island has no data."""
         if outcome.status == "committed" or (outcome.status == "failed" and self.idle):
             self._assign(outer, outcome.present)
 
@@ -196,7 +201,7 @@ class DataAssignment:
         return {"guest": self.guest, "skipped": self._skipped}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Take back what ``state`` gave; the feed has its positions from the trainer's own state."""
+        """Load the result of ``state``. The feed restores its positions from the trainer's state."""
         self.guest = bool(state["guest"])
         self._skipped = {str(name): int(end) for name, end in state["skipped"].items()}
         self._lost = self._feed is not None and not self._feed.placed

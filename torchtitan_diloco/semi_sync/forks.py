@@ -1,4 +1,4 @@
-"""A history that was not the run's is put aside and named, before an island takes the run's state in its place."""
+"""Save and report a diverged history before the run's state replaces it."""
 
 import logging
 import os
@@ -20,10 +20,10 @@ from torchtitan_diloco.outer.state import OuterState
 logger = logging.getLogger(__name__)
 
 FOLDER = "forks"
-"""In the island's folder; nothing in it is ever pruned."""
+"""Subfolder of the island's folder; never pruned."""
 
 Saved = tuple[Mapping[str, Any], Mapping[str, torch.Tensor]]
-"""As a method's ``state`` gives it."""
+"""The result of ``SemiSync.state``."""
 
 
 def join_preserving_fork(
@@ -33,9 +33,9 @@ def join_preserving_fork(
     state: Callable[[], Saved],
     trace: Trace,
 ) -> Joined:
-    """``enter(step)``, which may make ``outer`` another island's state. state: all that the island holds now."""
+    """Call ``enter(step)``, which may overwrite ``outer``, and save the previous ``state()`` if it had diverged."""
     assert outer is not None
-    if not any(state.version for state in outer.states):  # nothing to keep, and no memory is held for it
+    if not any(state.version for state in outer.states):  # nothing to preserve, so hold no memory
         return enter(step)
     before = state()
     joined = enter(step)
@@ -44,10 +44,10 @@ def join_preserving_fork(
 
 
 def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
-    """Keep what the island held ``before`` if its history and that of ``now`` (an outer state's description) have parted.
+    """Save the state ``before`` if it has diverged from the outer state described by ``now``.
 
-    Written are its outer state and, as links, the newest checkpoint. Raises UserError where that cannot be written: the
-    island may hold the only copy.
+    Writes the outer state and hard links to the newest checkpoint. Raises UserError if writing fails, because the island may
+    hold the only copy.
     """
     mine = before[0]["outer"]
     if trace.folder is None or not have_diverged(mine, now):
@@ -56,26 +56,26 @@ def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
     kept = trace.folder / FOLDER / f"slot-{mine['slot']}-{lineage}"
     checkpoint = _newest_checkpoint(trace.folder)
     try:
-        if not (kept / "outer.json").exists():  # it was put aside before, by a start that came no further
+        if not (kept / "outer.json").exists():  # an earlier incarnation already saved it
             if checkpoint is not None:
                 shutil.copytree(checkpoint, kept / checkpoint.name, copy_function=_link, dirs_exist_ok=True)
             write_outer(kept, dict(before[0]), dict(before[1]))
     except OSError as error:
         raise UserError(
-            f"island {trace.island} has a history of its own, which is to be kept in {kept} before it takes the run's, and "
-            f"that cannot be written ({error.strerror}); make room there (job.dump_folder), or move the island's folder away"
+            f"island {trace.island} has a diverged history, which cannot be saved to {kept} before loading the run's "
+            f"state ({error.strerror}); free disk space there (job.dump_folder), or move the island's folder away"
         ) from error
     message = (
-        f"island {trace.island} holds a history (slot {mine['slot']}, {tokens_of(mine)} committed tokens) that has parted "
-        f"from the run's (slot {now['slot']}, {tokens_of(now)} committed tokens), or is too old to tell; it goes on from the "
-        f"run's, and its own is kept in {kept}"
+        f"island {trace.island} holds a history (slot {mine['slot']}, {tokens_of(mine)} committed tokens) that has diverged "
+        f"from the run's (slot {now['slot']}, {tokens_of(now)} committed tokens), or is too old to compare; it continues "
+        f"from the run's state, and its own is kept in {kept}"
     )
     logger.warning("%s", message)
     trace.event("error", kind="fork", message=message)
 
 
 def _newest_checkpoint(folder: Path) -> Path | None:
-    """The newest complete checkpoint of the island, wherever below its folder checkpoint.folder is."""
+    """Find the newest complete checkpoint anywhere below the island's folder."""
     places = {seal.parent.parent for seal in folder.rglob(f"step-*/{SEAL}")}
     found = [
         one for place in places if FOLDER not in place.relative_to(folder).parts for one in checkpoints(place)
@@ -85,7 +85,7 @@ def _newest_checkpoint(folder: Path) -> Path | None:
 
 
 def _link(source: str, target: str) -> None:
-    """Files of a checkpoint are never changed in place, so a second name costs nothing; not every file system has them."""
+    """Hard-link a file if the file system allows. This is safe because checkpoint files are immutable."""
     if os.path.exists(target):
         return
     try:

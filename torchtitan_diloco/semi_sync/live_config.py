@@ -1,4 +1,4 @@
-"""An island's side of ``torchtitan-diloco amend``: what it is asked for, and what the run has changed."""
+"""The island's side of ``torchtitan-diloco amend``: requested and adopted setting changes."""
 
 import contextlib
 import logging
@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 
 class LiveConfig:
-    """agreed: what the run has changed, on every rank of the island."""
+    """Settings that can change during a run. ``agreed`` holds the adopted amendments, on every rank."""
 
     def __init__(self, config: SemiSyncConfig, trace: Trace) -> None:
         self._config, self._trace = config, trace
@@ -24,9 +24,9 @@ class LiveConfig:
         self._refused: set[str] = set()
 
     def wanted(self, slot: int, clock: SlotClock, sources: list[str]) -> dict[str, Changes]:
-        """What the island's header of ``slot`` asks for. On the gateway.
+        """Return the amendment requests for the header of ``slot``. Gateway only; rejections are permanent.
 
-        sources: names of its corpora, in the order of its file. What is refused here is so for good.
+        ``sources`` lists the island's corpora in configuration order.
         """
         if self._trace.folder is None:
             return {}
@@ -41,33 +41,33 @@ class LiveConfig:
                 found[name] = pairs
             except ValueError as error:
                 self._refused.add(name)
-                with contextlib.suppress(OSError):  # then it is refused once more after a restart
+                with contextlib.suppress(OSError):  # at worst it is rejected again after a restart
                     take_back(self._trace.folder.parent, name)
-                logger.warning("what was asked for is not passed on: %s", error)
+                logger.warning("amendment request rejected: %s", error)
                 self._trace.event("error", kind="amend", message=str(error), id=name)
         return found
 
     def _changes(self, changes: Mapping[str, Any], slot: int, sources: list[str]) -> Changes:
-        """Raises ValueError."""
+        """Convert a request to setting changes. Raises ValueError if it is invalid."""
         pairs = {}
         for key, value in changes.items():
             if key == WEIGHTS:
                 value = dict(zip(sources, value, strict=True))
-            pairs[key] = [at(self.agreed, key, self._founded(key), slot), value]
+            pairs[key] = [at(self.agreed, key, self._configured(key), slot), value]
         return check(pairs)
 
-    def _founded(self, key: str) -> Any:
-        """As the island's own file has it."""
+    def _configured(self, key: str) -> Any:
+        """Return a setting's value in the island's own configuration."""
         if key == WEIGHTS:
             return {}  # each island has its own
         return reduce(getattr, key.split(".")[1:], self._config)
 
     def follow(self, agreed: tuple[Amendment, ...]) -> None:
-        """The run has changed this, as all of its islands know."""
+        """Apply the amendments that the run has adopted."""
         known = {amendment.id for amendment in self.agreed}
         for i, amendment in enumerate(agreed):
             if amendment.id not in known:
-                # Who asked for it may not have known of another that was under way.
+                # The requester may have been unaware of another pending amendment.
                 changes = {
                     key: [history(agreed[:i], key, before)[-1][1], after]
                     for key, (before, after) in amendment.changes.items()
@@ -78,13 +78,16 @@ class LiveConfig:
         self.agreed = agreed
 
     def weights(self, slot: int) -> dict[str, float]:
-        """Source -> weight, of those that the run has given another."""
+        """Return the amended mixture weights, by source."""
         return dict(at(self.agreed, WEIGHTS, {}, slot))
 
 
 def require_exchange(changes: Changes, slot: int, clock: SlotClock, overlap: int) -> None:
-    """Raises ValueError where fragments would be due again before they are applied, or islands would not meet again before
-    the end, nor agree on anything else. slot: the one that would adopt it."""
+    """Validate a sync interval that ``slot`` would adopt.
+
+    Raises ValueError if a fragment would be due again before it is applied, or if no further slot (and so no further
+    amendment) would occur before the end of the run.
+    """
     if SYNC_EVERY not in changes:
         return
     every, own = changes[SYNC_EVERY][1], clock.own or clock.sync_every

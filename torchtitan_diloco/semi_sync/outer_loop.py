@@ -1,15 +1,14 @@
-"""An island's part in a run whose islands exchange fragments in slots: entering it, waiting, what it keeps, leaving.
+"""Base class of methods that exchange fragments in slots: joining, waiting, checkpointing and leaving.
 
-What an inner step and a slot do is the method's that builds on it (``diloco.py``).
+Subclasses define what an inner step and a slot do (see ``methods/diloco.py``).
 """
 
 import logging
-import math
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -22,10 +21,10 @@ from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.fragments import fingerprint
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import whole
-from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import ARITHMETIC, OuterState, agreed_in
+from torchtitan_diloco.semi_sync import healing
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
@@ -41,13 +40,15 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 POLL_S = 0.5
-LAG_S = (
-    5.0  # for which others may wait for steps that an island makes again; for a dead one they wait as long
-)
+# Longest delay that repeated steps may cause other islands; a dead island costs the same.
+LAG_S = 5.0
 
 
 class OuterLoop(SemiSync):
-    """The gateway holds the outer state and talks to the other islands; all ranks know clock, counters and flights."""
+    """An island's outer loop.
+
+    The gateway holds the outer state and the transport. All ranks track the clock, the counters and the pending syncs.
+    """
 
     def __init__(self, setup: Setup) -> None:
         self.setup = setup
@@ -60,45 +61,43 @@ class OuterLoop(SemiSync):
         self.steps = [0] * len(self.fragments)  # inner steps, and tokens, since the fragment was last applied
         self.tokens = [0] * len(self.fragments)
         self.next_slot = 0  # to send
-        self.flights: list[PendingSync] = []  # in the order of their slots
-        self.failures = 0  # slots in a row
-        self.withdrawn = False  # a slot was given up, since the island is to stop
-        self.entries = -1  # into the run, after the first
-        self.late = False  # it has come while the others trained, and is not beside them yet
-        self.stepped: float | None = None  # then: when it made its last step
+        self.flights: list[PendingSync] = []  # pending syncs, in slot order
+        self.failures = 0  # consecutive failed slots
+        self.withdrawn = False  # a slot was withdrawn because the island is draining
+        self.entries = -1  # number of rejoins
+        self.late = False  # joined a running run and has not caught up yet
+        self.stepped: float | None = None  # time of the last step, while late
         self.wire = self.make_wire()
-        # Shards change hands only where everybody stops reading at the slot that settles them.
+        # Shards can be reassigned only if every island stops reading until the slot ends.
         self.hand_over = len(self.fragments) == 1 and setup.config.overlap == 0
         self.founders = None if self.hand_over else setup.config.num_islands
         self.data = DataAssignment(setup.feed, setup.ledger, setup.group, setup.island, self.founders)
-        self.dealt_anew = (
-            False  # the run goes on with another number of islands, which share out the data again
-        )
-        self.begun: int | None = None  # run progress at which a run begins with trained weights
+        self.dealt_anew = False  # the island count changed, so the data is redistributed
+        self.begun: int | None = None  # initial run progress, with pretrained weights
         self.outer: OuterState | None = None  # on the gateway
         self.transport: Transport | None = None  # on the gateway
 
     @abstractmethod
     def take_over(self, flight: PendingSync) -> None:
-        """Train on from the anchor that a slot has led to. All ranks."""
+        """Continue training from the anchor of a committed slot. Called on all ranks."""
 
     @abstractmethod
     def make_optimizer(self) -> OuterSGD:
-        """The outer optimizer. Raises UserError."""
+        """Build the outer optimizer. Raises UserError."""
 
     @abstractmethod
     def exchange(self, step: int, at_once: bool = False) -> int:
-        """Apply and send what is due after ``step``. Returns the step to go on from."""
+        """Apply the results and send the fragments due after ``step``. Return the step to continue from."""
 
     def make_wire(self) -> Compressor:
         setup, config = self.setup, self.setup.config
-        # Ranks that are no gateways only learn of a wrong setting.
+        # Ranks other than the gateway only validate the settings.
         fragments = self.fragments if self.group.is_gateway else ()
         return Compressor(
             config.codec, config.merge, fragments, setup.run_id, setup.island, config.num_islands
         )
 
-    # ---- entering ----------------------------------------------------------------------------------------------------
+    # ---- joining -----------------------------------------------------------------------------------------------------
 
     def begin(self, progress: int) -> int:
         self.begun = progress
@@ -119,24 +118,24 @@ class OuterLoop(SemiSync):
             raise UserError(
                 f"data.sources: island {self.setup.island} has nothing to read: with semi_sync.fragments above 1 or an "
                 f"overlap, shard k of a source stays with island k modulo semi_sync.num_islands ({self.founders}); stop all "
-                "islands and start them with the number that there are, or let this one read more shards"
+                "islands and start them with the actual island count, or let this one read more shards"
             )
         self.setup.trace.step = step
         self.setup.trace.event("join", slot=self.next_slot)
         if self.setup.dump_sends and self.outer and step == 0:
             self._dump("founding", list(enumerate(state.anchor for state in self.outer.states)))
-        # Stopped, or admitted, between a slot's last inner step and its outcome.
+        # The island may have stopped or joined between a slot's last inner step and its outcome.
         return self.exchange(step)
 
     def _help_others_finish(self, step: int) -> None:
-        """An island that was lost near the end can finish only with the final state, which islands like this one hold."""
+        """Serve the final state to islands that failed near the end and cannot finish without it."""
         if self.setup.config.num_islands == 1:
             return
         future = in_background(self._enter, step, True) if self.group.is_gateway else None
         try:
-            self._wait(partial(self._look, future), self._stop_waiting, "membership wait")
-        except (Resumable, UserError) as reason:  # whatever it is, this island is done
-            logger.warning("this island has finished and leaves the others to themselves: %s", reason)
+            self._wait(partial(self._poll_join, future), self._stop_waiting, "membership wait")
+        except (Resumable, UserError) as reason:  # this island has finished either way
+            logger.warning("this island has finished and stops waiting for the others: %s", reason)
 
     def _found(self, anchors: list[torch.Tensor]) -> OuterState:
         islands = self.setup.config.num_islands
@@ -177,9 +176,9 @@ class OuterLoop(SemiSync):
     def _take_state(
         self, enter: Callable[[int], Joined], step: int, settled: Sequence[PendingSync] = ()
     ) -> int:
-        """Join or heal: train on from the anchors that another island has newer. Returns the step to go on from.
+        """Join or heal, load any newer anchors, and return the step to continue from.
 
-        settled: flights that have ended and are not among ``flights`` any more.
+        ``settled`` lists the finished syncs that were already removed from ``flights``.
         """
         sent = {flight.fragment: flight for flight in (*self.flights, *settled)}
         outer = self.outer
@@ -189,121 +188,53 @@ class OuterLoop(SemiSync):
             if self.group.is_gateway
             else None
         )
-        joined = self._wait(partial(self._look, future), self._stop_waiting, "membership wait")
-        changed, late, parted, slot, agreed = self.group.broadcast(
-            self._taken(outer, before, sent) if outer else None
-        )
-        self._follow(agreed)
-        self.dealt_anew = False
-        self.late, self.stepped = joined.late, None if changed == late else -math.inf
-        self.taken += bool(changed)
-        for i in changed:
-            if i in late:
-                self.take_over(sent[i])
-            else:
-                self.begin_at_anchor(i)
-            if self.group.is_gateway:
-                self.wire.reset(i)
-        kept = lambda flight: (
-            (flight.slot >= slot and not joined.anew) or (flight.landed and flight.fragment not in changed)
-        )
-        for flight in [flight for flight in self.flights if not kept(flight)]:
-            self.flights.remove(flight)
-            if self.group.is_gateway:
-                self.wire.settle(flight.fragment, flight.slot, committed=False, counted=False)
-        buffer_pool.release()  # a heal needs more of them at once than slots do
-        # An island that joins may come from slots that the run, in another history, has yet to attempt.
-        self.next_slot = slot if joined.anew else max(self.next_slot, slot)
-        if self.hand_over or joined.anew or parted:
-            self.data.enter(outer, joined.present, healed=bool(changed))
-        else:
-            self.data.catch_up(outer)
-        if joined.heals:
-            self.setup.trace.event("heal", **asdict(joined.as_one_heal()))
-        if changed == late:
-            return step
-        stands = self.clock.own_step(joined.step)
-        if self.group.is_gateway and step == 0 < stands:
-            logger.warning(
-                "run %s stands at step %d: this island has no checkpoint, so it takes the run's state and goes on from "
-                "there; a new run needs another job.name",
-                self.setup.run_id,
-                stands,
-            )
-        elif self.group.is_gateway and joined.anew and step != stands:
-            logger.warning(
-                "the run stands at step %d: this island goes on from there, not from step %d of its checkpoint",
-                stands,
-                step,
-            )
-        else:
-            log_skipped_steps(self.setup, step, stands, "it fell behind and loaded the run's current state")
-        return stands
-
-    def _taken(
-        self, outer: OuterState, before: dict[str, Any], sent: Mapping[int, PendingSync]
-    ) -> tuple[Any, ...]:
-        """Which fragments to train on from the anchors, which of these are the overdue results of what the island has sent,
-        whether the history is another one, the slot, and amendments.
-
-        All of them where the data is dealt anew: what the weights have learnt since the last slots, others now read.
-        """
-        now = outer.describe()
-        known = [(f["digest"], f["lineage"]) for f in before["fragments"]]
-        changed = [
-            i for i, s in enumerate(outer.states) if self.dealt_anew or (s.digest, s.lineage) != known[i]
-        ]
-        parted = have_diverged(before, now)
-        late = [
-            i
-            for i in changed
-            if i in sent and sent[i].overdue and outer.states[i].version == sent[i].version + 1 and not parted
-        ]
-        return changed, late, parted, outer.slot, outer.amendments
+        joined = self._wait(partial(self._poll_join, future), self._stop_waiting, "membership wait")
+        change = self.group.broadcast(healing.compare(self, outer, before, sent) if outer else None)
+        self._follow(change.amendments)
+        return healing.adopt(self, joined, change, sent, step)
 
     def begin_at_anchor(self, index: int, alpha: float = 0.0) -> None:
-        """Train a fragment on from its anchor, mixed with what it is now where there is an alpha; it is counted anew."""
+        """Set a fragment to ``alpha * local + (1 - alpha) * anchor`` and reset its counters."""
         anchor = self.outer.states[index].anchor if self.outer else None
         self.parameters.scatter(self.fragments[index], anchor, alpha)
         self.steps[index] = self.tokens[index] = 0
 
-    def _look(self, future: Future[Joined] | None) -> Joined | None:
+    def _poll_join(self, future: Future[Joined] | None) -> Joined | None:
         assert future is not None
         done, _ = wait([future], timeout=POLL_S)
         return future.result() if done else None
 
     def _follow(self, agreed: tuple[Amendment, ...]) -> None:
-        """The run has changed these settings on its way."""
+        """Apply the run's adopted amendments."""
         self.amending.follow(agreed)
         self.clock = self.clock.amended(agreed)
 
     def keep_up(self, step: int) -> int:
-        """Where to go on after an inner step that led to ``step``, when this island has come while the others trained.
+        """Return the step to continue from, skipping ahead if this island joined while the others were training.
 
-        One that took their state goes on beside them: the first step of a start takes longer than others, and it would be as
-        late at every slot, where the others would wait for it. One whose checkpoint holds the run's state makes again what it
-        had done since, but not where they would wait for longer than for a dead island. The steps that it has made are those
-        that count for it.
+        A healed island skips to the others' step: its first step is slow, and the lag would otherwise delay every slot. An
+        island whose checkpoint is current repeats its lost steps, unless that delays the others by more than ``LAG_S``. Only
+        executed steps count towards its merge weight.
         """
         if not self.late:
             return step
         before, self.stepped = self.stepped, time.monotonic()
         if before is None:
-            return step  # how long a step takes is seen at the second
+            return step  # the step time is known after the second step
         self.late = False
-        target = int(self.group.broadcast(self._beside_others(step, self.stepped - before)))
+        target = int(self.group.broadcast(self._catch_up_target(step, self.stepped - before)))
         log_skipped_steps(self.setup, step, target, "it joined while the other islands were training")
         return target
 
-    def _beside_others(self, step: int, pace_s: float) -> int:
-        """On the gateway: where to go on, given the seconds that a step takes."""
+    def _catch_up_target(self, step: int, step_s: float) -> int:
+        """Return the step to skip to, given the seconds per step. Gateway only."""
         if self.transport is None:
             return step
         under_way = self.clock.own_step(self.transport.reached() + 1)
         there = min(under_way, self.clock.due(self.next_slot))
-        return there if there > step and (there - step) * pace_s > LAG_S else step
+        return there if there > step and (there - step) * step_s > LAG_S else step
 
-    # ---- how far it is -----------------------------------------------------------------------------------------------
+    # ---- progress ----------------------------------------------------------------------------------------------------
 
     def complete(self) -> bool:
         return not self.flights and self.next_slot >= self.clock.slots
@@ -335,7 +266,7 @@ class OuterLoop(SemiSync):
         with setup.drain.during(phase):
             return wait_for(setup.group, setup.trace, setup.drain, poll, waiting=waiting, on_drain=on_drain)
 
-    # ---- what it keeps, and leaving ----------------------------------------------------------------------------------
+    # ---- checkpointing and leaving -----------------------------------------------------------------------------------
 
     def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
         if self.outer is None:
@@ -345,7 +276,7 @@ class OuterLoop(SemiSync):
             "tokens": self.tokens,
             "layout": fingerprint(self.fragments),
         }
-        own["sync_every"] = self._paces()
+        own["sync_every"] = self._sync_intervals()
         own["founders"] = self.founders
         own["landed"] = [(f.slot, f.fragment, f.apply_at) for f in self.flights if f.landed]
         own |= self.data.state()
@@ -357,18 +288,18 @@ class OuterLoop(SemiSync):
             raise ValueError(f"it has {fragments} fragments; set semi_sync.fragments back, to {fragments}")
         if own["layout"] != fingerprint(self.fragments):
             raise ValueError(
-                "it belongs to a model with other parameters, or to fragments that were made otherwise"
+                "it belongs to a model with other parameters, or to a different partition into fragments"
             )
-        (every, run), (was, run_was) = self._paces(), own["sync_every"]
+        (every, run), (was, run_was) = self._sync_intervals(), own["sync_every"]
         if every * run_was != was * run:
             raise ValueError(
                 f"the island made {was} steps for {run_was} of the run, and would make {every} for {run}, so its steps "
-                "would be counted anew; set [[islands]] semi_sync.sync_every back"
+                "would be renumbered; set [[islands]] semi_sync.sync_every back"
             )
         self.steps, self.tokens = list(map(int, own["steps"])), list(map(int, own["tokens"]))
         self.flights = [PendingSync(slot, i, at, landed=True) for slot, i, at in own.get("landed", ())]
         self.data.restore(own)
-        # Earlier versions do not say; there, what members hold is not known where they keep it.
+        # Older checkpoints lack "founders"; with permanent shards, it equals the number of members with unknown shards.
         unknown = [holds for holds in description["outer"]["members"].values() if holds is None]
         keeps = self.setup.feed is not None and not self.hand_over
         self.dealt_anew = keeps and own.get("founders", len(unknown)) != self.founders
@@ -381,7 +312,7 @@ class OuterLoop(SemiSync):
         self.amending.agreed = agreed_in(description["outer"])
         self._follow(self.amending.agreed)
 
-    def _paces(self) -> tuple[int, int]:
+    def _sync_intervals(self) -> tuple[int, int]:
         return self.setup.sync_every or self.clock.sync_every, self.clock.sync_every
 
     def _dump(self, name: str, flats: list[tuple[int, torch.Tensor]]) -> None:

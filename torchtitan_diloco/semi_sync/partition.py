@@ -1,4 +1,4 @@
-"""The run's fragments from its settings, and their values on disk for whoever wants to check the arithmetic."""
+"""Partition the model into fragments, and dump their values for offline verification."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -19,7 +19,7 @@ from torchtitan_diloco.outer.fragments import (
 
 
 def partition(config: SemiSyncConfig, specs: Sequence[TensorSpec]) -> tuple[Fragment, ...]:
-    """Raises UserError where the model cannot be cut as the settings say."""
+    """Build the configured fragments. Raises UserError if the model cannot be partitioned that way."""
     explicit = config.module_fqns_per_fragment
     try:
         if explicit:
@@ -40,7 +40,7 @@ def dump(
     flats: Sequence[tuple[int, torch.Tensor]],
     counts: Mapping[str, int],
 ) -> None:
-    """Write fragments' values by tensor name; a range of rows is named ``name[start:stop]``. counts: as metadata."""
+    """Write fragments by tensor name, with ``counts`` as metadata. A row range is named ``name[start:stop]``."""
     path.parent.mkdir(parents=True, exist_ok=True)
     tensors = {
         piece.name: view.contiguous() for index, flat in flats for piece, view in fragments[index].views(flat)

@@ -1,4 +1,4 @@
-"""A slot from its sending to its end, and what the trace says of it."""
+"""Pending syncs and their trace events."""
 
 import logging
 from dataclasses import dataclass
@@ -14,9 +14,11 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class OverdueSnapshot:
-    """Where an island stood when a result was due that it could not have, so that it trained on.
+    """A fragment's local state at the step when an unreachable result was due.
 
-    values: of the fragment, on the gateway. steps, tokens: since the fragment was last applied.
+    Attributes:
+        values: The fragment's parameters, on the gateway.
+        steps, tokens: Counts since the fragment was last applied.
     """
 
     values: torch.Tensor | None
@@ -28,9 +30,12 @@ class OverdueSnapshot:
 class PendingSync:
     """A slot that this island has sent and not yet applied.
 
-    apply_at: the inner step after which it is applied. version: of the anchor its delta is based on. stall_s: time that
-    training stood still for it. landed: it had committed when the island stopped, and is yet to be applied. overdue: set once
-    training has gone on without the result.
+    Attributes:
+        apply_at: The inner step after which the result is applied.
+        version: Version of the anchor that the delta is based on.
+        stall_s: Time that training was blocked on this slot.
+        landed: Whether the slot was committed but not applied when the island stopped.
+        overdue: Set once training continues without the result.
     """
 
     slot: int
@@ -46,7 +51,7 @@ class PendingSync:
 def trace_round(
     trace: Trace, method: str, fragment: int, state: FragmentState, outcome: Outcome, stall_s: float
 ) -> None:
-    """Write down how a slot has ended. state: of the fragment, after it."""
+    """Record a slot's outcome. ``state`` is the fragment's state after the slot."""
     committed = outcome.status == "committed"
     trace.event(
         "round",

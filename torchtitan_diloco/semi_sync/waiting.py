@@ -1,4 +1,4 @@
-"""Waiting for the outside world with all ranks of an island present, so that none of them sits in a timed collective."""
+"""Wait for external events on all ranks together, so that no rank times out in a collective."""
 
 import logging
 import threading
@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-REPORT_S = 5.0  # a wait that lasts is reported this often
+REPORT_S = 5.0  # interval between reports of a long wait
 
 
 def wait_for(
@@ -28,10 +28,12 @@ def wait_for(
     waiting: Callable[[], Waiting | None],
     on_drain: Callable[[], None],
 ) -> T:
-    """Poll on the gateway until there is a value, and give it to all ranks.
+    """Poll on the gateway until there is a value, and broadcast it.
 
-    poll: called on the gateway only; blocks for a fraction of a second at most; its value must be small. on_drain: called
-    once on the gateway when some rank was asked to stop. Whatever poll raises is raised on every rank.
+    Args:
+        poll: Called on the gateway. Must block for less than a second and return a small value. Its exceptions are raised on
+            every rank.
+        on_drain: Called once on the gateway when any rank starts to drain.
     """
     reported = time.monotonic()
     draining = False
@@ -60,7 +62,7 @@ def wait_for(
 
 
 def report(trace: Trace, waiting: Waiting) -> None:
-    """Write down, and say, for whom the island waits."""
+    """Trace and log what the island is waiting for."""
     trace.event("waiting", **{"for": waiting.target, "since": waiting.since, "why": waiting.why})
     logger.info("waiting since %.0f s for %s", time.time() - waiting.since, waiting)
 

@@ -13,8 +13,7 @@ from tests.helpers.codec_faults import CODEC_FAULTS
 from tests.helpers.codec_forms import by_torch
 from tests.helpers.faults import Fault, plant
 from torchtitan_diloco.outer.codec import codec
-from torchtitan_diloco.semi_sync import compression
-from torchtitan_diloco.semi_sync.methods import diloco
+from torchtitan_diloco.semi_sync import compression, streaming_loop
 
 RUNS = {
     **{
@@ -35,23 +34,26 @@ RUNS = {
 USE = [
     Fault("encoded without the residual", compression, "self._feedback[fragment].propose(whole(delta), buffer, seed)",
           "self._encoders[fragment].encode(delta, buffer, seed)", "feedback"),
-    Fault("residual moves whatever becomes of the slot", compression, "            if counted:", "            if True:", "feedback"),
+    Fault("residual moves whatever becomes of the slot", compression, "            if counted:", "            if True:",
+          "feedback"),
     Fault("residual never settled", compression, "            if counted:", "            if False:", "feedback"),
     Fault("residual of another fragment moves", compression, "self._feedback[fragment].commit()",
           "self._feedback[fragment].commit(); self._feedback[fragment - 1].forget()", "feedback"),
-    Fault("residual of a listener moves", diloco, "and self.setup.island in outcome.participants", "", "listener"),
-    Fault("residual of one who contributes stays", diloco, "self.setup.island in outcome.participants",
+    Fault("residual of a listener moves", streaming_loop, "and self.setup.island in outcome.participants", "", "listener"),
+    Fault("residual of one who contributes stays", streaming_loop, "self.setup.island in outcome.participants",
           "self.setup.island not in outcome.participants", "feedback"),
     Fault("residual survives a heal", compression, "self._feedback[fragment].forget()", "pass", "heal"),
     Fault("all residuals forgotten at a heal", compression, "self._feedback[fragment].forget()",
           "[f.forget() for f in self._feedback]", "heal"),
     Fault("noise of another island", compression, "slot, fragment, self._island)", "slot, fragment, 0)", "int8 with noise"),
-    Fault("noise of another fragment", compression, "slot, fragment, self._island)", "slot, 0, self._island)", "fp4 with noise"),
+    Fault("noise of another fragment", compression, "slot, fragment, self._island)", "slot, 0, self._island)",
+          "fp4 with noise"),
     Fault("noise of another slot", compression, "slot, fragment, self._island)", "slot + 1, fragment, self._island)",
           "int8 with noise"),
     Fault("noise of another run", compression, "noise_seed(self._run_id,", "noise_seed('',", "int8 with noise"),
     Fault("block of the settings not used", compression, "block=config.block", "block=None", "block"),
-    Fault("rounding of the settings not used", compression, "rounding=config.rounding", "rounding=\"nearest\"", "int8 with noise"),
+    Fault("rounding of the settings not used", compression, "rounding=config.rounding", "rounding=\"nearest\"",
+          "int8 with noise"),
     Fault("weighted and added with one rounding less", codec,
           "decoded, factor)\n            (target.add_ if add else target.copy_)(decoded[:count])",
           "decoded, None if add else factor)\n"

@@ -88,7 +88,7 @@ def test_the_residual_stays_where_it_is_in_a_failed_slot(wire, overlap, tmp_path
 
 
 @pytest.mark.parametrize("wire", ["int8", "fp4_e3m0", "topk"])
-def test_the_residual_of_an_island_that_heals_begins_anew(wire, tmp_path):
+def test_the_residual_of_an_island_that_heals_is_reset(wire, tmp_path):
     case = Case(wire=wire, feedback=True, fragments=4, alpha=0.5)
     results = check(with_a_heal(case), tmp_path)
     (healed,) = [result for result in results if result.slot == 5]

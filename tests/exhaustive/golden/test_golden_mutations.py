@@ -14,7 +14,7 @@ from torchtitan_diloco.island import parameters
 from torchtitan_diloco.outer import delta, fragments, quorum, slots, state
 from torchtitan_diloco.outer.merge import weighted_mean
 from torchtitan_diloco.outer.optim import sgd
-from torchtitan_diloco.semi_sync import outer_loop
+from torchtitan_diloco.semi_sync import outer_loop, streaming_loop
 from torchtitan_diloco.semi_sync.methods import diloco
 
 # Three islands, since of two the sum is the same in either order; unequal windows and batches.
@@ -29,14 +29,7 @@ STREAMING = Case(fragments=3, overlap=1)
 QUARTER = Case(fragments=2, overlap=1, alpha=0.25)
 SEVERAL = Case(fragments=3, overlap=4)
 EXCHANGE = """        step = self.apply(step, at_once)
-        while (
-            self.next_slot < self.clock.reached(step)
-            and not self.withdrawn
-            and not self._is_under_way(self.clock.fragment_of(self.next_slot))
-        ):
-            if self.group.any(self.setup.drain.is_set(exchange=True)):
-                self.withdrawn = True  # before it has begun
-                break
+        while self.next_slot < self.clock.reached(step) and self.may_send(self.next_slot):
             with self.setup.drain.during("snapshot"):
                 self.send(self.next_slot)
             self.next_slot += 1
@@ -72,7 +65,8 @@ FAULTS = [
     Fault("sum instead of mean", weighted_mean, "value / total", "1.0", LOCAL_SGD),
     Fault("weights swapped", weighted_mean, "    shares = weights([(c.steps, c.tokens) for c in ordered], kind)",
           "    shares = weights([(c.steps, c.tokens) for c in ordered], kind)[::-1]", PLAIN),
-    Fault("tokens instead of tokens squared over steps", weighted_mean, "tokens * tokens / steps if", "float(tokens) if", PLAIN),
+    Fault("tokens instead of tokens squared over steps", weighted_mean, "tokens * tokens / steps if", "float(tokens) if",
+          PLAIN),
     Fault("steps in the wrong place", weighted_mean, "tokens * tokens / steps if", "tokens * steps if", PLAIN),
     Fault("tokens where steps were asked for", weighted_mean, "[float(steps) for steps, _ in counts]",
           "[float(tokens) for _, tokens in counts]", Case(weight="steps")),
@@ -122,8 +116,8 @@ FAULTS = [
           "anchor, alpha)\n        self.steps[index] = self.setup.config.overlap", STREAMING),
     Fault("delta from the anchor of another fragment", diloco, "PseudoGradient(fragment, state.anchor, local)",
           "PseudoGradient(fragment, state.anchor.roll(1), local)", STREAMING),
-    Fault("base version stale", diloco, "                version=state.version,",
-          "                version=state.version - (self.setup.island == 1),", STREAMING),
+    Fault("base version stale", streaming_loop, "            version=state.version,",
+          "            version=state.version - (self.setup.island == 1),", STREAMING),
     Fault("anchor of another fragment scattered", outer_loop, "anchor = self.outer.states[index].anchor if",
           "anchor = self.outer.states[index - 1].anchor.repeat(9)[: self.fragments[index].numel] if", STREAMING),
     Fault("alpha swapped", parameters, "* alpha + values * (1.0 - alpha)", "* (1.0 - alpha) + values * alpha", QUARTER),

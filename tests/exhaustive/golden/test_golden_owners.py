@@ -87,7 +87,7 @@ def test_residuals_of_owners_stay_where_they_are_in_a_failed_slot(tmp_path):
     assert [result.slot for result in results] == [0, 1, 2, 4, 5, 6, 7]
 
 
-def test_the_residual_of_an_owner_that_heals_begins_anew(tmp_path):
+def test_the_residual_of_an_owner_that_heals_is_reset(tmp_path):
     case = Case(wire="int8", feedback=True)
     results = check(MemoryRun(case, PLANS, wrong_bits=(1, 1), healed=((1, 1),), skipped={1: [9]}), tmp_path)
     assert {owner for owner, _ in results[1].owned.values()} == {0, 2, 3, 4}

@@ -49,7 +49,7 @@ def test_local_sgd_streams_too(tmp_path):
 
 
 @pytest.mark.parametrize("overlap", [0, 3])
-def test_a_failed_slot_leaves_its_fragment_and_the_others_go_on(overlap, tmp_path):
+def test_a_failed_slot_leaves_its_fragment_and_the_others_continue(overlap, tmp_path):
     """Slot 5 loses its bulk in all three tries: the parameters and counters of fragment 1 go on to slot 9."""
 
     def lose_the_sixth_slot(boundary: Boundary) -> Delivery:

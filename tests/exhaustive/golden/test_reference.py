@@ -1,4 +1,4 @@
-"""The reference that our runs are held against is written by itself."""
+"""The reference implementation is independent of the package."""
 
 import ast
 import sys

@@ -1,4 +1,4 @@
-"""Codecs work in two forms, by torch and by compiled loops; what is tested of them holds for both."""
+"""Run codec tests with both the torch and the compiled kernels."""
 
 from collections.abc import Iterator
 

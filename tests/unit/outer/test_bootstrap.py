@@ -1,4 +1,4 @@
-"""How many islands may found a run, before and after patience is over."""
+"""The number of islands needed to bootstrap a run, before and after the timeout."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from torchtitan_diloco.outer.bootstrap import awaited, least, may_bootstrap
     "rule, islands, fewest",
     [("wait_all", 3, 3), ("majority", 2, 2), ("majority", 3, 2), ("majority", 4, 3), ("any", 4, 1)],
 )
-def test_all_found_at_once_and_fewer_only_where_the_rule_lets_them_when_patience_is_over(
+def test_all_bootstrap_at_once_and_fewer_only_where_the_rule_lets_them_when_the_timeout_is_over(
     rule, islands, fewest
 ):
     assert least(rule, islands) == fewest

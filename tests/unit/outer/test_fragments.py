@@ -97,7 +97,7 @@ def test_the_whole_model_is_one_fragment(specs):
 
 @settings(max_examples=150)
 @given(models(), st.integers(1, 8))
-def test_balanced_holds_every_element_once_or_says_that_there_are_too_few(specs, count):
+def test_balanced_holds_every_element_once_or_reports_that_there_are_too_few(specs, count):
     message = refusal(lambda: balanced(specs, count))
     if message is not None:
         assert "would be empty; use fewer fragments" in message

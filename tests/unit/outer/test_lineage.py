@@ -1,4 +1,4 @@
-"""Whether two histories have parted, and which of them is the run's."""
+"""Divergence and precedence of histories."""
 
 import torch
 
@@ -34,14 +34,14 @@ def branch(state: OuterState, slots: int, **how) -> OuterState:
     return go_on(state.copy(), slots, **how)
 
 
-def test_a_state_that_the_other_goes_on_from_has_not_parted_from_it():
+def test_a_state_that_the_other_continues_from_has_not_diverged_from_it():
     old = go_on(founded(2), 9)
     new = branch(old, 7)
     for one, other in ((old, new), (new, old), (old, old), (founded(2), new)):
         assert not have_diverged(one.describe(), other.describe())
 
 
-def test_histories_that_commit_the_same_slots_apart_have_parted_whatever_their_anchors():
+def test_histories_that_commit_the_same_slots_apart_have_diverged_whatever_their_anchors():
     common = go_on(founded(), 900)
     a, b = branch(common, 100), branch(common, 101, islands=(1,))
     assert torch.equal(branch(common, 100, islands=(1,)).states[0].anchor, a.states[0].anchor)
@@ -77,7 +77,7 @@ def test_fragments_of_two_histories_are_never_mixed():
     assert chosen["fragments"] == a.describe()["fragments"]
 
 
-def test_what_is_too_long_ago_to_compare_counts_as_parted_and_the_trail_stays_short():
+def test_what_is_too_long_ago_to_compare_counts_as_diverged_and_the_trail_stays_short():
     old = go_on(founded(), 3)
     for slots, forgotten in ((KEPT - 1, False), (KEPT, True)):
         new = branch(old, slots)

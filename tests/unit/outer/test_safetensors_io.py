@@ -1,4 +1,4 @@
-"""A tensor on its way to an island that heals: a safetensors file, in pieces."""
+"""Streaming a tensor in safetensors format."""
 
 import json
 
@@ -43,7 +43,7 @@ ENTRY = {"dtype": "F32", "shape": [2], "data_offsets": [0, 8]}
     [
         (b"", "ends in its header"),
         (file({"a": ENTRY}, b"")[:20], "ends in its header"),
-        ((1 << 40).to_bytes(8, "little"), "none of ours"),
+        ((1 << 40).to_bytes(8, "little"), "too large"),
         (file({"a": ENTRY}, b"1234567"), "ends after 7 of 8 bytes"),
         (file({"a": ENTRY}, b"123456789"), "longer"),
         (file({"b": ENTRY}, b"12345678"), "malformed"),

@@ -1,4 +1,4 @@
-"""The slot sequence, and the way from an island's own steps to the run's progress and back."""
+"""The slot sequence, and conversion between island steps and run progress."""
 
 from dataclasses import replace
 
@@ -60,14 +60,14 @@ def test_neither_translation_goes_back_or_passes_a_slot(clock: SlotClock) -> Non
 
 
 @given(clocks())
-def test_a_joiner_with_another_pace_lands_in_the_window_of_its_source(clock: SlotClock) -> None:
+def test_a_joiner_with_another_sync_interval_lands_in_the_window_of_its_source(clock: SlotClock) -> None:
     other = SlotClock(clock.sync_every, clock.steps, clock.fragments, 3 * clock.own)
     for step in range(clock.last_step):
         assert other.reached(other.own_step(clock.progress(step))) == clock.reached(step)
 
 
 @given(clocks())
-def test_with_the_pace_of_the_run_nothing_changes(clock: SlotClock) -> None:
+def test_with_the_sync_interval_of_the_run_nothing_changes(clock: SlotClock) -> None:
     same = SlotClock(clock.sync_every, clock.steps, clock.fragments, clock.sync_every)
     assert same.last_step == clock.steps == own_steps(clock.steps, clock.sync_every, None)
     for step in range(clock.steps + 1):

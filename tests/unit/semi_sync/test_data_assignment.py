@@ -1,4 +1,4 @@
-"""An island's share of the data while slots come and go."""
+"""Shard assignment across committed and failed slots."""
 
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,7 @@ from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
 
 
-def test_an_island_that_only_missed_failed_slots_goes_on_where_it_was_reading(tmp_path: Path) -> None:
+def test_an_island_that_only_missed_failed_slots_continues_where_it_was_reading(tmp_path: Path) -> None:
     """Its weights were trained on what it has read: read again, those samples would count twice and be accounted once."""
     fragments = whole_model([TensorSpec("w", (2,), torch.float32)])
     outer = OuterState.found(fragments, OuterSGD(1.0, 0.0, False), [torch.zeros(2)])
@@ -55,7 +55,7 @@ def test_an_island_for_which_nothing_is_left_is_refused_where_shards_stay(tmp_pa
         method.join(0)
 
 
-def test_a_run_of_an_earlier_version_goes_on_with_the_shards_that_its_islands_read(tmp_path: Path) -> None:
+def test_a_run_of_an_earlier_version_continues_with_the_shards_that_its_islands_read(tmp_path: Path) -> None:
     """They left every eighth to nobody, and did not write down how many islands there were."""
     whole = [source("a", 200, shards=16)]
     run = Schedule(tmp_path, [whole, whole], seed=1, slots=3, calm=True, fragments=2)

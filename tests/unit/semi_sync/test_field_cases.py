@@ -1,4 +1,4 @@
-"""What broke for people who do this, as it must come out here. Over the in-memory network."""
+"""Failure cases known from other DiLoCo deployments, over the in-memory network."""
 
 from collections.abc import Callable, Sequence
 from functools import partial

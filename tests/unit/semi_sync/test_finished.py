@@ -102,7 +102,7 @@ def test_a_finished_island_is_done_whether_or_not_the_others_come(left, reason, 
     island = Island(0, turns, tmp_path, "second", transport=Deserted)
     island.join(left[0])
     assert island.step == STEPS and island.method.complete()
-    assert f"leaves the others to themselves: {reason}" in caplog.text
+    assert f"stops waiting for the others: {reason}" in caplog.text
     island.method.leave("done")
 
 

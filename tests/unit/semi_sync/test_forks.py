@@ -1,4 +1,4 @@
-"""Two histories of one run meet: one goes on, the other is put aside and named, and they are never mixed."""
+"""Of two diverged histories, one continues and the other is saved; they are never mixed."""
 
 from functools import partial
 from pathlib import Path
@@ -45,7 +45,7 @@ def assert_put_aside(loser: Learner, lost: OuterState) -> None:
     [(1000, 20, "A"), (940, 20, "B"), (1010, 1, "B")],
     ids=["A", "B", "B-with-fewer-slots"],
 )
-def test_b_goes_on_from_slot_900_while_a_which_was_further_is_away(
+def test_b_continues_from_slot_900_while_a_which_was_further_is_away(
     durable: int, each: int, wins: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A is queued; until slot 1001 B trains alone, so its slots hold half the tokens that theirs had together."""
@@ -83,7 +83,7 @@ def test_b_goes_on_from_slot_900_while_a_which_was_further_is_away(
 @pytest.mark.parametrize("fragments", [1, 2])
 @pytest.mark.parametrize("apart", [(3, 3), (3, 5), (5, 3)], ids=str)
 @pytest.mark.parametrize("tokens", [(10, 30), (30, 10), (10, 10)], ids=str)
-def test_after_a_partition_the_history_with_more_tokens_goes_on_and_the_other_is_kept(
+def test_after_a_partition_the_history_with_more_tokens_continues_and_the_other_is_kept(
     tokens: tuple[int, int], apart: tuple[int, int], fragments: int, tmp_path: Path
 ) -> None:
     """Both sides commit by themselves, each for so many slots, and then reach one another again."""
@@ -260,6 +260,6 @@ def test_a_history_that_cannot_be_kept_is_not_given_up(tmp_path: Path) -> None:
     (tmp_path / "island-1" / "forks").write_text("in the way")
     a.join()
     with pytest.raises(
-        UserError, match=r"island 1 has a history of its own, .* make room there \(job.dump_folder\)"
+        UserError, match=r"island 1 has a diverged history, .* free disk space there \(job.dump_folder\)"
     ):
         b.join()

@@ -1,4 +1,4 @@
-"""Settings that a run changes on its way: which slot they hold from, for whom, and what becomes of them afterwards."""
+"""Amendments: when they take effect, on which islands, and how they persist."""
 
 import math
 from collections import Counter
@@ -52,7 +52,7 @@ def test_one_island_is_asked_and_all_change_at_the_same_slot(config: SemiSyncCon
     assert run.due() == [step for step in regular if step < STEPS] + [STEPS] * parts
 
 
-def test_more_steps_between_exchanges_than_are_left_are_refused_and_the_run_goes_on_as_it_was(
+def test_more_steps_between_exchanges_than_are_left_are_refused_and_the_run_continues_as_it_was(
     tmp_path: Path,
 ) -> None:
     run = AmendedRun(tmp_path, CONFIG)
@@ -85,7 +85,7 @@ def test_a_window_too_short_for_its_fragments_is_refused(
     assert [event["id"] for event in run.events(1, "amend")] == ["2-b"]
 
 
-def test_of_changes_that_come_together_each_says_what_held_before_it(tmp_path: Path) -> None:
+def test_of_changes_that_come_together_each_reports_what_held_before_it(tmp_path: Path) -> None:
     run = AmendedRun(tmp_path, CONFIG)
     run.train(21)
     for name, lr in (("1-a", 0.6), ("1-b", 0.7)):
@@ -133,7 +133,7 @@ def test_what_is_asked_later_counts_and_a_request_counts_once(tmp_path: Path) ->
     ]
 
 
-def test_what_no_run_can_go_on_with_is_not_passed_on(tmp_path: Path) -> None:
+def test_what_no_run_can_continue_with_is_not_passed_on(tmp_path: Path) -> None:
     run = AmendedRun(tmp_path, CONFIG)
     run.ask(0, every=0)
     run.train(STEPS)
@@ -146,7 +146,7 @@ def test_what_no_run_can_go_on_with_is_not_passed_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("own", [4, 20])
-def test_an_island_with_its_own_pace_keeps_its_ratio_to_the_run(own: int, tmp_path: Path) -> None:
+def test_an_island_with_its_own_sync_interval_keeps_its_ratio_to_the_run(own: int, tmp_path: Path) -> None:
     run = AmendedRun(tmp_path, CONFIG, {1: own})
     fast, slow = run.islands
     run.turns.run([partial(fast.train, 15), partial(slow.train, 15 * own // 10)])
@@ -229,7 +229,7 @@ def test_it_outlives_a_restart_of_everything_whatever_the_files_say(
 
 
 @pytest.mark.parametrize("file", [10, 4], ids=["old value", "new value"])
-def test_an_island_that_joins_later_has_it_whatever_its_file_says(file: int, tmp_path: Path) -> None:
+def test_an_island_that_joins_later_has_it_whatever_its_configuration(file: int, tmp_path: Path) -> None:
     run = AmendedRun(tmp_path, replace(CONFIG, num_islands=1))
     run.train(11)
     run.ask(0, every=4)

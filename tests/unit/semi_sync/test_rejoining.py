@@ -1,4 +1,4 @@
-"""What an island holds, sends and is worth once it has come back, or has come late, over the in-memory network."""
+"""The state, contribution and merge weight of an island that rejoins or joins late."""
 
 from functools import partial
 from pathlib import Path
@@ -42,7 +42,7 @@ def test_without_checkpoints_an_island_that_was_killed_takes_the_others_state(
     again.join()
     turns.net.run(1.0)
     assert torch.equal(parameters(again), anchor(a))
-    assert "stands at step 4: this island has no checkpoint, so it takes the run's state" in caplog.text
+    assert "is at step 4: this island has no checkpoint, so it loads the run's state" in caplog.text
     together(turns, partial(a.train, 6), partial(again.train, 6))
     assert torch.equal(parameters(again), parameters(a))
     assert again.outer.describe() == a.outer.describe()

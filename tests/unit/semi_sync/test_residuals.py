@@ -52,7 +52,7 @@ def go_on(turns: Turns, models: list[Bare], methods: list[DiLoCo], steps: range)
 
 
 @pytest.mark.parametrize("kept", [True, False], ids=["kept", "lost"])
-def test_owners_go_on_from_a_checkpoint_with_their_residuals(kept, tmp_path):
+def test_owners_continue_from_a_checkpoint_with_their_residuals(kept, tmp_path):
     """All islands stop after step 5, between two slots, and come back; without these residuals the bits would be others."""
     models = [[Bare() for _ in range(ISLANDS)] for _ in range(2)]
     turns, straight = started(tmp_path / "straight", models[0])

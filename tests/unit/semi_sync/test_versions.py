@@ -14,7 +14,7 @@ from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync import outer_loop
 
 
-def test_versions_that_would_compute_other_bits_differ_in_a_setting_that_says_so(
+def test_versions_that_would_compute_other_bits_differ_in_a_setting_that_reports_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each island merges and steps for itself; the run would end at its first slot, with two digests."""

@@ -1,4 +1,4 @@
-"""FR-66: an island that waits says for whom, since when and why. Over the in-memory network."""
+"""A waiting island reports which islands it awaits, for how long and why."""
 
 import json
 import logging
@@ -17,7 +17,7 @@ from torchtitan_diloco.semi_sync import waiting
 
 
 @pytest.mark.parametrize("islands", [2, 3])
-def test_whoever_waits_names_the_islands_the_slot_and_since_when(
+def test_an_island_that_waits_names_the_islands_the_slot_and_since_when(
     tmp_path: Path, islands: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(waiting, "REPORT_S", 0.0)

@@ -1,7 +1,7 @@
-"""Wire codecs: how a flat float32 delta becomes bytes, and how every island turns those bytes into the same numbers.
+"""Wire codecs, which encode a flat float32 delta as bytes that every island decodes identically.
 
-``make_codec("int8").prepare(numel)`` gives a plan that encodes and decodes without allocating; ``ErrorFeedback`` adds the
-residual. Layouts are in the modules of the codecs; nothing in a buffer says which codec made it, islands agree beforehand.
+``make_codec("int8").prepare(numel)`` returns a plan that encodes and decodes without allocating; ``ErrorFeedback`` adds the
+residual. Each codec's module documents its layout. Buffers do not identify their codec; islands agree on it beforehand.
 """
 
 from torchtitan_diloco.outer.codec.codec import Codec, Kernel, Plan

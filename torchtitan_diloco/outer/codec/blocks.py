@@ -1,4 +1,4 @@
-"""What the codecs share that give each block of consecutive values one scale."""
+"""Base class of codecs with one scale per block of consecutive values."""
 
 from dataclasses import dataclass
 

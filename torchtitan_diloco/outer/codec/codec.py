@@ -1,4 +1,4 @@
-"""What a codec is, and the plan that walks it over a long tensor in pieces that stay in the processor's cache."""
+"""The codec interface, and the plan that applies a codec to a long tensor in cache-sized chunks."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
@@ -11,14 +11,14 @@ from torchtitan_diloco.outer.kernels.flat_view import Values
 from torchtitan_diloco.outer.kernels.tiles import PIECE
 
 CACHED_VALUES = PIECE
-"""Values a CPU works on at a time."""
+"""Chunk size on a CPU, in elements."""
 
 LAUNCHED_VALUES = 1 << 24
-"""Values an accelerator works on at a time: there the price is a kernel launch, and 256 MB of scratch are cheap."""
+"""Chunk size on an accelerator, where kernel launches dominate and 256 MB of scratch is cheap."""
 
 
 Wire = Sequence[torch.Tensor]
-"""The encoding of some values: for each section of the codec's layout a uint8 tensor, which may lie at any byte."""
+"""Encoded values: one possibly unaligned uint8 tensor per section of the codec's layout."""
 
 
 class Kernel(ABC):
@@ -28,17 +28,17 @@ class Kernel(ABC):
 
     @abstractmethod
     def encode(self, values: torch.Tensor, wire: Wire, seed: int, first: int) -> None:
-        """values: float32 ``[size]``, left as they are. first: their position in the whole tensor, for the noise."""
+        """Encode float32 ``[size]`` values without modifying them. ``first``, their offset in the tensor, indexes the noise."""
 
     @abstractmethod
     def decode(self, wire: Wire, out: torch.Tensor, share: torch.Tensor | None = None) -> None:
-        """out: float32 ``[size]``, overwritten with the decoded values, or with ``share`` (0-D) times them.
+        """Write the decoded values, times the optional 0-D ``share``, to float32 ``[size]`` ``out``.
 
-        Where blocks have a scale, the share is multiplied into that, so that it costs no pass over the values.
+        Block codecs fold the share into the scales, which saves a pass over the values.
         """
 
     def add(self, wire: Wire, total: torch.Tensor, share: torch.Tensor | None, scratch: torch.Tensor) -> None:
-        """total: float32 ``[size]``; what ``decode`` gives is added to it. scratch: like it, overwritten."""
+        """Add the result of ``decode`` to ``total``, overwriting ``scratch``. Both are float32 ``[size]``."""
         self.decode(wire, scratch, share)
         total.add_(scratch)
 
@@ -46,7 +46,7 @@ class Kernel(ABC):
 class Codec(ABC):
     """Settings of one encoding. Immutable, and equal on every island of a run.
 
-    An encoding is a row of sections (such as: all scales, then all codes), without padding between them.
+    An encoding is a sequence of unpadded sections, for example all scales followed by all codes.
     """
 
     stochastic: bool = False
@@ -58,7 +58,7 @@ class Codec(ABC):
     @property
     @abstractmethod
     def unit(self) -> int:
-        """Values that cannot be encoded apart: a tensor may be cut at multiples of it."""
+        """Number of values encoded together. A tensor may be split at multiples of it."""
 
     @abstractmethod
     def sections(self, numel: int) -> tuple[int, ...]:
@@ -66,18 +66,18 @@ class Codec(ABC):
 
     @abstractmethod
     def kernel(self, size: int, device: torch.device) -> Kernel:
-        """Allocate what it takes to work on ``size`` values, a multiple of ``unit``."""
+        """Allocate a kernel for ``size`` values, a multiple of ``unit``."""
 
     def nbytes(self, numel: int) -> int:
-        """Exact length of the encoding of ``numel`` values, whatever the values are."""
+        """Return the exact encoded size of any ``numel`` values."""
         return sum(self.sections(numel))
 
     def prepare(
         self, numel: int, device: torch.device | str = "cpu", cached_values: int | None = None
     ) -> "Plan":
-        """A plan for tensors of ``numel`` values on ``device``; all scratch is allocated here.
+        """Build a plan for tensors of ``numel`` values on ``device``, and allocate all its scratch memory.
 
-        cached_values: values worked on at a time (default: by kind of device). Changes speed and scratch, never a bit.
+        ``cached_values`` overrides the device's chunk size. It affects speed and memory, never the result.
         """
         return Plan(self, numel, torch.device(device), cached_values)
 
@@ -102,10 +102,9 @@ class Chunk:
 
 
 class Plan:
-    """Encodes and decodes tensors of one length without allocating. Holds scratch, so one thread at a time may use it.
+    """Encode and decode tensors of one length without allocating. Not thread-safe, because it holds scratch memory.
 
-    Buffers may lie anywhere (no alignment is asked of them). All methods raise ValueError when a tensor has another
-    length or dtype than the plan, or is not contiguous.
+    Buffers need no alignment. All methods raise ValueError if a tensor has the wrong length or dtype, or is not contiguous.
     """
 
     def __init__(self, codec: Codec, numel: int, device: torch.device, cached_values: int | None) -> None:
@@ -124,7 +123,7 @@ class Plan:
             codec.kernel(size, device) if numel >= size else None,
             codec.kernel(tail, device) if tail else None,
         )
-        # Behind the last value there stay zeros, which a partial block is encoded with.
+        # The tail stays zero and pads a partial block.
         self._padded = torch.zeros(tail, device=device)
         self._padded_wire = [torch.empty(n, dtype=torch.uint8, device=device) for n in codec.sections(tail)]
         self._share = torch.empty((), device=device)
@@ -154,19 +153,19 @@ class Plan:
     ) -> None:
         """Encode ``values`` (float32 ``[numel]``, finite) into ``buffer`` (uint8 ``[nbytes]``).
 
-        values: a tensor, or, on a CPU and without error, the whole row that it would be a slice of, from which it is read.
+        A non-finite value raises nothing, but its block (with fp32 and bf16, only that value) decodes as non-finite.
 
-        seed: of the noise, where the codec rounds stochastically (see ``noise_seed``). error: receives
-        values - decoded (float32 ``[numel]``; may be ``values`` itself), at less than the price of another decoding.
-        first: where the values begin in the tensor that they are a slice of (a multiple of the codec's unit); the noise
-        is that of the whole tensor.
-        A value that is not finite makes its block (fp32, bf16: itself) decode to non-finite values; it raises nothing.
+        Args:
+            values: A tensor or, on a CPU and without ``error``, the whole ``Values`` sequence to read the slice from.
+            seed: Seed for stochastic rounding (see ``noise_seed``).
+            error: Receives values - decoded, more cheaply than a separate decode. Float32 ``[numel]``; may alias ``values``.
+            first: Offset of this slice in the whole tensor, a multiple of the codec's unit. Indexes the noise.
         """
         self.check(values, buffer, seed)
         if error is not None:
             check_flat(error, torch.float32, self.numel)
             if not isinstance(values, torch.Tensor):
-                raise ValueError("what is lost can only be told of a tensor")
+                raise ValueError("computing the encoding error requires values to be a tensor")
         for chunk in self._chunks:
             kernel, here = chunk.kernel, slice(chunk.start, chunk.stop)
             count = chunk.stop - chunk.start
@@ -185,10 +184,10 @@ class Plan:
                 torch.sub(part, self._decoded[:count], out=error[here])
 
     def decode(self, buffer: torch.Tensor, out: torch.Tensor) -> None:
-        """Overwrite ``out`` (float32 ``[numel]``) with what ``buffer`` (uint8 ``[nbytes]``) says.
+        """Decode ``buffer`` (uint8 ``[nbytes]``) into ``out`` (float32 ``[numel]``).
 
-        The same bytes give the same bits on every CPU, with any number of threads. Every buffer decodes to something,
-        so one that another program made may decode to non-finite values.
+        The result is bitwise identical on any CPU and thread count. Buffers are not validated, so one from another program
+        may decode to non-finite values.
         """
         self._decode(buffer, out, None, add=False)
 
@@ -202,7 +201,7 @@ class Plan:
 
     @property
     def in_place(self) -> bool:
-        """Whether the ``out`` of a weighted sum may be the memory of one of its buffers."""
+        """Whether the output of a weighted sum may alias one of its buffers."""
         return self.codec.is_plain
 
     def weighted_sum(
@@ -216,7 +215,7 @@ class Plan:
     def sum_by_pieces(
         self, buffers: Sequence[torch.Tensor], shares: Sequence[float], out: torch.Tensor
     ) -> Iterator[slice]:
-        """``weighted_sum`` at the pace of whoever iterates: each range of ``out``, as soon as its values are there."""
+        """Compute ``weighted_sum`` lazily, yielding each range of ``out`` when it is complete."""
         for buffer in buffers:
             check_flat(buffer, torch.uint8, self.nbytes)
         check_flat(out, torch.float32, self.numel)
@@ -231,7 +230,7 @@ class Plan:
             yield slice(chunk.start, chunk.stop)
 
     def _numbers(self, buffers: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """The buffers as the float32 values that they hold, if there is nothing to decode."""
+        """View the buffers as float32 if they need no decoding."""
         if not self.codec.is_plain:
             return []
         size = self.dtype.itemsize
@@ -240,7 +239,7 @@ class Plan:
     def _sum_numbers(
         self, chunk: Chunk, numbers: Sequence[torch.Tensor], shares: Sequence[float], target: torch.Tensor
     ) -> None:
-        """A chunk of the sum, written once all of the numbers are read: the target may be among them."""
+        """Sum one chunk. All inputs are read before the write, because the target may alias one."""
         here, count = slice(chunk.start, chunk.stop), target.numel()
         total, product = self._total[:count], self._decoded[:count]
         for i, (values, share) in enumerate(zip(numbers, shares, strict=True)):
@@ -272,7 +271,7 @@ class Plan:
             kernel.decode(wire, target, factor)
 
     def _part(self, values: torch.Tensor | Values, here: slice, first: int) -> torch.Tensor:
-        """Of what is encoded; valid until the next."""
+        """Return one chunk of the input, valid until the next call."""
         if isinstance(values, torch.Tensor):
             return values[here]
         part = self._decoded[: here.stop - here.start]

@@ -1,4 +1,4 @@
-"""Codecs whose arithmetic on CPUs is compiled (see ``outer.compiled``): the bytes and bits of torch's, in less time."""
+"""Compiled CPU codec kernels (see ``outer.kernels.jit``), faster than the torch kernels and bitwise identical."""
 
 import torch
 
@@ -8,18 +8,18 @@ from torchtitan_diloco.outer.kernels.jit import MOST_THREADS, Loop, want
 
 
 def compiled(kernel: Kernel, wire: str, block: int, stochastic: bool, device: torch.device) -> Kernel:
-    """The kernel, or on a CPU one that does the same in less time once it can. wire: "int8" or "fp4"."""
+    """On a CPU, wrap the kernel to use compiled code once that is ready. ``wire`` is "int8" or "fp4"."""
     if device.type != "cpu" or torch.get_num_threads() > MOST_THREADS:
         return kernel
-    want("step_sgd")  # what numba costs is spent anyway
+    want("step_sgd")  # numba is being loaded anyway
     return CompiledKernel(kernel, wire, block, stochastic)
 
 
 class CompiledKernel(Kernel):
-    """Blocks of values, each with a scale."""
+    """A numba kernel for a block-scaled codec."""
 
     def __init__(self, otherwise: Kernel, wire: str, block: int, stochastic: bool) -> None:
-        """otherwise: works until the loops are there."""
+        """Use the kernel ``otherwise`` until compilation finishes."""
         self.size = otherwise.size
         self._block, self._stochastic, self._otherwise = block, stochastic, otherwise
         self._encode, self._decode = want(f"encode_{wire}"), want(f"decode_{wire}")

@@ -1,7 +1,7 @@
-"""Error feedback: what a codec lost in one slot is added to the delta of the next (Seide et al. 2014; 1-bit SGD).
+"""Error feedback: add one slot's compression error to the next slot's delta (Seide et al. 2014; 1-bit SGD).
 
-With residual e: t = delta + e is encoded, and once the slot has committed e becomes t - decoded. So the sum of what
-was decoded and the last residual is the sum of all deltas.
+With residual e, t = delta + e is encoded, and e becomes t - decoded when the slot commits. The decoded values plus the last
+residual therefore sum to the total of all deltas.
 """
 
 import torch
@@ -13,9 +13,8 @@ from torchtitan_diloco.outer.codec.sliced import SlicedPlan
 class ErrorFeedback:
     """The residual of one island's fragment.
 
-    Memory: the residual, 4 bytes a value, and nothing else; what it may become is kept in the delta's own buffer.
-    The residual belongs to the durable state of an island: save ``residual``, hand it in again at a restart. It is replaced,
-    never changed in place, so that it can be written while training goes on.
+    It takes 4 bytes per value; the candidate residual reuses the delta's buffer. Checkpoint ``residual`` and pass it back
+    after a restart. It is replaced, never modified in place, so it can be saved while training continues.
     """
 
     def __init__(
@@ -24,7 +23,7 @@ class ErrorFeedback:
         residual: torch.Tensor | None = None,
         device: torch.device | str = "cpu",
     ) -> None:
-        """residual: float32 ``[plan.numel]``, taken over as it is; zeros by default. Raises ValueError on another shape."""
+        """Adopt ``residual`` (float32 ``[plan.numel]``, default zeros) without copying. Raises ValueError on a wrong shape."""
         if residual is None:
             residual = torch.zeros(plan.numel, device=device)
         if residual.dtype != torch.float32 or residual.shape != (plan.numel,):
@@ -41,11 +40,10 @@ class ErrorFeedback:
         return self._candidate is not None
 
     def propose(self, delta: torch.Tensor, buffer: torch.Tensor, seed: int | None = None) -> None:
-        """Encode delta + residual into ``buffer``; ``residual`` stays as it is.
+        """Encode delta + residual into ``buffer`` without changing ``residual``.
 
-        delta: float32 ``[numel]``, finite; overwritten with the candidate, and the caller's again only after
-        ``abandon``. Raises ValueError where ``Plan.encode`` does, before anything is overwritten; RuntimeError while an
-        earlier proposal is open.
+        ``delta`` (finite float32 ``[numel]``) is overwritten with the candidate residual; the caller may reuse it only after
+        ``abandon``. Raises ValueError like ``Plan.encode``, before any write, and RuntimeError if a proposal is already open.
         """
         if self.is_open:
             raise RuntimeError("an earlier proposal has neither been committed nor abandoned")
@@ -55,15 +53,15 @@ class ErrorFeedback:
         self._candidate = delta
 
     def commit(self) -> None:
-        """The slot counts, and this island's bytes in it: the residual becomes what they lost."""
+        """Adopt the candidate residual after a slot commits with this island's payload."""
         if self._candidate is None:
             raise RuntimeError("there is no open proposal to commit")
         self.residual, self._candidate = self._candidate, None
 
     def abandon(self) -> None:
-        """The slot failed, or this island's bytes do not count in it: as if it had never been. Harmless without one."""
+        """Drop the open proposal, if any, because the slot failed or excluded this island's payload."""
         self._candidate = None
 
     def forget(self) -> None:
-        """What earlier deltas have lost has no meaning any more."""
+        """Reset the residual to zero."""
         self.residual = torch.zeros_like(self.residual)

@@ -33,7 +33,7 @@ NOT_FINITE = 255
 
 @dataclass(frozen=True, slots=True)
 class Fp4E3M0(BlockCodec):
-    """1/2 + 1 / block bytes a value."""
+    """4-bit floats; 1/2 + 1 / block bytes per value."""
 
     block: int = 32
 
@@ -46,7 +46,7 @@ class Fp4E3M0(BlockCodec):
 
 
 def power_table(device: torch.device, exponent_of: list[int | None]) -> torch.Tensor:
-    """float32 ``[256]``: 2 to each exponent, 0 for None; NaN at the mark of blocks that are not finite."""
+    """Return float32 ``[256]`` powers of two, with 0 for None and NaN at the marker of non-finite blocks."""
     table = torch.tensor([0.0 if e is None else 2.0**e for e in exponent_of])
     table[NOT_FINITE] = torch.nan
     return table.to(device)

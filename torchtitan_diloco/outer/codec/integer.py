@@ -21,10 +21,10 @@ from torchtitan_diloco.outer.codec.nibbles import Nibbles
 from torchtitan_diloco.outer.codec.noise import Noise
 
 TINY = 2.0**-100
-"""Below it, scales and products could be subnormal, and whether those survive is a setting of the process."""
+"""Below this, scales and products could be subnormal, and flushing subnormals is a per-process setting."""
 
 HUGE = 2.0**120
-"""Above it, scales could overflow; and so is whatever is not finite."""
+"""Above this, scales could overflow. Non-finite values also compare above it."""
 
 LARGEST = torch.finfo(torch.float32).max
 
@@ -53,7 +53,7 @@ class Int4(BlockCodec):
 
 
 class Quantizer:
-    """Scales of blocks and integers on them: ``size`` values in rows of ``block``."""
+    """Block-wise integer quantizer for ``size`` values in rows of ``block``."""
 
     def __init__(self, size: int, block: int, qmax: int, stochastic: bool, device: torch.device) -> None:
         rows = size // block
@@ -72,7 +72,7 @@ class Quantizer:
         self._range = tuple(torch.empty(2, device=device))
         self._tiny = torch.empty(rows, dtype=torch.bool, device=device)
         self._scaled = torch.empty(size, device=device)
-        # Views, each of which would cost as much as an operation on a thousand values.
+        # Cache the views: creating one costs as much as an operation on a thousand values.
         self._rows = self._scaled.view(self.shape)
         self._row_bits, self._scale_bits = self._rows.view(torch.int32), self._scale.view(torch.int32)
         self._absmax_bits = self._absmax.view(torch.int32)
@@ -81,7 +81,7 @@ class Quantizer:
         self._noise = Noise(size, 24, device) if stochastic else None
 
     def quantize(self, values: torch.Tensor, scales: torch.Tensor, seed: int, first: int) -> torch.Tensor:
-        """Integers, as float32 ``[size]`` valid until next time, of ``values`` (same shape). scales: uint8, overwritten."""
+        """Write the uint8 ``scales`` and return the integer codes as float32 ``[size]``, valid until the next call."""
         scaled = self._scaled
         torch.abs(values, out=scaled)
         # As integers, since magnitudes are ordered like their bits, NaN above infinity; that is a third faster.
@@ -101,8 +101,8 @@ class Quantizer:
         least, most = self._range
         ordinary = (
             least.item() >= TINY and most.item() <= HUGE
-        )  # as nearly all are, and comparing each is slow
-        # Not divided: accelerators divide by a scalar in their own ways.
+        )  # the common case; per-block comparison is slow
+        # Multiply, because division by a scalar rounds differently across accelerators.
         torch.mul(absmax, self._inverse_qmax, out=scale)
         self._scale_bits.add_(self._below).bitwise_and_(self._kept)
         if not ordinary:
@@ -121,7 +121,7 @@ class Quantizer:
         return uniform
 
     def factors(self, scales: torch.Tensor, share: torch.Tensor | None) -> torch.Tensor:
-        """float32 ``[rows, 1]``, valid until next time: ``share`` times the scales that ``quantize`` gave."""
+        """Return ``share`` times the scales from ``quantize`` as float32 ``[rows, 1]``, valid until the next call."""
         self._rounded_bytes.copy_(scales)
         self._scale.copy_(self._rounded)
         if share is not None:

@@ -1,4 +1,4 @@
-"""Two 4-bit codes in a byte, and back to two float32 values by one look-up."""
+"""Pack two 4-bit codes per byte, and unpack them to float32 with one table lookup."""
 
 import torch
 
@@ -21,7 +21,7 @@ class Nibbles:
         self._values = torch.empty(size // 2, dtype=torch.int64, device=device)
 
     def pack(self, codes: torch.Tensor, packed: torch.Tensor) -> None:
-        """codes: integers ``[size]`` whose low four bits count. packed: uint8 ``[size / 2]``, overwritten."""
+        """Pack the low four bits of the ``[size]`` integer ``codes`` into uint8 ``[size / 2]`` ``packed``."""
         self._wide.copy_(codes)
         self._wide.bitwise_and_(self._mask)
         both = self._wide.view(torch.int16)  # little-endian: the even position is the low byte
@@ -30,7 +30,7 @@ class Nibbles:
         packed.copy_(self._shifted)
 
     def unpack(self, packed: torch.Tensor) -> torch.Tensor:
-        """float32 ``[size]``: the levels of what ``pack`` gave; valid until next time."""
+        """Return the levels of packed codes as float32 ``[size]``, valid until the next call."""
         self._index.copy_(packed)
         torch.index_select(self._pairs, 0, self._index, out=self._values)
         return self._values.view(torch.float32)

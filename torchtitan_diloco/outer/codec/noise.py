@@ -1,6 +1,6 @@
-"""Noise for stochastic rounding: a hash of seed and position, so that every machine and thread count draws the same.
+"""Noise for stochastic rounding: a hash of seed and position, identical on any machine and thread count.
 
-A torch.Generator promises no such thing across versions and devices.
+``torch.Generator`` does not guarantee this across versions and devices.
 """
 
 import hashlib
@@ -15,10 +15,10 @@ MULTIPLIERS = (0x7FEB352D, 0x846CA68B)
 
 
 def noise_seed(run: str, slot: int, part: int, island: int) -> int:
-    """64 bits that differ for every encoding of a run: no two islands, slots or parts round with the same noise.
+    """Return a 64-bit seed that differs for every island, slot and part of a run.
 
-    They are BLAKE2b's (8 bytes, little-endian) of "<slot>:<part>:<island>:<run>" in UTF-8. part: a fragment's number; or,
-    counted on behind the last of them, that of a merged one, whose slices their owners encode.
+    The seed is the 8-byte little-endian BLAKE2b of "<slot>:<part>:<island>:<run>" in UTF-8. ``part`` is the fragment index,
+    offset by the fragment count for merged slices encoded by their owners.
     """
     name = f"{slot}:{part}:{island}:{run}".encode()
     return int.from_bytes(hashlib.blake2b(name, digest_size=8).digest(), "little")
@@ -37,7 +37,7 @@ class Noise:
     """
 
     def __init__(self, size: int, bits: int, device: torch.device) -> None:
-        """bits: how many of the 32 are wanted, 1 to 31."""
+        """Prepare to draw ``bits`` bits (1 to 31) per position."""
         positions = torch.arange(size, dtype=torch.int64, device=device) * STEP & 0xFFFFFFFF
         self._steps = ((positions ^ 0x80000000) - 0x80000000).to(torch.int32)
         self._bits = torch.empty_like(self._steps)
@@ -55,7 +55,7 @@ class Noise:
         return torch.bitwise_right_shift(self._bits, shift, out=out).bitwise_and_(mask)
 
     def draw(self, seed: int, first: int) -> torch.Tensor:
-        """int32 ``[size]``: random bits for positions first, first + 1, ...; valid until next time."""
+        """Return int32 ``[size]`` random bits for the positions from ``first``, valid until the next call."""
         z, shifted = self._bits, self._shifted
         torch.add(self._steps, self._start.fill_(as_int32(first * STEP + seed)), out=z)
         z.bitwise_xor_(self._shift(16, shifted))

@@ -14,7 +14,7 @@ from torchtitan_diloco.outer.codec.noise import Noise
 
 @dataclass(frozen=True, slots=True)
 class Float32(Codec):
-    """The values themselves; nothing is lost."""
+    """Lossless float32 encoding."""
 
     is_plain = True
 
@@ -69,7 +69,7 @@ class CastKernel(Kernel):
 
 
 class StochasticCastKernel(CastKernel):
-    """Adds 16 random bits below the last one that bfloat16 keeps, and cuts there."""
+    """Add 16 random bits below bfloat16's last bit, then truncate."""
 
     def __init__(self, dtype: torch.dtype, size: int, device: torch.device) -> None:
         super().__init__(dtype, size, device)

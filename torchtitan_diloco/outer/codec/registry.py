@@ -1,4 +1,4 @@
-"""Codecs by the names that configurations give them."""
+"""Registry of codecs by configuration name."""
 
 from collections.abc import Callable
 from typing import Any, Literal, get_args
@@ -16,7 +16,7 @@ _makers: dict[str, tuple[Callable[..., Codec], frozenset[str]]] = {}
 
 
 def register_codec(wire: str, maker: Callable[..., Codec], settings: tuple[str, ...] = ()) -> None:
-    """Make ``maker`` known as ``wire``. settings: which of block, density and stochastic it takes, as keywords."""
+    """Register ``maker`` as ``wire``. ``settings`` lists its keywords, out of block, density and stochastic."""
     _makers[wire] = (maker, frozenset(settings))
     add(WIRE, wire)
 
@@ -32,11 +32,14 @@ def make_codec(
     density: float | None = None,
     rounding: Rounding = "nearest",
 ) -> Codec:
-    """The codec of that name; None stands for its own default.
+    """Build a codec by name. None selects the codec's default for a setting.
 
-    block: values that share a scale (int8, int4, fp4_e3m0). density: share of values sent (topk). rounding: fp32 does not
-    round, so it takes either. Raises ValueError for an unknown name, a value out of range, or a setting that the codec
-    does not have.
+    Raises ValueError for an unknown name, an out-of-range value or an unsupported setting.
+
+    Args:
+        block: Values per scale (int8, int4, fp4_e3m0).
+        density: Fraction of the values sent (topk).
+        rounding: "nearest" or "stochastic". fp32 does not round and accepts both.
     """
     if wire not in _makers:
         load_declared(WIRE, wire)

@@ -1,4 +1,4 @@
-"""A plan for tensors whose slices are encoded apart, so that each can be sent to another island."""
+"""A plan that encodes slices separately, so that each can go to a different island."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -25,13 +25,13 @@ class Slice:
 
 
 class SlicedPlan:
-    """Like ``Plan``; the encoding is that of every slice, one after the other, and decodes to what an uncut one would.
+    """A ``Plan`` whose encoding concatenates those of the slices. Not thread-safe.
 
-    With one slice it is the same bytes as well. One thread at a time may use it.
+    It decodes to the same values as an unsliced plan. With one slice, the bytes are identical too.
     """
 
     def __init__(self, codec: Codec, ranges: Sequence[tuple[int, int]]) -> None:
-        """ranges: of the slices, without gaps, from 0 on, cut at multiples of the codec's unit."""
+        """Prepare slices for ``ranges``, which are contiguous from 0 and split at multiples of the codec's unit."""
         plans = {stop - start: codec.prepare(stop - start) for start, stop in ranges}
         self.codec = codec
         self.dtype = torch.float32

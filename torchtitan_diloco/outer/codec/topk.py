@@ -1,13 +1,13 @@
-"""topk: of every 4096 consecutive values the k largest, as 8-bit integers with their places (as in SparseLoCo, 2508.15706).
+"""topk: the k largest of every 4096 values, as 8-bit integers with their indices (as in SparseLoCo, 2508.15706).
 
-Layout, with n = ceil(numel / 4096) chunks: n scales (bfloat16), n * k signed bytes, n * 3k/2 bytes of places. A last, partial
-chunk is filled up with zeros, so it takes as much room as the others. Within a chunk values come by falling magnitude. Two
-places p, q (12 bits each) take three bytes: p & 255, p >> 8 | (q & 15) << 4, q >> 4.
+Layout, with n = ceil(numel / 4096) chunks: n scales (bfloat16), n * k signed bytes, n * 3k/2 bytes of indices. A partial last
+chunk is zero-padded to full size. Values in a chunk are sorted by decreasing magnitude. Two 12-bit indices p, q take three
+bytes: p & 255, (p >> 8)|((q & 15) << 4), q >> 4.
 
-Magnitudes are compared in sign-less float32 bits without the lowest 12 (to one part in 2048); of equal ones the
-lower place wins. So which values go, and in which order, is the same whatever finds them. Integers and scale are as int8's
-with the k values as the block. Eight bits cost 2.5 bytes a sent value instead of bfloat16's 3.5, and what they lose is small
-beside what is not sent. With NaN or infinity in a chunk, all that it sends is NaN.
+Magnitudes are compared as float32 bits without the sign and the lowest 12 (to one part in 2048), and ties go to the lower
+index, so selection and order do not depend on the implementation. The k values are quantized as one int8 block. That costs
+2.5 bytes per sent value instead of bfloat16's 3.5, with an error that is small next to that of sparsification. A chunk
+containing NaN or infinity sends only NaN.
 """
 
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ MAGNITUDE_BITS = 0x7FFFF000
 
 @dataclass(frozen=True, slots=True)
 class TopK(Codec):
-    """density: share of the values that is sent, rounded to an even number k of a chunk; (2.5 k + 2) / 4096 bytes a value."""
+    """Send a fraction ``density`` of the values, rounded to an even k per chunk; (2.5 k + 2) / 4096 bytes per value."""
 
     density: float = 1 / 64
     stochastic: bool = False
@@ -51,7 +51,7 @@ class TopK(Codec):
 
 
 class TopKKernel(Kernel):
-    """Selects by keys that hold the magnitude above and the place below, so that no two are equal."""
+    """Select by unique keys, with the magnitude in the high bits and the index in the low bits."""
 
     def __init__(self, size: int, k: int, stochastic: bool, device: torch.device) -> None:
         rows = size // CHUNK
@@ -88,7 +88,7 @@ class TopKKernel(Kernel):
         out.zero_().view(self._shape).scatter_(1, self._places, self._values)
 
     def _pack_places(self, bytes_: torch.Tensor) -> None:
-        """bytes_: uint8 ``[rows * k / 2, 3]``, overwritten."""
+        """Pack the indices into ``bytes_`` (uint8 ``[rows * k / 2, 3]``)."""
         pairs = self._places.view(-1, 2)
         low, high = self._low, self._high
         # A copy to uint8 keeps the low eight bits.

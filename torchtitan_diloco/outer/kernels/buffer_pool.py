@@ -1,6 +1,7 @@
-"""Memory for flat tensors that come and go with every slot: taken from the kernel once, then used again and again.
+"""A pool that reuses the memory of per-slot flat tensors.
 
-The first touch of a page costs several times what a copy into it does, and the C library gives large blocks back at once.
+A page fault costs several times more than copying into the page, and the C library unmaps large blocks as soon as they are
+freed.
 """
 
 import mmap
@@ -13,29 +14,29 @@ import numpy as np
 import torch
 
 GRAIN = 2 << 20
-"""Blocks are multiples of it, so that fragments of nearly one size share them, and that huge pages fit."""
+"""Block size granularity, which lets fragments of similar size share blocks and fits huge pages."""
 
 SMALL = 1 << 20
-"""Bytes below which the C library does it as well."""
+"""Size in bytes below which the C allocator is as fast."""
 
 ROOMIEST = 1.25
-"""A free block is used for what is smaller than it by this factor at most; fragments are nearly of one size."""
+"""Maximum ratio of a reused block's size to the requested size. Fragments have similar sizes."""
 
 
 class BufferPool:
-    """Free blocks. A tensor from here gives its memory back by itself once nothing refers to it, or to a view of it.
+    """A thread-safe pool. A block returns to it when its tensor and all views are freed.
 
-    Thread-safe. What was in use at the same time is kept until ``release``.
+    The pool retains its peak size until ``release``.
     """
 
     def __init__(self) -> None:
         self._lock = Lock()
         self._free: list[mmap.mmap] = []
-        # Tensors die in any thread, even in one that holds the lock: their blocks wait here, appended without it.
+        # Any thread may free a tensor, even one that holds the lock, so returned blocks are queued here without locking.
         self._returned: deque[mmap.mmap] = deque()
 
     def empty(self, numel: int, dtype: torch.dtype = torch.float32) -> torch.Tensor:
-        """Like ``torch.empty``: 1-D, contiguous, on the CPU, with whatever values."""
+        """Return an uninitialized, contiguous 1-D CPU tensor."""
         nbytes = numel * dtype.itemsize
         if nbytes < SMALL:
             return torch.empty(numel, dtype=dtype)
@@ -46,14 +47,14 @@ class BufferPool:
         return torch.from_numpy(owner).view(dtype)
 
     def release(self) -> None:
-        """Give the free blocks back to the kernel."""
+        """Return the free blocks to the operating system."""
         with self._lock:
             self._free.clear()
             self._returned.clear()
 
     @property
     def free_bytes(self) -> int:
-        """Of blocks that nobody uses."""
+        """Total size of the unused blocks."""
         with self._lock:
             self._collect()
             return sum(map(len, self._free))
@@ -63,7 +64,7 @@ class BufferPool:
             self._free.append(self._returned.popleft())
 
     def _fitting(self, nbytes: int) -> mmap.mmap | None:
-        """The smallest free block that holds so much, and not much more; it is taken."""
+        """Remove and return the smallest free block that fits without much waste."""
         with self._lock:
             self._collect()
             fitting = [b for b in self._free if nbytes <= len(b) <= max(ROOMIEST * nbytes, nbytes + GRAIN)]
@@ -75,11 +76,11 @@ class BufferPool:
 
 
 def new_block(nbytes: int) -> mmap.mmap:
-    """Fresh memory of at least ``nbytes``; no page of it is there before it is used."""
+    """Map at least ``nbytes`` of new memory. Pages are allocated on first use."""
     block = mmap.mmap(-1, -(-nbytes // GRAIN) * GRAIN, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    # Not the last, partial one: what is never touched of it should take no memory.
+    # Exclude the last, partial huge page, so that its untouched part takes no memory.
     if whole := nbytes // GRAIN * GRAIN:
-        with suppress(OSError):  # a kernel without them has small ones
+        with suppress(OSError):  # fall back to normal pages
             block.madvise(mmap.MADV_HUGEPAGE, 0, whole)
     return block
 

@@ -1,4 +1,4 @@
-"""Long rows of numbers that are read piece by piece, so that what is made from them passes through memory once."""
+"""Flat sequences that are read in tiles, so that derived values pass through memory once."""
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
@@ -12,10 +12,10 @@ from torchtitan_diloco.outer.kernels.tiles import pieces
 
 
 class Values(Protocol):
-    """``numel`` numbers, wherever they are or however they are made.
+    """A sequence of ``numel`` stored or computed numbers.
 
-    spare: memory for all of them (``[numel]``) that whoever reads them may fill, with the values themselves too; None where
-    there is none.
+    Attributes:
+        spare: An optional ``[numel]`` buffer that the reader may overwrite, including with the values themselves.
     """
 
     @property
@@ -29,7 +29,7 @@ class Values(Protocol):
 
 
 class Concatenated:
-    """The values of several 1-D tensors, one after the other, where they are; of any dtype."""
+    """A zero-copy concatenation of 1-D tensors of any dtype."""
 
     spare: torch.Tensor | None = None
 
@@ -39,7 +39,7 @@ class Concatenated:
         self.numel = self._starts.pop()
 
     def parts(self, here: slice) -> Iterator[tuple[slice, torch.Tensor]]:
-        """The values at ``here`` as views of the tensors, with their places counted from the start of ``here``."""
+        """Return the values at ``here`` as tensor views, with their ranges relative to the start of ``here``."""
         i, done = bisect_right(self._starts, here.start) - 1, here.start
         while done < here.stop:
             start, tensor = self._starts[i], self._tensors[i]
@@ -54,7 +54,7 @@ class Concatenated:
 
 
 class Flat(Concatenated):
-    """The values of a 1-D tensor, which whoever reads them may overwrite."""
+    """A 1-D tensor that the reader may overwrite."""
 
     def __init__(self, tensor: torch.Tensor) -> None:
         super().__init__([tensor])
@@ -62,7 +62,7 @@ class Flat(Concatenated):
 
 
 def whole(values: Values) -> torch.Tensor:
-    """All of the values as one tensor: in their spare memory, else as float32."""
+    """Materialize the values in their spare buffer, or else in a new float32 tensor."""
     out = buffer_pool.empty(values.numel) if values.spare is None else values.spare
     for here in pieces(slice(0, values.numel)):
         values.read(here, out[here])

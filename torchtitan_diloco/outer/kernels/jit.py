@@ -1,7 +1,7 @@
-"""Arithmetic on CPUs that numba makes machine code of (``loops``): the bits of torch's, in one pass over the values.
+"""Compile ``numba_ops``: single-pass CPU kernels that match torch bit for bit.
 
-Importing numba takes a moment and 100 MB, and compiling a second or two where nobody has done it before. So a thread does it,
-from the first codec on that is faster by it, and torch works until then; also where numba cannot be had.
+Importing numba takes 100 MB, and uncached compilation a second or two. A background thread does both when a codec first needs
+them. Torch is used until then, or if numba is unavailable.
 """
 
 import logging
@@ -15,29 +15,29 @@ import torch
 logger = logging.getLogger(__name__)
 
 MOST_THREADS = 2
-"""Of torch, with which the loops are known to be faster: they are one thread's, and torch shares values out among its own."""
+"""Largest torch thread count at which the single-threaded kernels are known to be faster."""
 
 Loop = Callable[..., None]
 
 _wanted: dict[str, "Future[Loop | None]"] = {}
-_maker = ThreadPoolExecutor(1, "loops")  # it has no thread before it has work
+_maker = ThreadPoolExecutor(1, "loops")  # the thread starts on first use
 
 
 def want(name: str) -> "Future[Loop | None]":
-    """A function of ``loops``; None where it cannot be had. It is in the making from the first call on."""
+    """Start compiling a function of ``numba_ops`` on the first call. The result is None if compilation fails."""
     if name not in _wanted:
         _wanted[name] = _maker.submit(_make, name)
     return _wanted[name]
 
 
 def ready(name: str) -> Loop | None:
-    """A function of ``loops`` that somebody wants, once it is there, where it is the faster way."""
+    """Return a requested function of ``numba_ops`` if it is compiled and faster than torch."""
     future = _wanted.get(name)
     return future.result() if future and future.done() and torch.get_num_threads() <= MOST_THREADS else None
 
 
 def warm_up() -> None:
-    """Wait until everything that is wanted is as fast as it gets. Returns at once where nothing is."""
+    """Wait for all requested compilations, if any."""
     for loop in list(_wanted.values()):
         loop.result()
 
@@ -47,7 +47,7 @@ def _make(name: str) -> Loop | None:
         from torchtitan_diloco.outer.kernels import numba_ops
 
         return compile_loop(numba_ops, name)
-    except Exception as error:  # whatever it is, torch does the same
+    except Exception as error:  # torch computes the same result
         known = any(future.done() and future.result() is None for future in list(_wanted.values()))
         level = logging.DEBUG if known else logging.INFO
         logger.log(level, "torch encodes and merges, as numba cannot be used: %r", error)
@@ -56,15 +56,15 @@ def _make(name: str) -> Loop | None:
 
 
 def compile_loop(module: ModuleType, name: str, cached: bool = True) -> Loop:
-    """A function of ``loops``. cached: on disk, beside the module or else in the user's cache."""
+    """Compile a function of ``numba_ops``. If ``cached``, store it beside the module or in the user's cache."""
     import numba
     from llvmlite import binding
     from numba import types
 
-    # For somebody's debugging; interpreted, the loops would take minutes.
+    # The JIT may be disabled for debugging; interpreted kernels would take minutes.
     if vars(numba.config).get("DISABLE_JIT"):
         raise RuntimeError("NUMBA_DISABLE_JIT is set")
-    # Not aligned: a wire's sections, and numbers in somebody's buffer, may lie at any byte.
+    # Payload sections and external buffers may be unaligned.
     numbers, octets = (types.Array(kind, 1, "C", aligned=False) for kind in (types.float32, types.uint8))
     count, flag, real = types.int64, types.boolean, types.float64
     arguments = {
@@ -76,10 +76,10 @@ def compile_loop(module: ModuleType, name: str, cached: bool = True) -> Loop:
     make = partial(numba.njit, types.void(*arguments), nogil=True, error_model="numpy")
     function: Loop = getattr(module, name)
     if cached:
-        # Files of its own for each kind of CPU: numba's index of a file can mix them up when two write it at once.
+        # Use separate cache files per CPU type: concurrent writers can mix up the entries of numba's index.
         function.__qualname__ = f"{name}-{binding.get_host_cpu_name()}"
         try:
             return make(cache=True)(function)
-        except Exception:  # no folder can be written, the disk is full, a file is damaged
+        except Exception:  # unwritable cache, full disk or corrupt file
             logger.debug("%s is compiled for this process alone", name, exc_info=True)
     return make()(function)

@@ -1,11 +1,8 @@
-"""The outer step, int8 and fp4_e3m0 on CPUs: one pass over the values. The codecs go block by block, each of which stays in
-the first cache meanwhile.
+"""Single-pass CPU kernels for the outer step, int8 and fp4_e3m0. Codecs work in blocks that fit the L1 cache.
 
-Compiled by numba, and so imported by ``compiled`` alone. The bytes and bits are those of ``optimizer``, ``codec.integer`` and
-``codec.fp4``, which say what is computed, with every product and sum rounded to float32.
-
-numba computes integers in 64 bits unless each result is cast, which halves the speed. What it keeps on disk follows changes
-of this file only: nothing that the loops compute with may be imported from another of ours.
+Only ``jit`` imports this module. Results match ``optim.sgd``, ``codec.integer`` and ``codec.fp4`` bit for bit, with every
+product and sum rounded to float32. Integer results are cast because numba otherwise uses 64 bits, at half the speed. Numba's
+disk cache tracks only this file, so kernels must not use anything imported from the rest of the package.
 """
 
 import numpy as np
@@ -58,7 +55,7 @@ def largest(values: Numbers) -> uint32:
 
 @njit
 def noise(i: int, start: uint32, key: uint32) -> uint32:
-    """32 random bits, as ``Noise`` draws them. start: i = 0 times STEP plus the low half of the seed."""
+    """Return the same 32 random bits as ``Noise``. ``start`` is the first position * STEP + the seed's low half."""
     z = uint32(uint32(uint32(i) * STEP) + start)
     z = uint32(z ^ uint32(z >> uint32(16)))
     z = uint32(uint32(z * FIRST_MULTIPLIER) ^ key)
@@ -69,7 +66,7 @@ def noise(i: int, start: uint32, key: uint32) -> uint32:
 def encode_int8(
     values: Numbers, scales: Octets, codes: Octets, block: int, stochastic: bool, start: int, key: int
 ) -> None:
-    """values: float32, whole blocks. scales, codes: bytes, overwritten. start, key: of the noise."""
+    """Encode whole float32 blocks into the byte arrays ``scales`` and ``codes``. ``start`` and ``key`` seed the noise."""
     begin, secret = uint32(start), uint32(key)
     for row in range(len(values) // block):
         low, high = row * block, (row + 1) * block
@@ -95,7 +92,7 @@ def encode_int8(
 
 
 def decode_int8(scales: Octets, codes: Octets, share: float, out: Numbers, block: int, add: bool) -> None:
-    """out: float32, whole blocks; overwritten, or added to."""
+    """Decode whole blocks, overwriting or adding to float32 ``out``."""
     for row in range(len(out) // block):
         low, high = row * block, (row + 1) * block
         mine, target = codes[low:high], out[low:high]
@@ -111,7 +108,7 @@ def decode_int8(scales: Octets, codes: Octets, share: float, out: Numbers, block
 
 @njit
 def code_fp4(value: float32, factor: float32, round_up: uint32, marked: uint32) -> uint32:
-    """Four bits. round_up: what to add below the last bit that is kept. marked: set in blocks that are not finite."""
+    """Return a 4-bit code. ``round_up`` is added below the last kept bit; ``marked`` is set in non-finite blocks."""
     bits = bits_of(value)
     y = number_of(bits & MAGNITUDE) * factor
     y = TOP_LEVEL if y > TOP_LEVEL else y
@@ -123,7 +120,7 @@ def code_fp4(value: float32, factor: float32, round_up: uint32, marked: uint32) 
 def encode_fp4(
     values: Numbers, exponents: Octets, packed: Octets, block: int, stochastic: bool, start: int, key: int
 ) -> None:
-    """values: float32, whole blocks. exponents, packed: bytes, overwritten. start, key: of the noise."""
+    """Encode whole float32 blocks into the bytes ``exponents`` and ``packed``. ``start`` and ``key`` seed the noise."""
     begin, secret = uint32(start), uint32(key)
     for row in range(len(values) // block):
         low, high = row * block, (row + 1) * block
@@ -152,14 +149,14 @@ def encode_fp4(
 
 @njit
 def level_fp4(code: uint32) -> float32:
-    """What the low four bits of a code stand for, in parts of the scale."""
+    """Return the value of a code's low four bits, relative to the scale."""
     size = uint32(code & uint32(7))
     magnitude = uint32(0) if size == uint32(0) else uint32(uint32(size + uint32(120)) << MANTISSA_BITS)
     return number_of(magnitude | uint32(uint32(code & uint32(8)) << uint32(28)))
 
 
 def decode_fp4(exponents: Octets, packed: Octets, share: float, out: Numbers, block: int, add: bool) -> None:
-    """out: float32, whole blocks; overwritten, or added to."""
+    """Decode whole blocks, overwriting or adding to float32 ``out``."""
     for row in range(len(out) // block):
         low, high = row * block, (row + 1) * block
         mine, target = packed[low // 2 : high // 2], out[low:high]
@@ -181,7 +178,7 @@ def decode_fp4(exponents: Octets, packed: Octets, share: float, out: Numbers, bl
 def step_sgd(
     anchor: Numbers, delta: Numbers, old: Numbers, momentum: Numbers, decay: float, lr: float, nesterov: bool
 ) -> None:
-    """As ``OuterSGD.step`` where there was a momentum before. delta becomes the new anchor, momentum the new one."""
+    """Run ``OuterSGD.step`` with existing momentum, writing the new anchor to ``delta`` and momentum to ``momentum``."""
     mu, rate = float32(decay), float32(lr)
     if nesterov:
         for i in range(len(delta)):

@@ -1,4 +1,4 @@
-"""How the payloads of a slot become one delta: on each island for itself, or slice by slice at the slices' owners."""
+"""Merge a slot's payloads into one delta, either whole on each island or per slice on the slice's owner."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -13,11 +13,10 @@ from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, We
 
 
 class Merger:
-    """On the gateway. The exchange thread merges; the training thread says how each slot ended.
+    """The gateway's merger. The exchange thread merges; the training thread reports each slot's outcome.
 
-    With error feedback an owner adds to a merged slice what its encoding lost in the last slot in which it owned it. This
-    residual moves at a commit only, and is dropped when the slice had another owner since. Tensors are replaced, never
-    changed, so the threads do not meet.
+    With error feedback, an owner adds the previous encoding error to each merged slice. That residual changes only on a
+    commit, and is dropped when the slice changes owner. Tensors are replaced, never modified, so the threads do not race.
     """
 
     def __init__(
@@ -44,22 +43,22 @@ class Merger:
         return mean(contributions, self._weight, self._plans[fragment])
 
     def sizes(self, fragment: int) -> tuple[int, ...]:
-        """Bytes of each encoded slice; a payload is one after the other."""
+        """Return the byte size of each encoded slice. A payload concatenates the slices."""
         return tuple(s.nbytes for s in self._plans[fragment].slices)
 
     def own(
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
     ) -> tuple[torch.Tensor, list[float]]:
-        """Merge the slices this island owns and encode the result: (uint8, weights).
+        """Merge and encode the slices that this island owns. Return (uint8 payload, weights).
 
-        contributions: their payloads are of these slices only, one after the other.
+        The contributions' payloads contain only these slices, concatenated.
         """
         plan, kept, candidates = self._plans[fragment], self._residuals[fragment], {}
         shares = weights([(c.steps, c.tokens) for c in contributions], self._weight)
         if self._codec.is_plain and len(slices) == len(plan.slices):
             self._candidates[fragment] = (slot, {})
             return mean(contributions, self._weight, plan)[0].whole().view(torch.uint8), shares
-        # Numbered behind the deltas, so that no noise is used twice.
+        # Number merged fragments after the deltas, so that no noise is reused.
         seed = noise_seed(self._run_id, slot, len(self._plans) + fragment, self._island)
         encoded = buffer_pool.empty(sum(plan.slices[j].nbytes for j in slices), torch.uint8)
         low = 0
@@ -81,38 +80,38 @@ class Merger:
         return encoded, shares
 
     def decode(self, fragment: int, payload: torch.Tensor) -> Merged:
-        """The merged delta from all slices as their owners encoded them."""
+        """Decode the merged delta from the owners' encoded slices."""
         plan = self._plans[fragment]
         delta = buffer_pool.empty(plan.numel, plan.dtype)
         plan.decode(payload, delta)
         return Merged.of(delta)
 
     def settle(self, fragment: int, slot: int, committed: bool) -> None:
-        """The slot is over. If it was merged by owners, this island's residuals are now those of the slices it owned."""
+        """Finalize a slot. After a sliced merge, keep residuals only for the slices that this island owned."""
         merged_in, candidates = self._candidates.pop(fragment, (None, {}))
         if committed and merged_in == slot:
             self._residuals[fragment] = candidates
 
     def propose(self, fragment: int, slot: int, residuals: Mapping[str, torch.Tensor]) -> None:
-        """As ``own``, which was done elsewhere and has left these, by the names that ``residuals`` has for them."""
+        """Record candidate residuals from an ``own`` call made elsewhere, keyed as in ``residuals``."""
         names = {self._name(fragment, j): j for j in range(len(self._plans[fragment].slices))}
         self._candidates[fragment] = (slot, {names[name]: residual for name, residual in residuals.items()})
 
     def kept(self, fragment: int) -> dict[str, torch.Tensor]:
-        """As ``residuals``, of one fragment."""
+        """Return ``residuals`` for one fragment."""
         return {self._name(fragment, j): residual for j, residual in self._residuals[fragment].items()}
 
     def reset(self, fragment: int) -> None:
-        """The fragment was taken from another island, so others may have owned its slices meanwhile."""
+        """Drop a fragment's residuals after a heal, because its slices may have had other owners."""
         self._candidates.pop(fragment, None)
         self._residuals[fragment] = {}
 
     def residuals(self) -> dict[str, torch.Tensor]:
-        """For the checkpoint: ``residual.<fragment>[start:stop]``, of the values of each slice that has one."""
+        """Return the slice residuals to checkpoint, keyed ``residual.<fragment>[start:stop]``."""
         return {name: kept for f in range(len(self._plans)) for name, kept in self.kept(f).items()}
 
     def restore(self, tensors: dict[str, torch.Tensor]) -> None:
-        """Slices that had no residual, or were cut otherwise, begin without. Raises ValueError for another length."""
+        """Load residuals. Missing or differently split slices start without one. Raises ValueError on a wrong length."""
         for f, plan in enumerate(self._plans):
             names = {j: self._name(f, j) for j in range(len(plan.slices))}
             self._residuals[f] = {j: tensors[name] for j, name in names.items() if name in tensors}

@@ -1,8 +1,8 @@
-"""Slices: how fragments are cut for an exchange between many islands, and which island owns, that is merges, which slice.
+"""Split fragments into slices, and assign each slice to the island that merges it.
 
-Few islands send their encoded deltas of b bytes to one another: (M - 1) b from each of M. Beyond ``FEW`` every slice has an
-owner: it gets the slice from all, merges, encodes the result and sends it to all, which is 2 (M - 1) / M b. The cut is fixed
-for a run, since a delta is encoded before it is known who takes part.
+Up to ``FEW`` islands exchange whole b-byte payloads, so each of M islands sends (M - 1) b. With more, each slice's owner
+gathers, merges, re-encodes and broadcasts it, for 2 (M - 1) / M b. The split is fixed for a run, because a delta is encoded
+before the participants are known.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,11 +14,11 @@ import torch
 from torchtitan_diloco.outer.kernels import buffer_pool
 
 FEW = 4
-"""So many islands send one another everything: one quantisation instead of two, and hardly more bytes."""
+"""Most islands that exchange whole payloads, which takes one quantisation instead of two and few extra bytes."""
 
 
 def count_for(islands: int) -> int:
-    """Slices of every fragment in a run founded by ``islands`` islands. 1: fragments are not cut."""
+    """Return the number of slices per fragment for ``islands`` initial members; 1 means unsliced."""
     return islands if islands > FEW else 1
 
 
@@ -33,10 +33,10 @@ def cut(numel: int, unit: int, count: int) -> tuple[tuple[int, int], ...]:
 
 
 def owners(islands: Sequence[int], count: int) -> tuple[int, ...]:
-    """The owner of each slice among ``islands``: slice j is island j's, if that is there.
+    """Return each slice's owner. Island j owns slice j if it is present.
 
-    The slices of those who are not are dealt out to the others in turn, so that an island that comes or goes moves its
-    own slice and hardly another: with an owner, a slice's residual changes hands, which loses it.
+    Slices of absent islands are assigned round-robin. A membership change thus moves few slices, which matters because a
+    slice loses its residual when it moves.
     """
     spare = cycle(sorted(islands))
     return tuple(j if j in islands else next(spare) for j in range(count))
@@ -44,10 +44,7 @@ def owners(islands: Sequence[int], count: int) -> tuple[int, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Division:
-    """A payload, that is the encodings of all slices one after the other, among their owners.
-
-    owners, sizes: of each slice, the island and the bytes.
-    """
+    """The division of a payload among slice owners. ``owners`` and ``sizes`` give each slice's island and byte size."""
 
     owners: tuple[int, ...]
     sizes: tuple[int, ...]
@@ -60,13 +57,13 @@ class Division:
         return sum(self.sizes[j] for j in self.of(island))
 
     def part(self, payload: torch.Tensor, island: int) -> torch.Tensor:
-        """The island's slices of a payload, one after the other (uint8, 1-D)."""
+        """Return the island's slices of a payload, concatenated (uint8, 1-D)."""
         slices = torch.split(payload, list(self.sizes))
         mine = [slices[j] for j in self.of(island)] or [payload[:0]]
         return mine[0] if len(mine) == 1 else torch.cat(mine)
 
     def join(self, parts: Mapping[int, torch.Tensor]) -> torch.Tensor:
-        """The payload whose ``part`` each owner's entry is."""
+        """Reassemble a payload from each owner's ``part``."""
         slices: dict[int, torch.Tensor] = {}
         for island in set(self.owners):
             mine = self.of(island)

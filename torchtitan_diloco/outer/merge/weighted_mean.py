@@ -1,4 +1,4 @@
-"""Merge rules: how the deltas of several islands become one."""
+"""The weighted-mean merge rule."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -13,14 +13,14 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 Weight = Literal["tokens", "steps", "equal"]
 
 ELEMENTWISE = frozenset({"mean"})
-"""Merge rules whose result at a value depends on the deltas at that value only; with others fragments are not cut."""
+"""Elementwise merge rules. Only these allow fragments to be sliced."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """What one island brings to a slot: inner steps and tokens since it last applied the fragment; its encoded delta.
+    """An island's encoded delta, with its inner steps and tokens since it last applied the fragment.
 
-    spare: nobody needs the payload once it is merged, so its memory may become that of the merged delta.
+    If ``spare`` is set, the merged delta may reuse the payload's memory.
     """
 
     island: int
@@ -32,9 +32,9 @@ class Contribution:
 
 @dataclass(frozen=True, slots=True)
 class Merged:
-    """A merged delta in the making, so that what follows finds each piece of it still in the processor's cache.
+    """A lazily merged delta, so that the consumer finds each tile in the CPU cache.
 
-    delta: 1-D; as far as ``pieces`` has come, from 0 on without gaps, its values are there.
+    The 1-D ``delta`` is valid from 0 to the end of the last range that ``pieces`` yielded.
     """
 
     delta: torch.Tensor
@@ -42,17 +42,17 @@ class Merged:
 
     @classmethod
     def of(cls, delta: torch.Tensor) -> "Merged":
-        """Of one that is there already."""
+        """Wrap an already complete delta."""
         return cls(delta, iter((slice(0, delta.numel()),)))
 
     def whole(self) -> torch.Tensor:
-        """The delta, once all of it is there."""
+        """Finish the merge and return the delta."""
         for _ in self.pieces:
             pass
         return self.delta
 
     def pieces_of(self, length: int) -> Iterator[slice]:
-        """The pieces cut anew, into ``length`` values each, but for the last."""
+        """Regroup the tiles into ``length`` values each. The last may be shorter."""
         start = 0
         for piece in self.pieces:
             while piece.stop - start >= length:
@@ -65,8 +65,8 @@ class Merged:
 def weights(counts: Sequence[tuple[int, int]], kind: Weight) -> list[float]:
     """Normalised weights (float64, sum 1) from each island's (steps, tokens).
 
-    "tokens" is tokens^2 / steps: quantity times effective batch (Decoupled DiLoCo, arXiv 2604.21428, section 3.2).
-    An island without steps weighs nothing. Raises ValueError when nobody has any.
+    "tokens" is tokens^2 / steps: quantity times effective batch (Decoupled DiLoCo, arXiv 2604.21428, section 3.2). An island
+    without steps has weight zero. Raises ValueError if no island has any steps.
     """
     if kind == "equal":
         raw = [1.0 if steps else 0.0 for steps, _ in counts]

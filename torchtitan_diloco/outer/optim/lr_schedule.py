@@ -9,14 +9,14 @@ from torchtitan_diloco.outer.slots import SlotClock
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """How the outer lr falls over run progress: from all of it at slot 0 to ``least`` times it at the clock's last."""
+    """Decay of the outer learning rate over run progress, from factor 1 at slot 0 to ``least`` at the last slot."""
 
     shape: Shape = "constant"
     least: float = 1.0
     clock: SlotClock = field(default_factory=lambda: SlotClock(1, 1))
 
     def factor(self, slot: int) -> float:
-        """Of the outer lr at a slot. Rounded, since mathematical libraries differ in the last bit of a cosine."""
+        """Return the learning-rate factor at a slot, rounded because math libraries differ in a cosine's last bit."""
         if self.shape == "constant":
             return 1.0
         done = self.clock.share(slot)

@@ -1,4 +1,4 @@
-"""Outer optimizers: how a merged delta moves the anchor.
+"""The outer optimizer, which updates the anchor from the merged delta.
 
 Every operation is elementwise, a separate multiplication or addition in a fixed order, so that all islands get the same
 bits on any CPU and with any number of threads (a fused multiply-add, or ``add_(x, alpha=...)``, would not).
@@ -17,7 +17,7 @@ from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 
 @lru_cache(maxsize=16)
 def number(value: float, dtype: torch.dtype) -> torch.Tensor:
-    """0-D. With a number of Python's, an operation on a piece would make such a tensor every time."""
+    """Return a 0-D tensor. A Python number would allocate one in every operation."""
     return torch.tensor(value, dtype=dtype)
 
 
@@ -36,7 +36,7 @@ class OuterSGD:
     schedule: Schedule = field(default_factory=Schedule)
 
     def at(self, slot: int, amendments: Iterable[Amendment] = ()) -> "OuterSGD":
-        """What it is at a slot, with the lr of this slot, once the run has changed its settings like this."""
+        """Return the optimizer for a slot, with the schedule and amendments applied."""
         now = partial(at, amendments, slot=slot)
         schedule = Schedule(
             now(SCHEDULE, self.schedule.shape),
@@ -62,11 +62,14 @@ class OuterSGD:
         momentum: torch.Tensor | None,
         scratch: torch.Tensor,
     ) -> None:
-        """One outer step, of whole tensors or of a piece of them. All are 1-D, of the same length and dtype.
+        """Run one outer step on whole tensors or tiles, all 1-D with the same length and dtype.
 
-        anchor, old (the momentum; None at the first step, or where none is kept): left as they are, since a heal in progress
-        may read them. delta: becomes the new anchor. momentum: becomes the new one; None where none is kept. scratch:
-        overwritten.
+        Args:
+            anchor: The current anchor. Not modified, because a concurrent heal may read it.
+            delta: The merged delta; overwritten with the new anchor.
+            old: The current momentum, also not modified. None at the first step or without momentum.
+            momentum: Receives the new momentum. None without momentum.
+            scratch: Overwritten.
         """
         loop = ready("step_sgd") if delta.dtype == torch.float32 else None
         if loop is not None and old is not None and momentum is not None:

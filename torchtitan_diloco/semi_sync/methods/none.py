@@ -13,10 +13,10 @@ from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
 
 @register_semi_sync("none")
 class NoSync(SemiSync):
-    """Keeps an account of samples all the same, where it is given a ledger.
+    """Train without exchanging anything, but record consumed samples if there is a ledger.
 
-    There are no slots: a sample is consumed once its inner step is done. Checkpoints are the links of the chain. A lineage
-    is named by the positions, which say all about the samples before it, so the checkpoint needs to hold nothing more.
+    There are no slots: a sample is consumed when its inner step ends, and checkpoints form the lineage. The lineage is
+    derived from the stream positions, which identify all earlier samples, so checkpoints need no extra state.
     """
 
     def __init__(self, setup: Setup) -> None:

@@ -1,4 +1,4 @@
-"""Opens an island's links to the others, one for each rank, for methods that act within inner steps."""
+"""Connect each rank to the other islands, for methods that act within inner steps."""
 
 from datetime import timedelta
 
@@ -11,7 +11,7 @@ from torchtitan_diloco.island.group import IslandGroup
 def open_lockstep(
     island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, group: IslandGroup
 ) -> Lockstep:
-    """Called on all ranks together. Raises UserError, on each of them."""
+    """Open this rank's connection. Collective; a UserError is raised on every rank."""
     try:
         from torchtitan_diloco.exchange.gloo.ft_manager import ManagedLockstep
     except ImportError as error:
@@ -24,7 +24,7 @@ def open_lockstep(
     from torchtitan_diloco.listening import bind
 
     def own_address(host: str) -> str:
-        """``host`` on the gateway's node; on another node of the island the address that it reaches others from."""
+        """Return ``host`` on the gateway's node, and the node's outbound address elsewhere."""
         try:
             bind(host, 0).close()
         except UserError:

@@ -1,6 +1,6 @@
-"""Islands that train in lock step meet: whose state is the run's, who has to take it, who does not fit. A pure function.
+"""Elect the island that holds the run's state, and find the islands that must heal or are incompatible.
 
-Everybody gets the same records and comes to the same verdict.
+The election is a pure function of records that all islands share, so they reach the same result.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,10 +13,14 @@ from torchtitan_diloco.semi_sync.sync.progress import ProgressState
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """What an island says of itself when a group forms.
+    """An island's self-description when a group forms.
 
-    started: epoch seconds of this incarnation. member: it has trained with the others, or is about to. settings: what must
-    be equal. holds: the shards it can read, by source. moments: it has an optimizer state.
+    Attributes:
+        started: Start of this incarnation, in epoch seconds.
+        member: Whether it has trained with the others, or is about to.
+        settings: Values that must match on all islands.
+        holds: Readable shards, by source.
+        moments: Whether it has optimizer state.
     """
 
     island: int
@@ -30,7 +34,7 @@ class Record:
     account: ProgressState
 
     def rank(self) -> tuple[bool, int, int, int, float, str]:
-        """Members before newcomers, then whoever is furthest, then the lowest id; of twins the one that was there first."""
+        """Sort key: members before newcomers, then most progress, then lowest id, then earliest incarnation."""
         progress = self.account.step, self.account.tokens_total
         return self.member, *progress, -self.island, -self.started, self.incarnation
 
@@ -39,14 +43,20 @@ class Record:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "Record":
-        """Raises ValueError, KeyError or TypeError for what ``to_json`` does not give."""
+        """Parse the result of ``to_json``. Raises ValueError, KeyError or TypeError if malformed."""
         return cls(**{**data, "account": ProgressState.from_json(data["account"])})
 
 
 @dataclass(frozen=True, slots=True)
 class Election:
-    """records: in the group's order. source: index of the one whose state is the run's. behind: indices that must take it.
-    refused: by index, why. complete: there are enough islands to found the run, or it is there already.
+    """The result of an election.
+
+    Attributes:
+        records: All records, in group order.
+        source: Index of the island that holds the run's state.
+        behind: Indices of the islands that must heal.
+        refused: Rejection reasons, by index.
+        complete: Whether the run exists or has enough islands to bootstrap.
     """
 
     records: Sequence[Record]
@@ -57,7 +67,7 @@ class Election:
 
 
 def elect(records: Sequence[Record], num_islands: int) -> Election:
-    """records: of all islands of the group, in its order."""
+    """Run the election on the records of all islands, in group order."""
     source = max(range(len(records)), key=lambda i: records[i].rank())
     reference = records[source]
     refused = {}

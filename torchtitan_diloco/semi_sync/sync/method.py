@@ -1,11 +1,11 @@
 """Method ``sync``: gradients are averaged over the islands in every inner step, the baseline of all other methods.
 
-HSDP whose replicas are islands, as TorchTitan has it with TorchFT (``experiments.torchft``): FSDP reduces inside an island,
-its all-reduce hook over the islands. All islands hold the same parameters and the same optimizer state, bit for bit.
+This is HSDP with islands as replicas, as in TorchTitan's ``experiments.torchft``: FSDP reduces within an island, and its
+all-reduce hook across islands. Parameters and optimizer state are bitwise identical on all islands.
 
-A step: quorum -> forward and backward, averaging -> vote -> clipping, optimizer. Only a step that all have voted for is made.
-Whoever cannot know how a vote ended (a member died in it) does not make it. The next quorum then has another number, at which
-all islands meet (see ``assembly``), and whoever is behind takes the state of the one that is furthest.
+A step runs quorum -> forward, backward and averaging -> vote -> clipping and optimizer, and commits only on a unanimous vote.
+An island that cannot determine the result (a member died during the vote) discards the step. The next quorum then has a new
+id, which triggers a rendezvous (see ``quorum``) where lagging islands heal from the most advanced one.
 """
 
 import hashlib
@@ -39,11 +39,11 @@ class GradientSync(SemiSync):
         self.clock = SlotClock(setup.config.sync_every, setup.steps)
         self.account = ProgressState()  # the same on all ranks
         self.assembly: Quorum | None = None
-        self.aligned = False  # the quorum of the next step is there; all islands ask for each of them once
+        self.aligned = False  # the next step has its quorum; islands request each quorum once
         self.hooked = False  # FSDP averages the gradients, in the backward pass
         self.backwards = 0
         self.streams: list[str] = []  # of all members, in the order of the ballot
-        self.elected: dict[str, int] = {}  # the positions that the last vote has settled
+        self.elected: dict[str, int] = {}  # positions committed by the last vote
         self.stall_s = 0.0
 
     # ---- entering --------------------------------------------------------------------------------------------------
@@ -76,7 +76,7 @@ class GradientSync(SemiSync):
         except UserError as error:
             if not finished:
                 raise
-            logger.warning("this island has finished and leaves the others to themselves: %s", error)
+            logger.warning("this island has finished and stops waiting for the others: %s", error)
             return step
         self.hooked = self.replica.hook(link.average)
         self.assembly = Quorum(setup, link, self.replica, self.account, settings, self._settle)
@@ -99,7 +99,7 @@ class GradientSync(SemiSync):
         )
 
     def _settle(self, healed: bool) -> None:
-        """The islands that are here are equal: share out the data, and begin to write down what becomes of it."""
+        """Assign the data and start recording samples, once the present islands hold the same state."""
         holds = self.members.values()
         self.streams = sorted(
             {stream(s, k) for h in holds for s, ranges in h.items() for k in expand(ranges)}
@@ -118,11 +118,11 @@ class GradientSync(SemiSync):
     # ---- data ------------------------------------------------------------------------------------------------------
 
     def _share(self, island: int, holds: Mapping[str, str]) -> tuple[str, ...]:
-        """The streams an island reads in this slot: those who are here share out all of them."""
+        """Return an island's streams for this slot. All streams are divided among the present islands."""
         return share_of(island, holds, self.members, self.account.slot, self.members.keys()).streams
 
     def _assign(self) -> None:
-        """Read this island's share, from where the last step ended."""
+        """Assign this island's streams, starting where the last step ended."""
         feed, island = self.setup.feed, self.setup.island
         if feed is None:
             return
@@ -148,7 +148,7 @@ class GradientSync(SemiSync):
                 return self.account.step
             self.aligned = False
             self.stall_s += time.monotonic() - began
-            if self.account.step >= self.setup.steps:  # by another island, while this one had lost touch
+            if self.account.step >= self.setup.steps:  # by another island, while this one was disconnected
                 return self.account.step
             self.backwards = 0
             try:
@@ -173,16 +173,16 @@ class GradientSync(SemiSync):
         self.stall_s += time.monotonic() - began
 
     def _ballot(self) -> torch.Tensor:
-        """[key of the history, its negative, how far each stream is], -1 for a stream that this island does not read.
+        """Build the vote: [history key, its negative, stream positions], with -1 for streams that this island does not read.
 
-        The maxima of the first two are opposite only where all islands have the same history.
+        The maxima of the first two entries are opposite only if all islands have the same history.
         """
         key = int(self.account.identity[:14], 16)
         read = self.setup.feed.positions() if self.setup.feed else {}
         return torch.tensor([key, -key, *(read.get(name, -1) for name in self.streams)], dtype=torch.int64)
 
     def _elect(self) -> None:
-        """Raises Discarded unless all islands have this step's gradients, averaged, and on top of the same parameters."""
+        """Vote on the step. Raises Discarded unless all islands have the averaged gradients and the same parameters."""
         assert self.assembly is not None
         link, reason = self.assembly.link, ""
         if self.group.any(link.errored):
@@ -206,7 +206,7 @@ class GradientSync(SemiSync):
         if step > self.account.step:
             self._account_for(step, tokens)
             if step >= self.setup.steps:
-                self._see_the_others_finish()
+                self._serve_final_state()
         return step
 
     def _account_for(self, step: int, tokens: int) -> None:
@@ -234,7 +234,7 @@ class GradientSync(SemiSync):
             self._close_slot()
 
     def _close_slot(self) -> None:
-        """Sum up the steps since the last slot; all islands do so after the same step."""
+        """Summarize the steps since the last slot. All islands do so after the same step."""
         assert self.assembly is not None
         began, account, cost = time.monotonic(), self.account, self.assembly.link.cost
         digest = combine(self.group.all_gather(self.replica.digest()))
@@ -262,8 +262,8 @@ class GradientSync(SemiSync):
 
     # ---- end, and checkpoints --------------------------------------------------------------------------------------
 
-    def _see_the_others_finish(self) -> None:
-        """An island that could not know how the last vote ended can take the last state only from one that has it."""
+    def _serve_final_state(self) -> None:
+        """Stay available to serve the final state to islands that missed the result of the last vote."""
         assert self.assembly is not None
         try:
             self.assembly.align()

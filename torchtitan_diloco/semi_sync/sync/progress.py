@@ -1,4 +1,4 @@
-"""What islands in lock step keep account of: how far the run is, by which history, and the slot under way. Pure."""
+"""Progress, lineage and current-slot counters of the ``sync`` method. No I/O."""
 
 import hashlib
 import json
@@ -13,11 +13,16 @@ FORMAT = 1
 
 @dataclass(slots=True)
 class ProgressState:
-    """The same on all islands that have made the same steps on the same parameters.
+    """Progress state, identical on islands that ran the same steps on the same parameters.
 
-    step: inner steps made. slot: the next to close. lineage: hash chain over the steps. origin, digest: of the run's first
-    parameters, and of those at the last slot. positions: how far each stream was read (see ``shares``). share: of the slot
-    under way, by island, in steps; tokens: in it, of all islands.
+    Attributes:
+        step: Completed inner steps.
+        slot: The next slot to close.
+        lineage: Hash chain over the steps.
+        origin, digest: Digests of the initial parameters and of those at the last slot.
+        positions: Stream positions (see ``outer.data_assignment``).
+        share: Each island's share of the current slot, in steps.
+        tokens: Tokens of all islands in the current slot.
     """
 
     step: int = 0
@@ -32,11 +37,11 @@ class ProgressState:
 
     @property
     def identity(self) -> str:
-        """Equal where all history is."""
+        """A key that is equal for identical histories."""
         return hashlib.sha256(f"{self.origin} {self.lineage} {self.digest}".encode()).hexdigest()
 
     def begin(self, step: int, slot: int, origin: str, positions: Mapping[str, int]) -> None:
-        """The run begins at ``step`` with parameters of this digest, trained elsewhere. See ``OuterState.begin``."""
+        """Start the run at ``step`` from pretrained parameters with this digest. See ``OuterState.begin``."""
         self.step, self.slot, self.origin, self.tokens_total = step, slot, origin, 1
         self.positions = {name: position for name, position in positions.items() if position}
         self.lineage = self._beginning
@@ -46,12 +51,12 @@ class ProgressState:
         return link("", self.step, 0, self.origin, [], ())
 
     def began_apart(self, other: "ProgressState") -> bool:
-        """Whether both still hold nothing but what was trained elsewhere, and not the same."""
+        """Return whether both states are still at their pretrained weights, and these differ."""
         both = all(account.lineage == account._beginning for account in (self, other))
         return both and self.origin != other.origin
 
     def made(self, step: int, islands: Collection[int], tokens: int, positions: Mapping[str, int]) -> None:
-        """Account for a step of these islands, with ``tokens`` each, that has brought streams to ``positions``."""
+        """Record a step of these islands, with ``tokens`` each, that advanced the streams to ``positions``."""
         self.step = step
         self.tokens_total += tokens * len(islands)
         self.tokens += tokens * len(islands)
@@ -62,17 +67,17 @@ class ProgressState:
         self.lineage = link(self.lineage, step - 1, 0, read, sorted(islands), islands)
 
     def close_slot(self, following: int, digest: str) -> None:
-        """The slot ends with parameters of this digest; ``following`` is the next."""
+        """Close the slot with this parameter digest and move to slot ``following``."""
         self.slot, self.digest = following, digest
         self.share, self.tokens = {}, 0
 
     def weights(self) -> dict[int, float]:
-        """Each island's share of the gradients of the slot under way; the sum is 1."""
+        """Return each island's share of the current slot's gradients. The shares sum to 1."""
         steps = sum(self.share.values())
         return {island: share / steps for island, share in sorted(self.share.items())}
 
     def take(self, other: "ProgressState") -> None:
-        """Become equal to another island's."""
+        """Copy another island's progress state."""
         for name in self.__slots__:
             setattr(self, name, getattr(other, name))
 
@@ -83,7 +88,7 @@ class ProgressState:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "ProgressState":
-        """Raises ValueError or KeyError for what ``to_json`` does not give."""
+        """Parse the result of ``to_json``. Raises ValueError or KeyError if malformed."""
         if data.get("format") != FORMAT:
             raise ValueError(f"the account has format {data.get('format')!r}, this version reads {FORMAT}")
         values: dict[str, Any] = {

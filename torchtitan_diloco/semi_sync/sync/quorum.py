@@ -1,8 +1,8 @@
-"""The islands that train in lock step: who is there, and that all of them hold the same.
+"""Membership and healing for the ``sync`` method.
 
-Islands that come, or come back, take parameters, optimizer state and account from the one that is furthest. These are
-broadcast, rank by rank, over the connections that carry the gradients: layouts are equal, everybody waits for the joiner
-anyway, and nothing need be served, unpickled or kept ready.
+Joining islands load parameters, optimizer state and progress from the most advanced island. The state is broadcast rank by
+rank over the gradient connections: layouts match and all islands wait for the joiner anyway, so nothing has to be served,
+unpickled or staged.
 """
 
 import json
@@ -25,14 +25,16 @@ from torchtitan_diloco.semi_sync.waiting import REPORT_S, report
 logger = logging.getLogger(__name__)
 
 PAUSE_S = 0.2
-LINGER_S = 60.0  # how long a finished island stays for one that was lost and may be back soon
+LINGER_S = 60.0  # how long a finished island waits for a lost island to return
 
 
 class Quorum:
-    """One rank's view of it; every call is made on all ranks of the island together.
+    """One rank's view of the quorum. All ranks of the island make each call together.
 
-    settings: what must be equal on all islands. account: this island's, overwritten where it takes another's state.
-    settle: called whenever the islands of a group have become equal, with whether this one took another's state.
+    Args:
+        settings: Values that must match on all islands.
+        account: This island's progress state, overwritten by a heal.
+        settle: Called when a group's islands reach the same state, with whether this island healed.
     """
 
     def __init__(
@@ -46,24 +48,24 @@ class Quorum:
     ) -> None:
         self.link = link
         self.members: dict[int, Mapping[str, str]] = {}
-        """The islands that are here, with the shards they hold."""
+        """The present islands and their shards."""
         self._setup, self._group, self._replica = setup, setup.group, replica
         self._account, self._settings, self._settle = account, settings, settle
-        self._member = False  # it has been part of a group that trains
-        self._settled = False  # the present group is equal
+        self._member = False  # has been a member of a training group
+        self._settled = False  # the current group holds identical state
         self._known: set[int] = set()
 
     def align(self) -> None:
-        """Wait for a quorum whose islands are all equal.
+        """Wait for a quorum whose islands hold identical state.
 
-        Raises UserError when this island does not fit, Resumable when it is asked to stop or patience runs out.
+        Raises UserError if this island is incompatible, and Resumable on a drain or timeout.
         """
         began, reported, since = time.monotonic(), time.monotonic(), time.time()
         while True:
             asked = self.link.ask(self._account.step)
             if not self._group.any(not asked or self.link.is_new or not self._settled):
                 return
-            awaited = "a quorum" if self._group.any(not asked) else self._meet()
+            awaited = "a quorum" if self._group.any(not asked) else self._rendezvous()
             if self._group.any(self._setup.drain.is_set()):
                 raise Resumable(f"stopped while waiting for {awaited or 'the other islands'}")
             if awaited is None:
@@ -76,12 +78,12 @@ class Quorum:
             time.sleep(PAUSE_S)
 
     def break_up(self, reason: str) -> None:
-        """The step was not made: all islands have to meet before the next attempt."""
-        logger.warning("step %d is made again: %s", self._account.step + 1, reason)
+        """Force a rendezvous before a discarded step is retried."""
+        logger.warning("retrying step %d: %s", self._account.step + 1, reason)
         self._settled = False
 
     def linger(self) -> None:
-        """At the end of the run, stay for an island that has been lost: only here can it find the last state."""
+        """At the end of the run, wait for lost islands, which need the final state."""
         if lost := self._known - self.members.keys():
             logger.info(
                 "this island has finished; it waits, at most %g s, for islands %s, which have not and can take the final "
@@ -92,12 +94,12 @@ class Quorum:
         self._stay(self._known, LINGER_S)
 
     def help_others_finish(self) -> None:
-        """Long after that, come back for islands that have not finished."""
+        """Rejoin after finishing, to serve the final state to unfinished islands."""
         logger.info(
             "this island has finished; it waits, at most %g s (lighthouse.patience_s), for islands that have not",
             self.link.patience_s,
         )
-        self._member = True  # the last state needs no agreement on who founds the run
+        self._member = True  # serving the final state needs no bootstrap quorum
         self._stay(set(range(self._setup.config.num_islands)), self.link.patience_s)
 
     def _stay(self, expected: set[int], limit_s: float) -> None:
@@ -122,12 +124,12 @@ class Quorum:
 
     # ---- meeting ---------------------------------------------------------------------------------------------------
 
-    def _meet(self) -> str | None:
-        """Compare with the islands of the group, and make all of them equal. None when they are; else what is missing."""
+    def _rendezvous(self) -> str | None:
+        """Bring the group's islands to the same state. Return None on success, else a description of what is awaited."""
         self._settled = False
-        verdict = self._group.broadcast(self._call() if self._group.is_gateway else None)
+        verdict = self._group.broadcast(self._gather_records() if self._group.is_gateway else None)
         if isinstance(verdict, str):
-            return self._give_up(verdict)
+            return self._abort_group(verdict)
         me = [record.incarnation for record in verdict.records].index(self._setup.incarnation)
         self.members = {r.island: r.holds for i, r in enumerate(verdict.records) if i not in verdict.refused}
         if me in verdict.refused:
@@ -142,19 +144,19 @@ class Quorum:
         except RuntimeError as error:
             problem = str(error)
         if self._group.any(bool(problem)) or (verdict.behind and not self._heal(verdict, me)):
-            return self._give_up(problem or "a connection was lost")
-        if not self.link.commit():  # it also ends what a failure has begun: quorums that are new each time
+            return self._abort_group(problem or "a connection was lost")
+        if not self.link.commit():  # also stops the quorum renewal that a failure started
             return "the other islands"
         self._member = self._settled = True
         self._known |= self.members.keys()
         self._settle(me in verdict.behind)
-        logger.info("islands %s train in step, from step %d on", sorted(self.members), self._account.step)
+        logger.info("islands %s train synchronously from step %d", sorted(self.members), self._account.step)
         return None
 
-    def _call(self) -> Election | str:
-        """On the gateway: what all records amount to, or why there are none."""
+    def _gather_records(self) -> Election | str:
+        """Gather the records on the gateway. Return the election, or the reason why gathering failed."""
         try:
-            self.link.connect()  # the other ranks' turn is when it is known that each has a counterpart
+            self.link.connect()  # other ranks connect once each is known to have a peer
             records = self.link.gather(json.dumps(self._record().to_json()).encode())
             return elect([Record.from_json(json.loads(r)) for r in records], self._setup.config.num_islands)
         except (RuntimeError, ValueError, KeyError, TypeError) as error:
@@ -174,8 +176,8 @@ class Quorum:
             account=self._account,
         )
 
-    def _give_up(self, reason: str) -> str:
-        """The group is of no use: hang up, and have the next quorum be another."""
+    def _abort_group(self, reason: str) -> str:
+        """Disconnect from a broken group and force a new quorum."""
         logger.warning("the group for step %d broke: %s", self._account.step + 1, reason)
         self.link.fail(reason)
         self.link.commit()
@@ -183,12 +185,12 @@ class Quorum:
 
     @torch.no_grad()
     def _heal(self, verdict: Election, me: int) -> bool:
-        """Whoever is behind takes the source's state, all of it or nothing. False when it could not be sent."""
+        """Copy the source's state atomically to the lagging islands. Return False if the transfer failed."""
         source = verdict.records[verdict.source]
         behind, had_moments = me in verdict.behind, self._replica.has_moments
         began, taken, broken = time.monotonic(), [], False
         for tensor in self._replica.tensors(moments=source.moments):
-            # Complete before anything is overwritten. Whoever is neither source nor behind receives as well, and drops it.
+            # Receive everything before overwriting anything. Up-to-date islands receive the state too, and drop it.
             buffer = tensor.to("cpu", copy=me != verdict.source).contiguous()
             try:
                 self.link.broadcast(buffer.reshape(-1).view(torch.uint8), verdict.source)

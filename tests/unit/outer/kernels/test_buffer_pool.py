@@ -1,4 +1,4 @@
-"""Memory that is used again: only once nobody sees the tensor any more."""
+"""A buffer is reused only after its tensor and all views are freed."""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""Values that are read piece by piece, and what is made of them while they are read."""
+"""Tiled reads of flat views and lazily computed values."""
 
 import pytest
 import torch

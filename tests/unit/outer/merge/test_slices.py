@@ -13,7 +13,7 @@ from torchtitan_diloco.outer.merge.slices import Division, count_for, cut, owner
 CODECS = ["fp32", "bf16", "int8", "int4", "fp4_e3m0", "topk"]
 
 
-def test_up_to_four_founding_islands_cut_nothing() -> None:
+def test_up_to_four_initial_members_cut_nothing() -> None:
     assert [count_for(islands) for islands in range(1, 8)] == [1, 1, 1, 1, 5, 6, 7]
 
 

@@ -1,4 +1,4 @@
-"""Who has the run's state when islands in lock step meet, who must take it, who does not fit; and their account."""
+"""Source election, compatibility checks and progress state of the sync method."""
 
 import itertools
 import json
@@ -19,13 +19,13 @@ def record(island: int, step: int = 0, **changes) -> Record:
     return Record(**{"island": island, **values, **changes})
 
 
-def test_fresh_islands_found_a_run_once_all_are_there_and_nobody_is_behind():
+def test_fresh_islands_bootstrap_a_run_once_all_are_there_and_nobody_is_behind():
     assert not elect([record(0)], 2).complete
     verdict = elect([record(1), record(0)], 2)
     assert verdict.complete and (verdict.source, verdict.behind, dict(verdict.refused)) == (1, (), {})
 
 
-def test_of_founders_the_furthest_has_the_runs_state():
+def test_of_initial_members_the_furthest_has_the_runs_state():
     verdict = elect([record(0, 50), record(1, 100), record(2, 50)], 3)
     assert (verdict.source, verdict.behind) == (1, (0, 2))
 
@@ -35,7 +35,7 @@ def test_two_histories_of_the_same_length_are_told_apart():
     assert (verdict.source, verdict.behind) == (0, (1,))
 
 
-def test_whoever_comes_to_a_run_takes_its_state_however_far_it_was():
+def test_an_island_that_comes_to_a_run_takes_its_state_however_far_it_was():
     verdict = elect([record(0, 100), record(1, 60, member=True)], 2)
     assert verdict.complete and (verdict.source, verdict.behind) == (1, (0,))
     assert elect([record(0, 60, member=True)], 2).complete

@@ -304,14 +304,14 @@ def test_an_island_that_does_not_fit_is_refused_and_the_others_train_on(
     assert equal(*fits, *undisturbed)
 
 
-def test_a_lone_island_does_not_found_a_run_of_two(address, tmp_path):
+def test_a_lone_island_does_not_bootstrap_a_run_of_two(address, tmp_path):
     learner = Learner(0, address, tmp_path, patience_s=1.5)
     run_all(learner)
     assert isinstance(learner.raised, Resumable) and learner.made == []
     assert str(learner.raised) == "waited 1.5 s (lighthouse.patience_s) for 2 islands"
 
 
-def test_an_island_that_stops_leaves_the_others_and_its_state_goes_on_from_its_account(
+def test_an_island_that_stops_leaves_the_others_and_its_state_continues_from_its_progress(
     address, tmp_path, undisturbed
 ):
     def stop(learner: Learner) -> None:
@@ -381,7 +381,7 @@ def test_an_island_that_has_finished_is_done_without_a_lighthouse(ended_by_one, 
     island.method.setup.make_lockstep = nobody
     run_all(island, within_s=15)
     assert island.raised is None
-    assert "leaves the others to themselves: no Lighthouse answers" in caplog.text
+    assert "stops waiting for the others: no Lighthouse answers" in caplog.text
 
 
 def test_a_run_outlives_its_lighthouse(tmp_path):

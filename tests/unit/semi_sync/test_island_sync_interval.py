@@ -79,7 +79,7 @@ def test_an_island_five_times_slower_may_make_a_fifth_of_the_steps_and_weighs_as
     assert torch.equal(fast.model.weight, slow.model.weight)
 
 
-def test_a_joiner_goes_on_where_the_run_is_in_steps_of_its_own(tmp_path: Path) -> None:
+def test_a_joiner_continues_where_the_run_is_in_steps_of_its_own(tmp_path: Path) -> None:
     turns = Turns(MemoryNet())
     first = pacer(0, 10, turns, tmp_path)
     first.method.join(0)
@@ -112,7 +112,7 @@ def test_a_slow_joiner_of_a_fast_run_does_not_pass_a_slot(tmp_path: Path) -> Non
     assert [e["participants"] for e in rounds(tmp_path / "island-1")] == [[0, 1]] * 3
 
 
-def test_an_island_goes_on_from_its_checkpoint_with_the_pace_it_had(tmp_path: Path) -> None:
+def test_an_island_continues_from_its_checkpoint_with_the_sync_interval_it_had(tmp_path: Path) -> None:
     net = MemoryNet()
 
     def alone(own: int | None, steps_of_run: int = 10, incarnation: str = "first") -> DiLoCo:

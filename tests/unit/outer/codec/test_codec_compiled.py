@@ -1,4 +1,4 @@
-"""The compiled loops of the codecs: the same as torch where the reference says nothing, and torch where there are none."""
+"""Compiled kernels match torch, and fall back to torch when unavailable."""
 
 import logging
 import sys
@@ -73,7 +73,7 @@ def anew(monkeypatch):
 
 @pytest.mark.usefixtures("anew")
 @pytest.mark.parametrize("wire", WIRES)
-def test_without_numba_torch_does_it_and_says_so(wire, monkeypatch, caplog):
+def test_without_numba_torch_does_it_and_reports_it(wire, monkeypatch, caplog):
     expected = through(wire, gaussian(NUMEL))
     warm_up()
     assert through(wire, gaussian(NUMEL)) == expected

@@ -1,4 +1,4 @@
-"""What comes back from a codec: errors within their bounds, odd input survived, sums as separate steps would make them."""
+"""Decoded values: error bounds, extreme inputs and fused sums."""
 
 import math
 

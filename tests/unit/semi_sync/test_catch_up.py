@@ -1,4 +1,4 @@
-"""An island that comes back while the others train, and whose checkpoint holds the run's state: it may make steps again."""
+"""An island that rejoins with a current checkpoint repeats or skips its lost steps."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from torchtitan_diloco.semi_sync import outer_loop
         (1e9, 6, list(range(1, 11))),
     ],
 )
-def test_it_goes_on_beside_the_others_where_they_would_wait_long_for_what_it_makes_again(
+def test_it_continues_beside_the_others_where_they_would_wait_long_for_what_it_makes_again(
     longest_s: float, others: int, steps: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outer_loop, "LAG_S", longest_s)

@@ -1,4 +1,4 @@
-"""Whoever decides slots does not answer: islands train on, and keep what they learn, over the in-memory network."""
+"""Islands keep training during a coordinator outage, and keep that progress afterwards."""
 
 from collections.abc import Callable
 from functools import partial

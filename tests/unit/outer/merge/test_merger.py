@@ -1,4 +1,4 @@
-"""Owners of slices: what they merge, and what becomes of the residual of the second encoding."""
+"""Merging by slice owners, and the residual of the second encoding."""
 
 import pytest
 import torch
@@ -132,7 +132,7 @@ def test_a_slice_that_gets_another_owner_begins_without_residual() -> None:
         assert not torch.equal(merged[here], encoded_once(exact[here].contiguous())), "its residual was lost"
 
 
-def test_an_owner_that_has_taken_the_fragment_from_another_begins_anew() -> None:
+def test_an_owner_that_has_taken_the_fragment_from_another_is_reset() -> None:
     islands = wires()
     merge(islands, 0)
     islands[2].reset(0)

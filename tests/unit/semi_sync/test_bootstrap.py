@@ -1,4 +1,4 @@
-"""Who founds a run, over the in-memory network: islands that come late, or not at all."""
+"""Bootstrapping a run with late or absent islands."""
 
 import time
 from collections.abc import Callable
@@ -65,7 +65,7 @@ def values(method: DiLoCo) -> list[float]:
 
 @pytest.mark.parametrize("first", ["resumed", "fresh"])
 @pytest.mark.parametrize("resumed", [0, 1], ids=["A-is-0", "A-is-1"])
-def test_a_resumed_island_wins_over_a_fresh_one_whoever_comes_first(
+def test_a_resumed_island_wins_over_a_fresh_one_in_any_order(
     resumed: int, first: str, tmp_path: Path
 ) -> None:
     net = MemoryNet(patience_s=10_000.0)
@@ -100,7 +100,7 @@ def test_of_two_resumed_islands_the_one_that_is_further_wins(further: int, tmp_p
         ("any", 3, 1, True),
     ],
 )
-def test_after_patience_the_rule_decides_whether_who_is_there_founds_the_run(
+def test_after_the_timeout_the_rule_decides_whether_who_is_there_bootstraps_the_run(
     found: str, islands: int, present: int, founded: bool, tmp_path: Path
 ) -> None:
     net = MemoryNet(patience_s=20.0)
@@ -121,7 +121,7 @@ def test_after_patience_the_rule_decides_whether_who_is_there_founds_the_run(
             assert not net.nodes
 
 
-def test_founding_from_equal_weights_is_no_heal(tmp_path: Path) -> None:
+def test_bootstrapping_from_equal_weights_is_no_heal(tmp_path: Path) -> None:
     net = MemoryNet(patience_s=10_000.0)
     methods = [island(i, tmp_path, net, 3.0) for i in range(2)]
     come(*((0.0, method, 0) for method in methods))
@@ -151,7 +151,7 @@ def test_an_island_without_the_checkpoint_takes_the_weights_of_the_one_that_has_
 
 
 @pytest.mark.parametrize("number", [0, 1])
-def test_weights_without_a_step_found_the_run_too(number: int, tmp_path: Path) -> None:
+def test_weights_without_a_step_bootstrap_the_run_too(number: int, tmp_path: Path) -> None:
     net = MemoryNet(patience_s=10_000.0)
     a, b = island(number, tmp_path, net, 1.0), island(1 - number, tmp_path, net, 2.0)
     assert a.begin(0) == 0
@@ -166,7 +166,7 @@ def test_islands_with_the_same_checkpoint_need_nothing_of_one_another(tmp_path: 
         assert '"heal"' not in (tmp_path / f"island-{number}" / "events.jsonl").read_text()
 
 
-def test_an_island_that_took_only_the_weights_goes_on_at_the_step_of_the_others(tmp_path: Path) -> None:
+def test_an_island_that_took_only_the_weights_continues_at_the_step_of_the_others(tmp_path: Path) -> None:
     net = MemoryNet(patience_s=10_000.0)
     only_weights = island(1, tmp_path, net, 1.0)
     only_weights.begin(0)
