@@ -121,7 +121,7 @@ def test_an_outer_part_by_itself_reports_what_is_damaged(tmp_path: Path, file: s
     write_outer(tmp_path, {"outer": {}}, {"anchor.0": torch.ones(64)})
     truncate(tmp_path / file)
     with pytest.raises(
-        UserError, match=rf"^checkpoint\.folder: .*{file} is damaged \(.*remove {tmp_path} to go on"
+        UserError, match=rf"^checkpoint\.folder: .*{file} is damaged \(.*remove {tmp_path} to resume"
     ):
         read_outer(tmp_path)
 

@@ -138,7 +138,7 @@ def test_a_missing_state_is_an_error_that_names_it_and_the_way_out(stopped: Path
         train(stopped, 8)
     with pytest.raises(
         UserError,
-        match=r'the checkpoint of step 8 lacks "dataloader"; set checkpoint.allow_missing = \["dataloader"\] to go',
+        match=r'the checkpoint of step 8 lacks "dataloader"; set checkpoint.allow_missing = \["dataloader"\] to resume',
     ):
         train(stopped, 10)
     assert train(stopped, 10, allow_missing=["dataloader"])["steps"] == 10

@@ -63,7 +63,7 @@ def load_config_unruled(tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("torchtitan_diloco.config.load.broken_relations", lambda *_: ())
     monkeypatch.setattr("torchtitan_diloco.config.load.unknown_model", lambda *_: ())
     monkeypatch.setattr("torchtitan_diloco.config.load.unknown_base", lambda _: "")
-    for module in ("load", "notes"):
+    for module in ("load", "validation.warnings"):
         monkeypatch.setattr(f"torchtitan_diloco.config.{module}.base_values", lambda _: NO_BASE)
     file = tmp_path / "written.toml"
     file.write_text(text)

@@ -306,7 +306,7 @@ def damage(run: Path) -> None:
         (["--step", "36"], None, "--step: .* has no checkpoint of step 36; there are 12, 24$"),
         ([], lambda run: (run / "config.toml").unlink(), "--config: there is no .*/config.toml; give the TOML file"),
         ([], lambda run: shutil.rmtree(run / "island-1") or shutil.rmtree(run / "island-0"), "RUN: .* holds no islands"),
-        ([], damage, "RUN: the outer part of .*/step-24 is damaged .*digest says.*; give another --step or --island$"),
+        ([], damage, "RUN: the outer part of .*/step-24 is damaged .*does not match its digest.*; give another --step or --island$"),
         (
             [],
             lambda run: (run / "config.toml").write_text('[model]\nname = "qwen3"\nflavor = "debugmodel"\n'),
@@ -379,7 +379,7 @@ def test_experts_that_torchtitan_does_not_know_at_hugging_face_are_not_lost_in_s
     assert lost["qwen3"] == ([], [f"layers.{layer}.moe.expert_bias_E" for layer in range(2)])
     assert small.export(tmp_path / "hf", "--format", "hf") == 0
     monkeypatch.setattr(warm_start, "unknown_to_hf", lambda adapter, state_dict: ["norm.weight"])
-    with pytest.raises(UserError, match=r"has no Hugging Face name for norm\.weight of this model"):
+    with pytest.raises(UserError, match=r"does not know what Hugging Face calls norm\.weight of this model"):
         loaded(small, tmp_path / "hf", IslandCheckpointManager, initial_load_in_hf=True)
     capsys.readouterr()
     monkeypatch.setattr(BlankModel, "without_hf_name", lambda self: lost["gpt_oss"])
