@@ -33,7 +33,7 @@ from exchange_sides import ISLANDS, Shape
 from inner_overhead import lighthouse
 from paired import interval, machine, order_of_turns, require_counts
 
-from tests.helpers.ports import free_port
+from benchmarks.harness.ports import free_port
 
 REPO = Path(__file__).parents[1]
 HEAD = 32  # values of an attention head

@@ -28,7 +28,7 @@ from paired import interval, machine, order_of_turns, require_counts
 REPO = Path(__file__).parents[1]
 sys.path.insert(0, str(REPO))
 
-from tests.helpers.hub_islands import RUN, HubIsland, together  # noqa: E402
+from benchmarks.harness.hub_islands import RUN, HubIsland, together  # noqa: E402
 from torchtitan_diloco.config.schema.diloco import TransportConfig  # noqa: E402
 from torchtitan_diloco.exchange.hub_client.http import HubLink  # noqa: E402
 from torchtitan_diloco.net.hub_messages import SlotRecord  # noqa: E402

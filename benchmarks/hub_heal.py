@@ -17,7 +17,7 @@ from paired import machine, require_counts
 REPO = Path(__file__).parents[1]
 sys.path.insert(0, str(REPO))
 
-from tests.helpers.hub_islands import RUN, HubIsland, together  # noqa: E402
+from benchmarks.harness.hub_islands import RUN, HubIsland, together  # noqa: E402
 from torchtitan_diloco.config.schema.diloco import TransportConfig  # noqa: E402
 from torchtitan_diloco.hub.core.timeouts import Timeouts  # noqa: E402
 from torchtitan_diloco.hub.http.server import HubServer  # noqa: E402

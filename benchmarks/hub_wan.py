@@ -44,7 +44,7 @@ server.run()
 ISLAND = """
 import json, sys, time
 sys.path.insert(0, sys.argv[1])
-from tests.helpers.hub_islands import HubIsland
+from benchmarks.harness.hub_islands import HubIsland
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 url, files, size, slots = f"https://{sys.argv[2]}:29520", sys.argv[3], int(sys.argv[4]), int(sys.argv[5])
 transport = TransportConfig(
@@ -71,7 +71,7 @@ print(json.dumps({"beats": beats, "seconds": seconds}))
 COPY = """
 import json, sys, time
 sys.path.insert(0, sys.argv[1])
-from tests.helpers.hub_islands import HubIsland
+from benchmarks.harness.hub_islands import HubIsland
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 url, files, size = f"https://{sys.argv[2]}:29520", sys.argv[3], int(sys.argv[4])
 transport = TransportConfig(

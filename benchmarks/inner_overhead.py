@@ -33,7 +33,7 @@ from paired import interval, machine, order_of_turns, require_counts, verdict
 REPO = Path(__file__).parents[1]
 sys.path.insert(0, str(REPO))
 
-from tests.helpers.ports import free_port  # noqa: E402
+from benchmarks.harness.ports import free_port  # noqa: E402
 
 WARM_UP_STEPS = 10
 TARGET = 0.98

@@ -24,8 +24,8 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from paired import machine
 
-from tests.helpers.hub_islands import RUN, HubIsland, together
-from tests.helpers.spool_mirror import Mirror, files
+from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from benchmarks.harness.spool_mirror import Mirror, files
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts

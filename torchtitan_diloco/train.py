@@ -208,7 +208,7 @@ def main(argv: Sequence[str] | None = None) -> None:
         require_allocated_gpus()
         find_lighthouse(loaded)
         if lease is not None:
-            say("\n  ".join(["time-outs:", *timeouts(loaded.config)]))
+            say("\n  ".join(["timeouts:", *timeouts(loaded.config)]))
         import_trainer()
         from torchtitan_diloco.configure import trainer_config
 

@@ -15,7 +15,7 @@ from typing import Any, get_args
 
 import pytest
 
-from tests.helpers.events import events
+from benchmarks.harness.events import events
 from tests.helpers.jobs import STREAMING, Cluster, Killed, asked_when, one_world
 from tests.helpers.seeds import SEED, replayed_by
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint

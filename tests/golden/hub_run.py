@@ -5,10 +5,10 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.hub_islands import together
 from tests.golden.compare import check_run
 from tests.golden.island import Case, Island, Plan, paces, slots_of
 from tests.golden.reference import Result
-from tests.helpers.hub_islands import together
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Merge

@@ -4,9 +4,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from benchmarks.harness.events import events
 from tests.golden.compare import rounds
 from tests.golden.turns import Crashed, Turns
-from tests.helpers.events import events
 from tests.helpers.pacer import Pacer
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet, Script

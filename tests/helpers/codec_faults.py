@@ -85,7 +85,8 @@ LOOP_FAULTS = [
           "outer step"),
     Fault("an outer step with one rounding less", numba_ops, "(delta[i] + velocity * mu) * rate",
           "float32(np.float64(delta[i]) + np.float64(velocity) * np.float64(mu)) * rate", "outer step"),
-    Fault("an outer step the other way", numba_ops, "anchor[i] - velocity * rate", "anchor[i] + velocity * rate", "outer step"),
+    Fault("an outer step the other way",
+          numba_ops, "anchor[i] - velocity * rate", "anchor[i] + velocity * rate", "outer step"),
     Fault("fp4 noise one bit short", numba_ops, "noise(i, begin, secret) >> uint32(9)",
           "noise(i, begin, secret) >> uint32(10)", "fp4 with noise"),
 ]  # fmt: skip

@@ -10,8 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from benchmarks.harness.events import events
 from tests.golden.turns import Turns, TurnsTransport
-from tests.helpers.events import events
 from tests.helpers.methods import method_of
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet

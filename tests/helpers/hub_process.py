@@ -11,7 +11,7 @@ from typing import Any
 
 import psutil
 
-from tests.helpers.hub_islands import RUN
+from benchmarks.harness.hub_islands import RUN
 
 REPO = Path(__file__).parents[2]
 

@@ -17,7 +17,7 @@ import torch
 from torch import nn
 from torchft.coordination import LighthouseServer
 
-from tests.helpers.ports import free_port
+from benchmarks.harness.ports import free_port
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
 from torchtitan_diloco.data.ledger import Ledger
 from torchtitan_diloco.exchange.gloo.data_plane import serve_store

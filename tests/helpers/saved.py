@@ -10,8 +10,8 @@ from typing import Any
 import psutil
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
+from benchmarks.harness.events import events
 from tests.helpers import islands, tiny
-from tests.helpers.events import events
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.checkpoint import saving
 from torchtitan_diloco.config.schema.diloco import DataSource

@@ -19,10 +19,10 @@ import torch
 from torch.utils.data import IterableDataset
 from torchtitan.components.dataloader import ParallelAwareDataloader
 
+from benchmarks.harness.events import events
+from benchmarks.harness.ports import free_port
 from tests.helpers import tiny
-from tests.helpers.events import events
 from tests.helpers.jobs import EndlessLoader
-from tests.helpers.ports import free_port
 from tests.helpers.signalled import LONG_S, ended
 from tests.helpers.struck import Struck, strike
 from torchtitan_diloco.checkpoint import saving
@@ -200,7 +200,7 @@ def _confirm_slowly(slow: Path) -> None:
     Outbox.send = sending  # type: ignore[method-assign]
 
 
-# ---- FR-03: signals to the loader's processes as well ----------------------------------------------------------------
+# ---- Signals to the loader's processes as well ----------------------------------------------------------------
 
 
 class Rows(IterableDataset[Any]):
@@ -268,7 +268,7 @@ def group_signalled(folder: str, workers: int) -> list[dict[str, Any]]:
     return jobs_in_a_row(own, partial(train, own, dataloader=loader), [TERM], [TERM])
 
 
-# ---- FR-19: whatever warning comes -----------------------------------------------------------------------------------
+# ---- Whatever warning comes -----------------------------------------------------------------------------------
 
 
 def warned(folder: str) -> list[dict[str, Any]]:
@@ -315,7 +315,7 @@ def slow_writer(folder: str, step: int, kills: bool) -> list[dict[str, Any]]:
     return [{**found, "steps": steps}, *jobs_in_a_row(own, slowly, [TERM])]
 
 
-# ---- FR-17: a signal to one rank -------------------------------------------------------------------------------------
+# ---- A signal to one rank -------------------------------------------------------------------------------------
 
 
 class NobodyComes(MemoryTransport):

@@ -22,7 +22,7 @@ from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
 from torchtitan.protocols.model_spec import ModelSpec
 from torchtitan.trainer import Trainer
 
-from tests.helpers.ports import free_port
+from benchmarks.harness.ports import free_port
 from torchtitan_diloco.titan import cpu
 
 

@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from tests.helpers.ports import free_port
+from benchmarks.harness.ports import free_port
 
 REPO = Path(__file__).parents[2]
 

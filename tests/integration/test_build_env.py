@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.real_run import offline
+from benchmarks.harness.real_run import offline
 
 SCRIPT = Path(__file__).parents[2] / "scripts" / "build_env.sh"
 

@@ -13,8 +13,8 @@ from torchtitan.models import llama3
 from torchtitan.models.common import decoder
 from torchtitan.models.common.attention import get_causal_mask_mod
 
+from benchmarks.harness.ports import free_port
 from tests.helpers import tiny
-from tests.helpers.ports import free_port
 
 REPO = Path(__file__).parents[2]
 

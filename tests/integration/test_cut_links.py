@@ -1,4 +1,4 @@
-"""FR-35: the link between two islands is cut in the middle of a slot; both commit the same bits, or neither keeps any."""
+"""The link between two islands is cut in the middle of a slot; both commit the same bits, or neither keeps any."""
 
 import threading
 from collections import Counter

@@ -1,4 +1,4 @@
-"""FR-06 with real ranks: two islands of two ranks each, sharded by FSDP over gloo, found a run from unequal states."""
+"""Two islands of two ranks each, sharded by FSDP over gloo, found a run from unequal states."""
 
 import json
 from pathlib import Path

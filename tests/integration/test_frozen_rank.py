@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.helpers.real_run import local_run, write_config
+from benchmarks.harness.real_run import local_run, write_config
 
 HEARTBEAT_S, PACE_S, FROZEN_S = 3.0, 0.2, 20.0
 SLACK_S = 4.0  # as for a death; threads of nine processes share two cores

@@ -1,4 +1,4 @@
-"""FR-55: what the outer loop needs of memory at its worst moments, as docs/performance.md says."""
+"""What the outer loop needs of memory at its worst moments, as docs/performance.md says."""
 
 import json
 import os

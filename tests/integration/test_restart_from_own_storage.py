@@ -1,4 +1,4 @@
-"""FR-42: two clusters without a common file system. Every island saves to its own, and each can start again from it."""
+"""Two clusters without a common file system. Every island saves to its own, and each can start again from it."""
 
 import contextlib
 import os
@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
+from benchmarks.harness.hub_islands import RUN
+from benchmarks.harness.real_run import HandStarted, offline, traces_of_ours, write_config
 from tests.helpers import event_schema
-from tests.helpers.hub_islands import RUN
 from tests.helpers.hub_process import HubProcess
-from tests.helpers.real_run import HandStarted, offline, traces_of_ours, write_config
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 
 SYNC_EVERY, PACE_S = 5, 0.25

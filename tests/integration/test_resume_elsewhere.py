@@ -12,8 +12,8 @@ import pytest
 import torch
 from torchft.coordination import LighthouseServer
 
-from tests.helpers.events import events
-from tests.helpers.ports import free_port
+from benchmarks.harness.events import events
+from benchmarks.harness.ports import free_port
 from tests.helpers.saved import EVERY, SAVE_EVERY, steps_trained
 from tests.helpers.world import facts, run_cases
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, checkpoints
@@ -98,7 +98,7 @@ def test_sharded_dimensions_that_two_ranks_do_not_divide_resume_to_the_bit(folde
 
 
 def test_saves_in_every_step_while_slots_are_exchanged_take_no_more_and_more(folder: Path) -> None:
-    """FR-43 as well: no more files than those of two checkpoints, one that is written, one that goes, and four others."""
+    """No more files than those of two checkpoints, one that is written, one that goes, and four others."""
     of_one = len(list((folder / "busy" / "checkpoint" / f"step-{BUSY}").iterdir()))
     for rank in facts(folder, "busy"):
         assert rank["steps"] == BUSY

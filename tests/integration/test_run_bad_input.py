@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.real_run import offline, write_config
 from tests.helpers.disks import small_disk
-from tests.helpers.real_run import offline, write_config
 from torchtitan_diloco.data.prepare import prepare
 
 
@@ -164,7 +164,7 @@ def test_run_refuses_to_prepare_a_corpus_on_a_full_disk_and_leaves_nothing_on_it
     replaced(config, _line(config, "path"), f'path = "{full_disk}/corpus"\nprepare_from = "bundled:kjv"')
     refusal = refuse(tmp_path, config)
     assert refusal.code == 2 and refusal.seconds < 30
-    assert refusal.words.startswith(f"error: data.sources.path: no room to write {full_disk}/corpus")
+    assert refusal.words.startswith(f"error: data.sources.path: not enough space to write {full_disk}/corpus")
     assert [p.name for p in full_disk.iterdir() if p.name.startswith("corpus") or p.is_dir()] == []
     assert not (tmp_path / "outputs").exists()
 

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.real_run import HandStarted, offline, traces_of_ours, write_config
 from tests.golden.compare import check_run, read_send
 from tests.golden.reference import Outer
 from tests.helpers import event_schema
-from tests.helpers.real_run import HandStarted, offline, traces_of_ours, write_config
 from torchtitan_diloco.cli.data import main as data_command
 from torchtitan_diloco.data.prepare import prepare
 
@@ -122,7 +122,7 @@ def test_a_setting_that_is_amended_on_one_cluster_changes_for_all_at_the_same_sl
     assert [change["slot"] for change in changes] == [slot, slot]
     assert amended[0].returncode == 0 and amended[0].stderr == ""
     assert amended[0].stdout == (
-        f"asked for: semi_sync.sync_every = 3\nall islands have agreed: it holds from slot {slot} on\n"
+        f"requested: semi_sync.sync_every = 3\nall islands have agreed: the change applies from slot {slot} on\n"
     )
     due = [*range(5, 5 * slot + 1, 5), *range(5 * slot + 3, STEPS, 3), STEPS]
     for island, one in enumerate(islands):
@@ -176,7 +176,7 @@ def test_touching_dump_in_an_islands_folder_writes_the_stacks_of_each_of_its_ran
 
 def test_every_island_says_once_which_time_outs_count(islands: list[HandStarted]) -> None:
     for one in islands:
-        said = "time-outs:\n  lighthouse.heartbeat_timeout_s = 3 s: silence of an island"
+        said = "timeouts:\n  lighthouse.heartbeat_timeout_s = 3 s: time without a heartbeat"
         assert one.output.count(said) == 1
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.real_run import LocalRun, local_run, offline, write_config
 from tests.helpers import event_schema
-from tests.helpers.real_run import LocalRun, local_run, offline, write_config
 
 STEPS, SYNC_EVERY, INTERVAL = 45, 5, 10
 KILLED_AFTER = 32

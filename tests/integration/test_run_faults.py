@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from benchmarks.harness.real_run import LocalRun, local_run, traces_of_ours, write_config
 from tests.helpers import event_schema
-from tests.helpers.real_run import LocalRun, local_run, traces_of_ours, write_config
 
 SYNC_EVERY, PACE_S, HEARTBEAT_TIMEOUT_S, JOIN_TIMEOUT_S = 5, 0.2, 3.0, 1.0
 SLACK_S = 4.0

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.real_run import local_run, write_config
 from tests.helpers import event_schema
-from tests.helpers.real_run import local_run, write_config
 
 pytestmark = pytest.mark.slow
 

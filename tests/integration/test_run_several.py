@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.real_run import LocalRun, local_run, write_config
 from tests.helpers import event_schema
-from tests.helpers.real_run import LocalRun, local_run, write_config
 from torchtitan_diloco.data.run_audit import audit_run
 
 pytestmark = pytest.mark.slow

@@ -10,8 +10,15 @@ from pathlib import Path
 import pytest
 from torchft.coordination import LighthouseServer
 
+from benchmarks.harness.real_run import (
+    QUICKSTART,
+    HandStarted,
+    LocalRun,
+    local_run,
+    traces_of_ours,
+    write_config,
+)
 from tests.helpers import event_schema
-from tests.helpers.real_run import QUICKSTART, HandStarted, LocalRun, local_run, traces_of_ours, write_config
 from torchtitan_diloco.cli.data import main as data_command
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,8 @@ import json
 
 import pytest
 
+from benchmarks.harness.ports import free_port
 from tests.helpers import in_step
-from tests.helpers.ports import free_port
 from tests.helpers.replicas import lighthouse
 from tests.helpers.world import facts, run_cases
 from torchtitan_diloco.observe.reading import EventTail

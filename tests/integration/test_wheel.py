@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.real_run import REPO, RunFolder, offline
+from benchmarks.harness.real_run import REPO, RunFolder, offline
 
 STEPS = 40
 

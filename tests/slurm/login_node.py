@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.helpers.real_run import REPO, RunFolder, offline
+from benchmarks.harness.real_run import REPO, RunFolder, offline
 from tests.slurm.cluster import Cluster
 
 SITE = """

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.hub_islands import RUN
+from benchmarks.harness.hub_islands import RUN
+from benchmarks.harness.real_run import write_config
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
-from tests.helpers.real_run import write_config
 from tests.helpers.wan import emulated_wan
 from tests.slurm.cluster import FAKETIME, Cluster
 from tests.slurm.login_node import LoginNode, SlurmRun

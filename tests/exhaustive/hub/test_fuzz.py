@@ -12,8 +12,8 @@ import xxhash
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from benchmarks.harness.hub_islands import RUN
 from tests.helpers.asgi import Answer, ask
-from tests.helpers.hub_islands import RUN
 from tests.helpers.hub_words import (
     SIZES,
     Talker,
@@ -367,7 +367,7 @@ def test_who_brings_more_than_the_memory_holds_leaves_no_trace(
     def exhausted(*_: Any) -> None:
         raise OSError(12, "Cannot allocate memory")
 
-    monkeypatch.setattr("torchtitan_diloco.net.receive_buffer.buffers.empty", exhausted)
+    monkeypatch.setattr("torchtitan_diloco.net.receive_buffer.buffer_pool.empty", exhausted)
     body = json.dumps(HELLO | {"terms": terms_of(1).to_json()}).encode()
     answer = harness.check(a_hub(), "POST", "/join", headers=RIGHT.of(1, body), pieces=[body])
     assert answer.status == 409 and "no memory for 20 bytes" in json.loads(answer.body)["error"]

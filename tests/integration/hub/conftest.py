@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from benchmarks.harness.hub_islands import RUN
 from tests.helpers.certificates import make_certificates
-from tests.helpers.hub_islands import RUN
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 

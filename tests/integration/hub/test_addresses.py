@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
+from benchmarks.harness.hub_islands import HubIsland, together
 from tests.helpers.cuts import Proxy
-from tests.helpers.hub_islands import HubIsland, together
 from tests.helpers.site_proxies import PlainProxy
 
 

@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch import nn
 
+from benchmarks.harness.hub_islands import settings_of, together
+from benchmarks.harness.spool_mirror import Mirror
 from tests.golden.compare import rounds
-from tests.helpers.hub_islands import settings_of, together
 from tests.helpers.methods import method_of
-from tests.helpers.spool_mirror import Mirror
 from tests.integration.hub.test_spool import Quick
 from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,

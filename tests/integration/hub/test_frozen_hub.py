@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.hub_islands import HubIsland, together
+from benchmarks.harness.hub_islands import HubIsland, together
 from tests.helpers.hub_process import HubProcess
 
 ISLANDS, SLOTS = 4, 20

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.helpers.hub_islands import RUN, HubIsland, together
+from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import HubProxy, Request
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.hub.core.slot import MergeJob

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.disks import delete
-from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.killed import kill
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError

@@ -12,7 +12,7 @@ import pytest
 import torch
 import xxhash
 
-from tests.helpers.hub_islands import RUN, HubIsland, together
+from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.hub_proxy import FAULTS, HubProxy, at_random
 from torchtitan_diloco.config.schema.diloco import CodecConfig, TransportConfig

@@ -11,7 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.helpers.hub_islands import HubIsland, together
+from benchmarks.harness.hub_islands import HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.hub.http.server import HubServer
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from benchmarks.harness.hub_islands import settings_of, together
 from tests.helpers.histories import Bare
-from tests.helpers.hub_islands import settings_of, together
 from tests.helpers.killed import kill
 from tests.helpers.methods import method_of
 from torchtitan_diloco.config.schema.diloco import (

@@ -9,9 +9,9 @@ import psutil
 import pytest
 import torch
 
+from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from tests.golden.hub_run import HubRun
 from tests.golden.island import Case, Plan
-from tests.helpers.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.config.schema.diloco import CodecConfig
 from torchtitan_diloco.hub.core.timeouts import Timeouts

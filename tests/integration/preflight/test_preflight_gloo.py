@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.real_run import offline
 from tests.helpers.blocked import closed, dropping, silent
-from tests.helpers.real_run import offline
 from tests.helpers.wan import emulated_wan, needs_root
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight import network

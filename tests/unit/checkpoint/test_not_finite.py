@@ -7,8 +7,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from benchmarks.harness.events import events
 from tests.helpers import islands, tiny
-from tests.helpers.events import events
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.trainer import DiLoCoTrainer
 

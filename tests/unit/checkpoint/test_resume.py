@@ -8,7 +8,7 @@ import pytest
 import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from tests.helpers.events import events
+from benchmarks.harness.events import events
 from tests.helpers.saved import EVERY, steps_trained, train
 from tests.helpers.tiny import SyntheticDataLoader
 from torchtitan_diloco.checkpoint.outer import read_outer

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import torch
 
+from benchmarks.harness.events import events
 from tests.helpers.disks import fill, make, small_disk
-from tests.helpers.events import events
 from tests.helpers.saved import steps_trained, train
 from torchtitan_diloco.checkpoint import saving as saving_module
 from torchtitan_diloco.checkpoint.commit_marker import (

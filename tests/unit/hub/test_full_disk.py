@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.helpers.hub_islands import RUN, HubIsland
+from benchmarks.harness.hub_islands import RUN, HubIsland
 from tests.helpers.hub_words import a_hub, a_run, commit
 from tests.helpers.killed import kill
 from torchtitan_diloco.errors import UserError

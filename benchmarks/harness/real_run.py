@@ -14,7 +14,7 @@ from typing import Any
 
 import psutil
 
-from tests.helpers.events import events
+from benchmarks.harness.events import events
 
 REPO = Path(__file__).parents[2]
 QUICKSTART = REPO / "train_configs" / "quickstart.toml"

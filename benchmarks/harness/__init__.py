@@ -1,0 +1,1 @@
+"""Drivers of real runs, hubs and spools, shared by benchmarks and tests."""
