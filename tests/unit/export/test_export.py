@@ -306,7 +306,11 @@ def damage(run: Path) -> None:
         (["--step", "36"], None, "--step: .* has no checkpoint of step 36; there are 12, 24$"),
         ([], lambda run: (run / "config.toml").unlink(), "--config: there is no .*/config.toml; give the TOML file"),
         ([], lambda run: shutil.rmtree(run / "island-1") or shutil.rmtree(run / "island-0"), "RUN: .* holds no islands"),
-        ([], damage, "RUN: the outer part of .*/step-24 is damaged .*does not match its digest.*; give another --step or --island$"),
+        (
+            [],
+            damage,
+            "RUN: the outer part of .*/step-24 is damaged .*does not match its digest.*; give another --step or --island$",
+        ),
         (
             [],
             lambda run: (run / "config.toml").write_text('[model]\nname = "qwen3"\nflavor = "debugmodel"\n'),
