@@ -37,6 +37,7 @@ KINDS: dict[str, dict[str, Check]] = {
         "version": WHOLE,
     },
     "inner": {"loss": NUMBER, "tokens": POSITIVE, "seconds": SECONDS, "lr": SECONDS},
+    "validation": {"loss": maybe(NUMBER), "perplexity": maybe(NUMBER)},
     "round": {
         "round": WHOLE,
         "fragment": WHOLE,

@@ -1,7 +1,7 @@
 """The interface, inputs and registry of semi-synchronous methods."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.registry import METHOD, add, load_declared
 from torchtitan_diloco.semi_sync.data_assignment import SampleFeed
 
@@ -113,6 +114,13 @@ class SemiSync(ABC):
     def last_step(self) -> int | None:
         """Return the island's final step, or None if it equals the run's step count."""
         return None
+
+    def global_parameters(self) -> Sequence[tuple[Fragment, torch.Tensor | None]]:
+        """Return the model to evaluate: fragments with their flat float32 values, which only the gateway needs.
+
+        Omitted parameters keep their local values. Called between inner steps; must not change any state.
+        """
+        return ()
 
     def pause(self) -> None:  # noqa: B027 - most methods have nothing under way between inner steps
         """Finalize pending work before the island checkpoints and stops."""

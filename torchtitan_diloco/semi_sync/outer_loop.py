@@ -18,7 +18,7 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.transport import Hello, Joined, LineageSuperseded, Transport
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.outer.amendments import Amendment
-from torchtitan_diloco.outer.fragments import fingerprint
+from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import whole
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
@@ -198,6 +198,9 @@ class OuterLoop(SemiSync):
         anchor = self.outer.states[index].anchor if self.outer else None
         self.parameters.scatter(self.fragments[index], anchor, alpha)
         self.steps[index] = self.tokens[index] = 0
+
+    def global_parameters(self) -> Sequence[tuple[Fragment, torch.Tensor | None]]:
+        return [(f, self.outer.states[f.index].anchor if self.outer else None) for f in self.fragments]
 
     def _poll_join(self, future: Future[Joined] | None) -> Joined | None:
         assert future is not None

@@ -36,6 +36,8 @@ class DataConfig:
 
     Absent, it is false where the `path`s in the [[islands]] tables differ.
     """
+    held_out: float = 0.0
+    """Share of each source, taken from its end, that is never trained on. [validation] and `eval` measure the loss on it."""
     sources: list[DataSource] = field(default_factory=list)
     """Corpora; none = TorchTitan's own loader with training.dataset."""
 

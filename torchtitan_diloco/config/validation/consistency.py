@@ -24,6 +24,7 @@ AGREED: dict[str, str] = {
     "training.dtype": _PARAMETERS,
     "data.seed": "the sample order is the run's",
     "data.shards": "islands share out the shards of the run",
+    "data.held_out": "no island may train on the held-out data",
     "debug.seed": "islands begin with the same weights",
     "transport.kind": 'islands talk to one another through it ("hub" and "spool" meet at one hub)',
     "transport.streams": "both ends of a link must split payloads identically",
@@ -32,6 +33,7 @@ AGREED: dict[str, str] = {
 """Key or section -> why islands must agree on it; compared when an island joins."""
 
 OMITTED_AT_DEFAULT = (
+    "data.held_out",
     "semi_sync.decoupled.",
     "semi_sync.gossip.",
     "semi_sync.merge.rules",

@@ -173,6 +173,8 @@ RANGES: dict[str, Range] = {
     "validation.dataloader.prefetch_factor": AT_LEAST_1,
     "debug.seed": AT_LEAST_0,
     "debug.pace_step_seconds": Range(lambda v: 0 <= v <= LONGEST_S, f"from 0 to {LONGEST_S}"),
+    "loss.z_loss": BELOW_1,
+    "data.held_out": BELOW_1,
     "data.seed": AT_LEAST_0,
     "island.id": AT_LEAST_0,
     "island.own_sync_every": AT_LEAST_1,

@@ -188,6 +188,11 @@ RULES: tuple[Rule, ...] = (
         '("{0}") and walltime.minutes ({1}) both set the end of the job; keep one of them',
     ),
     _rule(
+        "data.held_out data.sources islands",
+        lambda share, sources, islands: not share or bool(sources or islands),
+        "({0}) needs [[data.sources]]; add a source or remove it",
+    ),
+    _rule(
         "data.shards semi_sync.num_islands data.sources",
         lambda count, islands, sources: not sources or count >= islands,
         "({0}) must be at least semi_sync.num_islands ({1}), which share them out",
