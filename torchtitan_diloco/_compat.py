@@ -280,6 +280,8 @@ RENAMED: dict[str, dict[str, str]] = {
 }
 """Current module -> released name (or ``Class.method``) -> current name."""
 
+_TARGETS: dict[tuple[ModuleType, str], tuple[ModuleType, str]] = {}
+
 
 def _homes(module: ModuleType) -> list[ModuleType]:
     return [
@@ -320,10 +322,16 @@ class _ForwardingModule(ModuleType):
         raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
 
     def __setattr__(self, name: str, value: Any) -> None:
+        ModuleType.__setattr__(*self._target(name), value)
+
+    def __delattr__(self, name: str) -> None:
+        ModuleType.__delattr__(*self._target(name))
+
+    def _target(self, name: str) -> tuple[ModuleType, str]:
+        # Remembered, because mock.patch deletes an attribute before it restores it.
         if name not in vars(self) and (found := _locate(self, name)):
-            setattr(*found, value)
-        else:
-            super().__setattr__(name, value)
+            _TARGETS[self, name] = found
+        return _TARGETS.get((self, name), (self, name))
 
 
 class _Loader(SourceFileLoader):
