@@ -85,13 +85,15 @@ def has_more(mine: State, theirs: State) -> bool:
 
 def several_ends(island: int, mine: State, others: Mapping[int, State]) -> str:
     """Return a warning if ``island`` finished while other islands hold a diverged history, else ""."""
-    parted = {other: theirs for other, theirs in sorted(others.items()) if have_diverged(mine, theirs)}
-    if not parted:
+    diverged = {other: theirs for other, theirs in sorted(others.items()) if have_diverged(mine, theirs)}
+    if not diverged:
         return ""
-    tokens = ", ".join(f"island {one}: {tokens_of(state)}" for one, state in {island: mine, **parted}.items())
+    tokens = ", ".join(
+        f"island {one}: {tokens_of(state)}" for one, state in {island: mine, **diverged}.items()
+    )
     return (
-        f"island {island} has ended the run with another history than islands {list(parted)}, which it could not see; of the "
-        f"run's several final models, take the one with most committed tokens ({tokens})"
+        f"island {island} has ended the run with another history than islands {list(diverged)}, which it could not see; "
+        f"of the run's several final models, take the one with most committed tokens ({tokens})"
     )
 
 

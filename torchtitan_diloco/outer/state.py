@@ -326,20 +326,20 @@ def combine(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> dict[str, Any
     Slots of different fragments commit in any order, so neither island need be ahead in all of them. If the histories have
     diverged, all fragments come from one.
     """
-    parted, mine_wins = have_diverged(mine, theirs), takes_precedence(mine, theirs)
+    diverged, mine_wins = have_diverged(mine, theirs), takes_precedence(mine, theirs)
 
     def rank(entry: Mapping[str, Any]) -> tuple[int, int, str, str]:
         return entry["tokens"], entry["version"], entry["lineage"], entry["digest"]
 
     pairs = list(zip(mine["fragments"], theirs["fragments"], strict=True))
-    ahead = mine_wins if parted else has_more(mine, theirs)
+    ahead = mine_wins if diverged else has_more(mine, theirs)
     # Samples consumed in an abandoned history count as unread.
-    positions = dict(mine["positions"] if parted and mine_wins else theirs["positions"])
-    for name, position in ({} if parted else mine["positions"]).items():
+    positions = dict(mine["positions"] if diverged and mine_wins else theirs["positions"])
+    for name, position in ({} if diverged else mine["positions"]).items():
         positions[name] = max(position, positions.get(name, 0))
     return {
         **theirs,
-        "fragments": [(m if mine_wins else t) if parted else max(m, t, key=rank) for m, t in pairs],
+        "fragments": [(m if mine_wins else t) if diverged else max(m, t, key=rank) for m, t in pairs],
         "positions": positions,
         "members": mine["members"] if ahead else theirs["members"],
         "slot": max(mine["slot"], theirs["slot"]),

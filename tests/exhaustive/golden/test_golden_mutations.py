@@ -13,7 +13,7 @@ from tests.helpers.faults import Fault, plant
 from torchtitan_diloco.island import parameters
 from torchtitan_diloco.outer import delta, fragments, quorum, slots, state
 from torchtitan_diloco.outer.merge import weighted_mean
-from torchtitan_diloco.outer.optim import sgd
+from torchtitan_diloco.outer.optim import lr_schedule, sgd
 from torchtitan_diloco.semi_sync import outer_loop, streaming_loop
 from torchtitan_diloco.semi_sync.methods import diloco
 
@@ -58,7 +58,7 @@ FAULTS = [
     Fault("momentum without its history", sgd, "torch.mul(old, decay, out=momentum)",
           "momentum.zero_()", PLAIN),
     Fault("a schedule that is a slot late", slots, "min(1.0, self._way(slot) / ", "min(1.0, self._way(slot + 1) / ", FALLING),
-    Fault("a schedule that falls to nothing", sgd, "self.least + (1.0 - self.least) * left", "left", FALLING),
+    Fault("a schedule that falls to nothing", lr_schedule, "self.least + (1.0 - self.least) * left", "left", FALLING),
     Fault("lr of local SGD", sgd, "delta *= number(self.lr, delta.dtype)", "delta *= self.lr / 2", LOCAL_SGD),
     Fault("the last piece left out", weighted_mean, "if start < self.delta.numel():", "if False:", PLAIN),
     Fault("divisor", weighted_mean, "value / total", "value / len(raw)", PLAIN),

@@ -295,7 +295,7 @@ def test_slots_that_fail_for_ever_end_the_island_with_the_reason(tmp_path):
             parameter.fill_(torch.nan if step in bad else 1.0)
 
     with pytest.raises(
-        UserError, match=r"semi_sync.max_failed_slots = 3: .* because no delta is finite; remove"
+        UserError, match=r"semi_sync.max_failed_slots = 3: .* because no delta is finite; fix"
     ):
         train(tmp_path, [Bare({"p": torch.zeros(3)})], config, range(1, 11), move)
     found = {event["round"]: event["committed"] for event in rounds(tmp_path / "island-0")}

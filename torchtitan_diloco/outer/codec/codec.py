@@ -28,7 +28,7 @@ class Kernel(ABC):
 
     @abstractmethod
     def encode(self, values: torch.Tensor, wire: Wire, seed: int, first: int) -> None:
-        """Encode float32 ``[size]`` values without modifying them. ``first``, their offset in the tensor, indexes the noise."""
+        """Encode float32 ``[size]`` values without modifying them. ``first``, their tensor offset, indexes the noise."""
 
     @abstractmethod
     def decode(self, wire: Wire, out: torch.Tensor, share: torch.Tensor | None = None) -> None:

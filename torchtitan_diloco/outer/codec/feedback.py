@@ -23,7 +23,7 @@ class ErrorFeedback:
         residual: torch.Tensor | None = None,
         device: torch.device | str = "cpu",
     ) -> None:
-        """Adopt ``residual`` (float32 ``[plan.numel]``, default zeros) without copying. Raises ValueError on a wrong shape."""
+        """Adopt ``residual`` (float32 ``[plan.numel]``, default zeros) as is. Raises ValueError on a wrong shape."""
         if residual is None:
             residual = torch.zeros(plan.numel, device=device)
         if residual.dtype != torch.float32 or residual.shape != (plan.numel,):
