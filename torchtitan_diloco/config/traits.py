@@ -16,6 +16,8 @@ class MethodTraits:
     """All ranks all-reduce gradients at every step, through the Lighthouse and whatever ``transport.kind`` is."""
     outer_loop: bool = False
     """The gateway keeps an outer state and exchanges it over ``transport.kind``."""
+    hub_clock: bool = False
+    """The hub schedules slots and merges a quorum, and islands never wait for a result."""
     plain_average: bool = False
     """The global parameters are the mean of the local ones; ``semi_sync.outer`` is unused."""
 
@@ -51,6 +53,7 @@ METHODS = {
     "none": MethodTraits(standalone=True),
     "sync": MethodTraits(per_step=True),
     "local_sgd": MethodTraits(outer_loop=True, plain_average=True),
+    "decoupled": MethodTraits(outer_loop=True, hub_clock=True),
     "diloco": MethodTraits(outer_loop=True),
 }
 

@@ -4,6 +4,7 @@ slurm."""
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
 from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OuterConfig
 from torchtitan_diloco.config.traits import MethodTraits, TransportTraits, method_traits, transport_traits
 
@@ -155,6 +156,8 @@ class SyncerConfig:
     wait_s: float | None = None
     """How long a slot waits for stragglers after the first island is ready; absent = an hour or two windows of the slowest
     straggler (H x its measured step time), whichever is longer. Also the timeout for a stalled payload (absent = an hour)."""
+    result_log_size: float = 1.0
+    """Size limit of the log of results that islands replay to catch up, as a multiple of 8 bytes per parameter."""
     spools: list[str] = field(default_factory=list)
     """Folders, mirrored from and to the `transport.dir` of islands with `transport.kind = "spool"`."""
     spool_timeout_s: float = 86400.0
@@ -201,6 +204,8 @@ class SemiSyncConfig:
     """Merge rule."""
     codec: CodecConfig = field(default_factory=CodecConfig)
     """Wire format."""
+    decoupled: DecoupledConfig = field(default_factory=DecoupledConfig)
+    """Options of method "decoupled"."""
 
     @property
     def traits(self) -> MethodTraits:

@@ -131,7 +131,8 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             and key not in _WITHOUT_EXCHANGE
             and not origin.startswith(DEFAULT)
         ]
-    if c.data.sources and not c.data.shared and (c.semi_sync.fragments > 1 or c.semi_sync.overlap):
+    fixed_shards = c.semi_sync.fragments > 1 or c.semi_sync.overlap or c.semi_sync.traits.hub_clock
+    if c.data.sources and not c.data.shared and fixed_shards:
         found.append(
             "data.shared = false: with semi_sync.fragments above 1 or an overlap shards stay where they are, and an island "
             f"reads one in {c.semi_sync.num_islands} (semi_sync.num_islands) also of a source that only it has"
