@@ -8,7 +8,7 @@ import torch
 from torchtitan_diloco.exchange.traffic import TransferProgress
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import OuterState, to_hold
+from torchtitan_diloco.outer.state import OuterState, extra_names, to_hold
 
 
 class StateDownloader:
@@ -55,7 +55,7 @@ class StateDownloader:
         for i, (theirs, ours) in enumerate(zip(description["fragments"], mine["fragments"], strict=True)):
             if theirs == ours:
                 continue
-            for name in (f"anchor.{i}", f"momentum.{i}"):
+            for name in (f"{kind}.{i}" for kind in ("anchor", "momentum", *extra_names(theirs))):
                 tensors.pop(name, None)
                 if name in offered["tensors"]:
                     # Equal lineages have identical bits, regardless of the source.

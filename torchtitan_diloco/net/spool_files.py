@@ -39,7 +39,7 @@ PIECE = 4 << 20
 PROOF = "proof"
 REFUSED_LIMIT = 100  # rejected files kept for inspection
 
-_LABEL = re.compile(r"[a-z]+(?:\.[0-9]{1,9})?")  # of a part
+_LABEL = re.compile(r"[a-z_]+(?:\.[0-9]{1,9})?")  # of a part
 _NAME = re.compile(
     r"([a-z]+(?:-[0-9]{1,9})?)\.([0-9]{1,9})\.([A-Za-z0-9_-]{1,80})\.([0-9]{1,15})\.([0-9a-f]{64})\.(json|bin)"
 )

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.outer.state import FORMAT, amendments_of
+from torchtitan_diloco.outer.state import FORMAT, amendments_of, extra_names
 
 DEEPEST = 16  # maximum nesting depth
 LARGEST = 1 << 53  # largest number; all JSON parsers agree on smaller ones
@@ -70,6 +70,7 @@ def described(state: Any, fragments: int) -> dict[str, Any]:
         if not isinstance(entry.get("trail", ""), str):
             raise ValueError("the trail of the state is not a string")
         amendments_of(entry)
+        extra_names(entry)
     for name in state["positions"]:
         natural(state["positions"], name)
     for island, holds in state["members"].items():

@@ -17,8 +17,8 @@ SHIPPED: dict[str, tuple[str, ...]] = {
     METHOD: ("none", "sync", "local_sgd", "diloco"),
     TRANSPORT: ("gloo", "memory", "hub", "spool"),
     WIRE: ("fp32", "bf16", "int8", "int4", "fp4_e3m0", "topk"),
-    OUTER: ("sgd",),
-    MERGE: ("mean",),
+    OUTER: ("sgd", "adamw"),
+    MERGE: ("mean", "rda", "iso_c", "ties", "dare", "fisher"),
 }
 """Setting -> built-in names."""
 
@@ -38,7 +38,7 @@ LARGEST_BLOCK = 65536
 Shape = Literal["constant", "linear", "cosine"]
 """Shape of the outer learning-rate schedule."""
 
-EXTENSIBLE = frozenset({METHOD, TRANSPORT, WIRE})
+EXTENSIBLE = frozenset({METHOD, TRANSPORT, WIRE, MERGE})
 """Settings whose names third parties can add to."""
 
 _added: dict[str, set[str]] = {setting: set() for setting in EXTENSIBLE}

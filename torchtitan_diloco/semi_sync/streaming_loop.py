@@ -7,10 +7,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+import torch
+
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.outer.delta import PseudoGradient
+from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.semi_sync import healing, shard_handover
 from torchtitan_diloco.semi_sync.outer_loop import POLL_S, OuterLoop
@@ -55,15 +58,16 @@ class StreamingLoop(OuterLoop):
         self.withdrawn = self.group.any(self.setup.drain.is_set(exchange=True))
         return not self.withdrawn
 
-    def offer_delta(self, flight: PendingSync, delta: PseudoGradient) -> None:
+    def offer_delta(self, flight: PendingSync, delta: PseudoGradient, **moments: torch.Tensor) -> None:
         """Encode a pseudo-gradient and pass it to the transport with its header and outer step. Gateway only."""
         assert self.outer is not None and self.transport is not None
         slot, index = flight.slot, flight.fragment
         state = self.outer.states[index]
         flight.version = state.version
-        payload = self.wire.encode(index, slot, delta)
+        delta.finite &= all(map(is_finite, moments.values()))
+        payload = self.wire.encode(index, slot, delta, **moments)
         if not delta.finite:
-            payload = self.wire.blank(index)
+            payload = self.wire.blank(index, slot)
         header = Header(
             island=self.setup.island,
             slot=slot,

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OuterConfig
+from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig
 from torchtitan_diloco.config.traits import MethodTraits, TransportTraits, method_traits, transport_traits
 
 
@@ -204,6 +204,8 @@ class SemiSyncConfig:
     """Merge rule."""
     codec: CodecConfig = field(default_factory=CodecConfig)
     """Wire format."""
+    optimizer_state: OptimizerStateConfig = field(default_factory=OptimizerStateConfig)
+    """Averaging of the inner optimizer's moments."""
     decoupled: DecoupledConfig = field(default_factory=DecoupledConfig)
     """Options of method "decoupled"."""
 

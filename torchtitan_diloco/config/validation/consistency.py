@@ -36,7 +36,8 @@ OMITTED_AT_DEFAULT = (
     "data.held_out",
     "semi_sync.decoupled.",
     "semi_sync.gossip.",
-    "semi_sync.merge.rules",
+    *(f"semi_sync.merge.{key}" for key in ("rules", "ties_density", "dare_drop", "device", "consensus")),
+    *(f"semi_sync.outer.{key}" for key in ("beta2", "eps", "weight_decay")),
     "semi_sync.optimizer_state.",
 )
 """Prefixes of agreed keys that release 0.1 lacks. Omitting their defaults lets its jobs and hub states match."""

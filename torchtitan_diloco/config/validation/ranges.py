@@ -12,6 +12,7 @@ from torchtitan_diloco.config.parsing.expansion import Malformed, path_items
 from torchtitan_diloco.config.parsing.suggestions import nearest_choice
 from torchtitan_diloco.config.parsing.times import epoch_seconds
 from torchtitan_diloco.config.schema.fields import get, is_array_of_tables, keys
+from torchtitan_diloco.config.schema.outer import MergeGroup
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
 from torchtitan_diloco.config.schema.titan_names import PIPELINE_SCHEDULES, is_schedule
 from torchtitan_diloco.config.validation.errors import CONTROL
@@ -44,6 +45,14 @@ def _name(setting: str) -> Range:
     return Range(
         lambda v: registry.is_known(setting, v), f"{', '.join(first)} or {last}" if first else last, shipped
     )
+
+
+def _is_pattern(text: str) -> bool:
+    try:
+        re.compile(text)
+    except re.error:
+        return False
+    return bool(text)
 
 
 def shards(ranges: str) -> list[int]:
@@ -246,6 +255,13 @@ RANGES: dict[str, Range] = {
     "semi_sync.max_failed_slots": AT_LEAST_0,
     "semi_sync.outer.lr": Range(lambda v: 0 < v <= 100, "greater than 0 and at most 100"),
     "semi_sync.outer.momentum": BELOW_1,
+    "semi_sync.outer.beta2": BELOW_1,
+    "semi_sync.outer.eps": POSITIVE,
+    "semi_sync.outer.weight_decay": AT_LEAST_0,
+    "semi_sync.merge.ties_density": Range(lambda v: 0 < v <= 1, "greater than 0 and at most 1"),
+    "semi_sync.merge.dare_drop": BELOW_1,
+    "semi_sync.optimizer_state.exp_avg": AT_LEAST_0,
+    "semi_sync.optimizer_state.exp_avg_sq": AT_LEAST_0,
     "semi_sync.outer.min_lr_factor": Range(lambda v: 0 < v <= 1, "greater than 0 and at most 1"),
     "semi_sync.codec.block": Range(
         lambda v: 2 <= v <= registry.LARGEST_BLOCK and v % 2 == 0,
@@ -261,6 +277,7 @@ TABLE_RANGES: dict[type, dict[str, Range]] = {
             lambda v: not v or bool(shards(v)), 'ranges of shards such as "0-31,40", or "" for all'
         ),
     },
+    MergeGroup: {"match": Range(_is_pattern, "a regular expression"), "method": _name(registry.MERGE)},
     IslandTable: {"id": AT_LEAST_0, "nodes": AT_LEAST_1, "ranks": AT_LEAST_1},
 }
 """Ranges for the keys of the entries of arrays of tables."""

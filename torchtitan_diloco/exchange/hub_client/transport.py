@@ -131,10 +131,9 @@ class HubTransport(Transport):
         self._step = hello.step
         self._published = state.copy()
         self._link = self._connect(hello)
-        sizes = tuple(fragment.numel for fragment in state.fragments)
         # Connection settings may differ between islands.
         settings = {key: value for key, value in hello.settings.items() if not key.startswith("transport.")}
-        self._spec = RunSpec(hello.run_id, settings, sizes, state.hand_over)
+        self._spec = RunSpec.of(hello.run_id, settings, state.fragments, state.hand_over)
         deadline = self._deadline()
         threading.Thread(target=self._beat, daemon=True, name="hub-beat").start()
         self._retry(lambda: self._enter(state, deadline), deadline)

@@ -362,7 +362,7 @@ class Hub:
         slot = self.open.get(number)
         if slot is None or slot.merging or member not in slot.headers:
             raise RequestError("gone", f"slot {number} does not accept a payload from island {member.island}")
-        expected = sum(self._merger.sizes(slot.fragment))
+        expected = sum(self._merger.sizes(slot.fragment, number))
         if nbytes not in (None, expected):
             raise RequestError("malformed", f"a payload of slot {number} has {expected} bytes, not {nbytes}")
         if member not in slot.uploads:
@@ -389,7 +389,9 @@ class Hub:
             return {"status": "behind", "reason": "the run is past the slot"}
         if slot is None:
             return {"status": "unknown"}
-        return slot.standing(member, self._missing_headers(slot), sum(self._merger.sizes(slot.fragment)))
+        return slot.standing(
+            member, self._missing_headers(slot), sum(self._merger.sizes(slot.fragment, number))
+        )
 
     def payload(self, member: Member, number: int) -> torch.Tensor:
         """The encoded merged delta of a committed slot. Raises RequestError."""

@@ -17,7 +17,7 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.lineage import have_diverged, tokens_of
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.state import OuterState, combine
+from torchtitan_diloco.outer.state import OuterState, combine, extra_names
 
 logger = logging.getLogger(__name__)
 
@@ -122,7 +122,7 @@ class StateUploads:
         for i, (entry, own) in enumerate(zip(description["fragments"], mine["fragments"], strict=True)):
             if entry == own and not founding:
                 continue
-            names = [f"anchor.{i}"]
+            names = [f"{kind}.{i}" for kind in ("anchor", *extra_names(entry))]
             if state.optimizer.keeps_momentum and entry["version"] > 0:
                 names.append(f"momentum.{i}")
             wanted |= dict.fromkeys(names, (i, 4 * state.fragments[i].numel))

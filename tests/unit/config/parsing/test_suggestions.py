@@ -25,7 +25,7 @@ def test_the_table_holds_what_the_registries_hold() -> None:
     from torchtitan_diloco.exchange import find_transport
     from torchtitan_diloco.exchange.transport import _TRANSPORTS
     from torchtitan_diloco.outer.codec import registered, registry
-    from torchtitan_diloco.outer.merge.weighted_mean import ELEMENTWISE
+    from torchtitan_diloco.outer.merge.registry import _RULES
     from torchtitan_diloco.semi_sync.base import _METHODS
 
     assert find_transport("gloo")
@@ -35,7 +35,7 @@ def test_the_table_holds_what_the_registries_hold() -> None:
     assert {wire: set(takes) for wire, (_, takes) in registry._makers.items()} == {
         wire: set(takes) for wire, takes in names.WIRE_SETTINGS.items()
     }
-    assert set(names.SHIPPED[names.MERGE]) == ELEMENTWISE
+    assert set(names.SHIPPED[names.MERGE]) == set(_RULES)
 
 
 @pytest.mark.parametrize("setting", names.SHIPPED)
