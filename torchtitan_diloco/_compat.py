@@ -6,6 +6,7 @@ package.
 
 import importlib
 import sys
+from collections import defaultdict
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
@@ -178,14 +179,14 @@ MOVED: dict[str, tuple[str, ...]] = {
     "semi_sync.amending": ("semi_sync.live_config",),
     "semi_sync.assembly": ("semi_sync.sync.quorum",),
     "semi_sync.beginning": ("titan.method_setup",),
-    "semi_sync.diloco": ("semi_sync.methods.diloco",),
+    "semi_sync.diloco": ("semi_sync.methods.diloco", "semi_sync.streaming_loop"),
     "semi_sync.flight": ("semi_sync.pending",),
     "semi_sync.fragments": ("semi_sync.partition",),
     "semi_sync.local_sgd": ("semi_sync.methods.local_sgd",),
     "semi_sync.lockstep": ("semi_sync.sync.connect",),
     "semi_sync.method": ("semi_sync.base",),
     "semi_sync.none": ("semi_sync.methods.none",),
-    "semi_sync.participant": ("semi_sync.outer_loop",),
+    "semi_sync.participant": ("semi_sync.outer_loop", "semi_sync.healing"),
     "semi_sync.share": ("semi_sync.data_assignment",),
     "semi_sync.sync": ("semi_sync.sync.method",),
     "semi_sync.wire": ("semi_sync.compression",),
@@ -280,7 +281,7 @@ RENAMED: dict[str, dict[str, str]] = {
 }
 """Current module -> released name (or ``Class.method``) -> current name."""
 
-_TARGETS: dict[tuple[ModuleType, str], tuple[ModuleType, str]] = {}
+_OVERWRITTEN: dict[tuple[ModuleType, str], list[tuple[ModuleType, str, Any]]] = defaultdict(list)
 
 
 def _homes(module: ModuleType) -> list[ModuleType]:
@@ -322,16 +323,18 @@ class _ForwardingModule(ModuleType):
         raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
 
     def __setattr__(self, name: str, value: Any) -> None:
-        ModuleType.__setattr__(*self._target(name), value)
+        if name not in vars(self) and (found := _locate(self, name)):
+            _OVERWRITTEN[self, name].append((*found, getattr(*found)))
+            setattr(*found, value)
+        else:
+            super().__setattr__(name, value)
 
     def __delattr__(self, name: str) -> None:
-        ModuleType.__delattr__(*self._target(name))
-
-    def _target(self, name: str) -> tuple[ModuleType, str]:
-        # Remembered, because mock.patch deletes an attribute before it restores it.
-        if name not in vars(self) and (found := _locate(self, name)):
-            _TARGETS[self, name] = found
-        return _TARGETS.get((self, name), (self, name))
+        # Mocking libraries undo a patch of a name that is not in __dict__ by deleting it.
+        if overwritten := _OVERWRITTEN[self, name]:
+            setattr(*overwritten.pop())
+        else:
+            super().__delattr__(name)
 
 
 class _Loader(SourceFileLoader):
