@@ -1,20 +1,34 @@
 """Run spec, join request and slot record. Islands supply the spec, so the hub needs neither model nor TOML."""
 
-from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, replace
-from typing import Any, Literal, get_args
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass, fields, replace
+from itertools import accumulate
+from math import prod
+from typing import Any, Literal, TypeVar, get_args
 
 import torch
 
+from torchtitan_diloco.config.schema.outer import (
+    CodecConfig,
+    MergeConfig,
+    MergeGroup,
+    OptimizerStateConfig,
+    OuterConfig,
+)
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.net.errors import OTHER_RUN, Busy, RequestError
+from torchtitan_diloco.net.outer_factory import (
+    build_codec,
+    build_merger,
+    build_moment_schedule,
+    build_optimizer,
+    is_plain_mean,
+)
 from torchtitan_diloco.outer.amendments import differences
-from torchtitan_diloco.outer.codec import Codec, make_codec
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.merge.merger import Merger
-from torchtitan_diloco.outer.merge.slices import count_for
 from torchtitan_diloco.outer.merge.weighted_mean import Weight
-from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Member
@@ -24,6 +38,11 @@ from torchtitan_diloco.outer.state import FragmentState, OuterState
 
 RETRY_S = 1.0
 MOST_FRAGMENTS, MOST_VALUES = 10_000, 1 << 40
+
+Section = TypeVar("Section", CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig)
+
+Layout = tuple[tuple[tuple[str, tuple[int, ...]], ...], ...]
+"""For each fragment, the name and shape of each tensor. A tensor that is split by rows has the shape of its part."""
 
 HUB = -1
 """Island id used when the hub encodes."""
@@ -37,12 +56,26 @@ class RunSpec:
         settings: Dotted key -> JSON value, as islands compare them.
         sizes: Number of values in each fragment.
         hand_over: See ``OuterState``.
+        tensors: Empty in runs with the plain mean and outer SGD, which release 0.1 can join.
     """
 
     run_id: str
     settings: Mapping[str, Any]
     sizes: tuple[int, ...]
     hand_over: bool
+    tensors: Layout = ()
+
+    @classmethod
+    def of(
+        cls, run_id: str, settings: Mapping[str, Any], fragments: Sequence[Fragment], hand_over: bool
+    ) -> "RunSpec":
+        """Build an island's spec."""
+        spec = cls(run_id, settings, tuple(fragment.numel for fragment in fragments), hand_over)
+        if is_plain_mean(*spec._merging) and spec._section("outer", OuterConfig).name == "sgd":
+            return spec
+        return replace(
+            spec, tensors=tuple(tuple((p.spec.name, p.shape) for p in f.pieces) for f in fragments)
+        )
 
     @property
     def islands(self) -> int:
@@ -54,37 +87,36 @@ class RunSpec:
         """Rule for bootstrapping after the timeout. Islands of earlier versions omit it."""
         return str(self.settings.get("semi_sync.found", "wait_all"))
 
+    def _section(self, name: str, table: type[Section]) -> Section:
+        """Rebuild ``[semi_sync.<name>]``. Islands omit some keys at their defaults."""
+        keys = {f.name: f"semi_sync.{name}.{f.name}" for f in fields(table)}
+        return table(**{field: self.settings[key] for field, key in keys.items() if key in self.settings})
+
     @property
-    def _codec(self) -> Codec:
-        get = lambda name: self.settings[f"semi_sync.codec.{name}"]
-        return make_codec(get("wire"), block=get("block"), density=get("density"), rounding=get("rounding"))
+    def _merging(self) -> tuple[MergeConfig, OptimizerStateConfig]:
+        groups = [MergeGroup(**group) for group in self.settings.get("semi_sync.merge.rules", ())]
+        merge = replace(self._section("merge", MergeConfig), rules=groups)
+        return merge, self._section("optimizer_state", OptimizerStateConfig)
 
     def fragments(self) -> tuple[Fragment, ...]:
-        """The fragments as flat, unnamed tensors; only islands need their structure."""
-        specs = [TensorSpec(f"fragment {i}", (size,), torch.float32) for i, size in enumerate(self.sizes)]
-        return tuple(
-            Fragment(i, (Piece(spec, 0, 0, size),))
-            for i, (spec, size) in enumerate(zip(specs, self.sizes, strict=True))
-        )
+        """Rebuild the fragments. Without ``tensors``, each is one flat tensor."""
+        layout = self.tensors or tuple(((f"fragment {i}", (size,)),) for i, size in enumerate(self.sizes))
+        fragments = []
+        for i, tensors in enumerate(layout):
+            specs = [TensorSpec(name, shape, torch.float32) for name, shape in tensors]
+            ends = zip(specs, accumulate(spec.numel for spec in specs), strict=True)
+            fragments.append(Fragment(i, tuple(Piece(s, end - s.numel, 0, s.rows) for s, end in ends)))
+        return tuple(fragments)
 
     def merger(self) -> Merger:
         """The hub merges whole fragments and sends them encoded, with a residual of its own."""
-        return Merger(
-            self._codec,
-            self.settings["semi_sync.merge.weight"],
-            self.fragments(),
-            count_for(self.islands),
-            bool(self.settings["semi_sync.codec.error_feedback"]),
-            self.run_id,
-            HUB,
-        )
+        codec = self._section("codec", CodecConfig)
+        return build_merger(codec, *self._merging, self.fragments(), self.run_id, HUB, self.islands)
 
-    def optimizer(self) -> OuterSGD:
+    def optimizer(self) -> OuterOptimizer:
         if method_traits(self.settings["semi_sync.method"]).plain_average:
             return OuterSGD(lr=1.0)
-        get = lambda name: self.settings[f"semi_sync.outer.{name}"]
-        schedule = Schedule(get("schedule"), get("min_lr_factor"), self.clock())
-        return OuterSGD(get("lr"), get("momentum"), get("nesterov"), schedule)
+        return build_optimizer(self._section("outer", OuterConfig), self.clock())
 
     def clock(self) -> SlotClock:
         return SlotClock(
@@ -108,8 +140,8 @@ class RunSpec:
         """Convert a state from another spec to this one. Return None if it is incompatible."""
         new, old = self.blank(), state
         sizes = tuple(fragment.numel for fragment in old.fragments)
-        momentum = new.optimizer.keeps_momentum == old.optimizer.keeps_momentum
-        if sizes != self.sizes or not momentum or self.hand_over != old.hand_over:
+        same_state = new.optimizer.state_names == old.optimizer.state_names
+        if sizes != self.sizes or not same_state or self.hand_over != old.hand_over:
             return None
         return replace(
             new,
@@ -120,10 +152,12 @@ class RunSpec:
         )
 
     def to_json(self) -> dict[str, Any]:
+        # A hub or worker of release 0.1 would ignore newer settings. Without "sizes", it rejects the spec instead.
+        tensors = [[[name, list(shape)] for name, shape in fragment] for fragment in self.tensors]
         return {
             "run_id": self.run_id,
             "settings": dict(self.settings),
-            "sizes": list(self.sizes),
+            **({"tensors": tensors} if tensors else {"sizes": list(self.sizes)}),
             "hand_over": self.hand_over,
         }
 
@@ -131,11 +165,17 @@ class RunSpec:
     def from_json(cls, data: Mapping[str, Any]) -> "RunSpec":
         """Parse a spec. Raises ValueError if it is incomplete or unusable for merging."""
         try:
+            tensors = tuple(
+                tuple((str(name), tuple(map(int, shape))) for name, shape in fragment)
+                for fragment in data.get("tensors", ())
+            )
+            sizes = [sum(prod(shape) for _, shape in fragment) for fragment in tensors] or data["sizes"]
             terms = cls(
                 str(data["run_id"]),
                 dict(data["settings"]),
-                tuple(int(size) for size in data["sizes"]),
+                tuple(int(size) for size in sizes),
                 bool(data["hand_over"]),
+                tensors,
             )
             if not 1 <= len(terms.sizes) <= MOST_FRAGMENTS or min(terms.sizes) < 1 or terms.islands < 1:
                 raise ValueError(f"{len(terms.sizes)} fragments, {terms.islands} islands")
@@ -152,12 +192,26 @@ class RunSpec:
                 raise ValueError(f"schedule {terms.settings['semi_sync.outer.schedule']!r}")
             if terms.settings["semi_sync.merge.weight"] not in get_args(Weight):
                 raise ValueError(f"weight {terms.settings['semi_sync.merge.weight']!r}")
-            if terms.settings["semi_sync.merge.method"] != "mean":
-                raise ValueError(f"merge rule {terms.settings['semi_sync.merge.method']!r}")
-            terms.clock(), terms._codec, terms.optimizer()
+            terms._check_merging()
+            terms.clock(), build_codec(terms._section("codec", CodecConfig)), terms.optimizer()
         except (KeyError, TypeError, AttributeError, ArithmeticError) as error:
             raise ValueError(f"the run's settings are malformed: {error!r}") from error
         return terms
+
+    def _check_merging(self) -> None:
+        """Raise ValueError or TypeError for settings that would otherwise fail during a slot."""
+        (merge, moments), outer = self._merging, self._section("outer", OuterConfig)
+        if not self.tensors and not is_plain_mean(merge, moments):
+            raise ValueError(f"merge rule {merge.method!r} without tensor shapes")
+        if any(size < 0 for fragment in self.tensors for _, shape in fragment for size in shape):
+            raise ValueError("a tensor shape is negative")
+        if not (0 < merge.ties_density <= 1 and 0 <= merge.dare_drop < 1):
+            raise ValueError(f"semi_sync.merge is out of range: {merge}")
+        if not (0 <= outer.beta2 < 1 and outer.eps > 0 and outer.weight_decay >= 0):
+            raise ValueError(f"semi_sync.outer is out of range: {outer}")
+        if min(moments.exp_avg, moments.exp_avg_sq) < 0 or moments.wire not in ("bf16", "fp32"):
+            raise ValueError(f"semi_sync.optimizer_state is out of range: {moments}")
+        build_moment_schedule(merge, moments, self.fragments())  # checks the rules
 
     def disagreement(self, other: "RunSpec", but: Collection[str] = ()) -> str:
         """Explain why the other spec is incompatible, ignoring the settings in ``but``. Return "" if it is compatible."""

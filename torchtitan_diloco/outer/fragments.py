@@ -4,7 +4,7 @@ import hashlib
 import json
 import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -119,18 +119,23 @@ def whole_model(specs: Sequence[TensorSpec]) -> tuple[Fragment, ...]:
     return (_fragment(0, _whole(specs)),)
 
 
-def balanced(specs: Sequence[TensorSpec], count: int) -> tuple[Fragment, ...]:
+def balanced(
+    specs: Sequence[TensorSpec], count: int, indivisible: Collection[str] = ()
+) -> tuple[Fragment, ...]:
     """``count`` fragments of nearly equal size: largest first, each into the lightest (Decoupled DiLoCo, 2604.21428).
 
     A tensor larger than a fragment's share (an embedding) is cut by rows, into thirds of a share, so that the pieces fill
     up what whole tensors leave. No fragment is larger than 4/3 of the mean and a row, but for those that consist of whole
     tensors only, each larger than a third of a share. Raises ValueError when there are fewer tensors and rows than
     fragments.
+
+    Tensors named in ``indivisible`` are never split, whatever their size.
     """
     share = math.ceil(sum(spec.numel for spec in specs) / count)
     items: list[Rows] = []
     for spec, _, rows in _whole(specs):
-        cuts = min(rows, math.ceil(3 * spec.numel / share)) if spec.numel > share else 1
+        split = spec.numel > share and spec.name not in indivisible
+        cuts = min(rows, math.ceil(3 * spec.numel / share)) if split else 1
         items += [(spec, rows * i // cuts, rows * (i + 1) // cuts) for i in range(cuts)]
 
     def size(item: Rows) -> int:

@@ -22,8 +22,11 @@ from torchtitan_diloco.outer.lineage import (
     require_one_beginning,
     takes_precedence,
 )
+from torchtitan_diloco.outer.merge.consensus import ConsensusSums
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.moments import MOMENTS
+from torchtitan_diloco.outer.optim.adamw import VARIANCE
+from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
 from torchtitan_diloco.outer.slots import SlotClock
 
 FORMAT = 3
@@ -44,6 +47,8 @@ class FragmentState:
         tokens: Tokens committed so far.
         trail: Recent lineage hashes (see ``outer.lineage``).
         amendments: Amendments adopted by this fragment's slots.
+        extra: Further tensors of the anchor's size, by name: outer AdamW's variance and the latest averaged inner moments.
+        consensus: Measured by the last slot. It is neither stored nor healed.
     """
 
     anchor: torch.Tensor
@@ -54,6 +59,12 @@ class FragmentState:
     tokens: int = 0
     trail: str = ""
     amendments: tuple[Amendment, ...] = ()
+    extra: Mapping[str, torch.Tensor] = field(default_factory=dict)
+    consensus: ConsensusSums | None = None
+
+    def buffers(self) -> dict[str, torch.Tensor]:
+        """Return all tensors other than the anchor, by name."""
+        return ({} if self.momentum is None else {MOMENTUM_BUFFER: self.momentum}) | dict(self.extra)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +74,8 @@ class OuterStepResult:
     Attributes:
         digest: Digest of the new anchor.
         merged: Checksum of the merged delta. The momentum can differ even if the anchors round to the same bits.
-        finite: Whether the anchor is finite.
+        finite: Whether the anchor and the extra tensors are finite.
+        extra: The entries of ``FragmentState.extra`` that the slot replaces.
     """
 
     anchor: torch.Tensor
@@ -71,6 +83,8 @@ class OuterStepResult:
     digest: str
     merged: str
     finite: bool
+    extra: Mapping[str, torch.Tensor] = field(default_factory=dict)
+    consensus: ConsensusSums | None = None
 
 
 OuterStep = Callable[[Merged], OuterStepResult]
@@ -89,7 +103,7 @@ class OuterState:
     """
 
     fragments: Sequence[Fragment]
-    optimizer: OuterSGD
+    optimizer: OuterOptimizer
     states: list[FragmentState]
     slot: int = 0
     positions: dict[str, int] = field(default_factory=dict)
@@ -100,7 +114,7 @@ class OuterState:
     def found(
         cls,
         fragments: Sequence[Fragment],
-        optimizer: OuterSGD,
+        optimizer: OuterOptimizer,
         anchors: Sequence[torch.Tensor],
         islands: int = 1,
         hand_over: bool = True,
@@ -159,7 +173,8 @@ class OuterState:
         lineage = link(old.lineage, slot, fragment, advance.digest, participants, members, new)
         trail = extend(old.trail, lineage)
         counted = (old.version + 1, advance.digest, lineage, old.tokens + tokens, trail, amendments)
-        committed = FragmentState(advance.anchor, advance.momentum, *counted)
+        extra = {**old.extra, **advance.extra}
+        committed = FragmentState(advance.anchor, advance.momentum, *counted, extra, advance.consensus)
         self.states[fragment] = committed
         self.positions |= positions
         if self.hand_over:
@@ -189,9 +204,9 @@ class OuterState:
         )
 
     def tensors(self) -> dict[str, torch.Tensor]:
-        """All tensors by name: ``anchor.<fragment>`` and, where kept, ``momentum.<fragment>``."""
+        """All tensors by name: ``anchor.<fragment>`` and the buffers, such as ``momentum.<fragment>``."""
         named = {f"anchor.{i}": s.anchor for i, s in enumerate(self.states)}
-        named |= {f"momentum.{i}": s.momentum for i, s in enumerate(self.states) if s.momentum is not None}
+        named |= {f"{name}.{i}": t for i, s in enumerate(self.states) for name, t in s.buffers().items()}
         return named
 
     def describe(self) -> dict[str, Any]:
@@ -213,6 +228,7 @@ class OuterState:
                     "trail": s.trail,
                 }
                 | ({"amendments": [a.to_json() for a in s.amendments]} if s.amendments else {})
+                | ({"extra": sorted(s.extra)} if s.extra else {})
                 for s in self.states
             ],
         }
@@ -236,7 +252,8 @@ class OuterState:
         for i, (fragment, entry) in enumerate(zip(self.fragments, description["fragments"], strict=True)):
             anchor, momentum = tensors.get(f"anchor.{i}"), tensors.get(f"momentum.{i}")
             dtype = self.states[i].anchor.dtype
-            for name, tensor in (("anchor", anchor), ("momentum", momentum)):
+            extra = self._extra(i, entry, tensors)
+            for name, tensor in (("anchor", anchor), ("momentum", momentum), *extra.items()):
                 if tensor is not None and (tensor.dtype != dtype or tensor.shape != (fragment.numel,)):
                     raise ValueError(f"{name} of fragment {i} is {tensor.dtype} {tuple(tensor.shape)}")
             if anchor is None or digest_of(anchor) != entry["digest"]:
@@ -253,6 +270,7 @@ class OuterState:
                     int(entry["tokens"]),
                     str(entry.get("trail", "")),
                     amendments_of(entry),
+                    extra,
                 )
             )
         positions = {str(name): int(position) for name, position in description["positions"].items()}
@@ -262,6 +280,28 @@ class OuterState:
         }
         self.states, self.positions, self.members = states, positions, members
         self.slot = int(description["slot"])
+
+    def _extra(
+        self, i: int, entry: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]
+    ) -> dict[str, torch.Tensor]:
+        """Select a fragment's extra tensors. Raises ValueError if one is missing or belongs to another optimizer."""
+        names = extra_names(entry)
+        if entry["version"] > 0 and {*names} - {*MOMENTS} != {*self.optimizer.state_names} - {
+            MOMENTUM_BUFFER
+        }:
+            raise ValueError("it holds the state of another outer optimizer; set semi_sync.outer.name back")
+        try:
+            return {name: tensors[f"{name}.{i}"] for name in names}
+        except KeyError as error:
+            raise ValueError(f"tensor {error} is missing") from None
+
+
+def extra_names(entry: Mapping[str, Any]) -> list[str]:
+    """List the extra tensors of a fragment description. Raises ValueError or TypeError if malformed."""
+    names = list(entry.get("extra", ()))
+    if not set(names) <= {VARIANCE, *MOMENTS}:
+        raise ValueError(f"the outer state has unknown tensors: {names}")
+    return names
 
 
 def amendments_of(entry: Mapping[str, Any]) -> tuple[Amendment, ...]:
@@ -274,25 +314,31 @@ def agreed_in(description: Mapping[str, Any]) -> tuple[Amendment, ...]:
     return in_order(a for entry in description["fragments"] for a in amendments_of(entry))
 
 
-def _advance(optimizer: OuterSGD, state: FragmentState, merged: Merged) -> OuterStepResult:
+def _advance(optimizer: OuterOptimizer, state: FragmentState, merged: Merged) -> OuterStepResult:
     """Run the outer step and its checks in one pass over memory, tile by tile as the delta is merged."""
-    delta, old = merged.delta, state.momentum
-    momentum = buffer_pool.empty(delta.numel(), delta.dtype) if optimizer.keeps_momentum else None
+    delta, old = merged.delta, state.buffers()
+    new = {name: buffer_pool.empty(delta.numel(), delta.dtype) for name in optimizer.state_names}
     scratch = torch.empty(min(piece_length(), delta.numel()), dtype=delta.dtype)
     before, after, values, finite = Checksum(), Checksum(), delta.numpy(), True
     for here in merged.pieces_of(piece_length()):
         piece = delta[here]
         before.add(values[here])
-        optimizer.step(
+        optimizer.update(
             state.anchor[here],
             piece,
-            None if old is None else old[here],
-            None if momentum is None else momentum[here],
+            {name: old[name][here] for name in new if name in old},
+            {name: tensor[here] for name, tensor in new.items()},
             scratch[: piece.numel()],
+            state.version + 1,
         )
         after.add(values[here])
         finite = finite and is_finite(piece)
-    return OuterStepResult(delta, momentum, after.digest(), before.hex(), finite)
+    momentum = new.pop(MOMENTUM_BUFFER, None)
+    extra = {**new, **merged.moments}
+    for tensor in extra.values():
+        before.add(tensor.numpy())
+        finite = finite and is_finite(tensor)
+    return OuterStepResult(delta, momentum, after.digest(), before.hex(), finite, extra, merged.consensus)
 
 
 def is_over(run: Mapping[str, Any], clock: SlotClock | None) -> bool:

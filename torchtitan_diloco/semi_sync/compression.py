@@ -4,16 +4,14 @@ from collections.abc import Sequence
 
 import torch
 
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig
+from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.codec import ErrorFeedback, SlicedPlan, make_codec, noise_seed
+from torchtitan_diloco.net.outer_factory import build_codec, build_merger
+from torchtitan_diloco.outer.codec import ErrorFeedback, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import Values, whole
 from torchtitan_diloco.outer.kernels.jit import want, warm_up
-from torchtitan_diloco.outer.merge.merger import Merger
-from torchtitan_diloco.outer.merge.slices import count_for, cut
-from torchtitan_diloco.outer.merge.weighted_mean import ELEMENTWISE
 
 LARGE = 16_000_000
 """Fragment size in elements (64 MB of float32) from which the outer step justifies numba's cost of a second and 100 MB."""
@@ -34,25 +32,20 @@ class Compressor:
         run_id: str,
         island: int,
         islands: int = 1,
+        moments: OptimizerStateConfig | None = None,
     ) -> None:
         """Prepare the codecs for a run with ``islands`` initial members.
 
         Raises UserError for an unsupported codec setting, or an unknown codec or merge rule.
         """
-        if merge.method != "mean":
-            raise UserError(f'semi_sync.merge.method: "{merge.method}" is not a merge rule; use "mean"')
+        moments = moments or OptimizerStateConfig()
         try:
-            codec = make_codec(
-                config.wire, block=config.block, density=config.density, rounding=config.rounding
-            )
+            self._codec = build_codec(config)
+            self.merge = build_merger(config, merge, moments, fragments, run_id, island, islands)
         except ValueError as error:
-            raise UserError(f"semi_sync.codec: {error}") from error
-        slices = count_for(islands) if merge.method in ELEMENTWISE else 1
-        self._codec = codec
+            raise UserError(str(error)) from error
         self._run_id, self._island = run_id, island
-        self._encoders = [SlicedPlan(codec, cut(f.numel, codec.unit, slices)) for f in fragments]
-        # The merger needs separate plans, because a plan is not thread-safe.
-        self.merge = Merger(codec, merge.weight, fragments, slices, config.error_feedback, run_id, island)
+        self._encoders = self.merge.make_plans()
         self._feedback = (
             [ErrorFeedback(encoder) for encoder in self._encoders] if config.error_feedback else None
         )
@@ -60,14 +53,17 @@ class Compressor:
             want("step_sgd")
         warm_up()  # compile now rather than during the first slots
 
-    def encode(self, fragment: int, slot: int, delta: Values) -> torch.Tensor:
-        """Encode a float32 delta, which may be overwritten, as a uint8 payload.
+    def encode(self, fragment: int, slot: int, delta: Values, **moments: torch.Tensor) -> torch.Tensor:
+        """Encode a float32 delta, which may be overwritten, and the slot's moments as a uint8 payload.
 
         Each tile is encoded while it is in the CPU cache, so the delta passes through memory once.
         """
+        return self.merge.pack(fragment, slot, self._encode_delta(fragment, slot, delta), moments)
+
+    def _encode_delta(self, fragment: int, slot: int, delta: Values) -> torch.Tensor:
         if self._codec.is_plain and not self._feedback:
             return whole(delta).view(torch.uint8)  # lossless, so no encoding is needed
-        buffer = self._payload(fragment)
+        buffer = buffer_pool.empty(self._encoders[fragment].nbytes, torch.uint8)
         seed = noise_seed(self._run_id, slot, fragment, self._island) if self._codec.stochastic else None
         if self._feedback:
             self._feedback[fragment].propose(whole(delta), buffer, seed)
@@ -75,12 +71,9 @@ class Compressor:
             self._encoders[fragment].encode(delta, buffer, seed)
         return buffer
 
-    def blank(self, fragment: int) -> torch.Tensor:
+    def blank(self, fragment: int, slot: int = 0) -> torch.Tensor:
         """Return a placeholder payload for an unusable delta, which the header excludes from the merge."""
-        return self._payload(fragment).zero_()
-
-    def _payload(self, fragment: int) -> torch.Tensor:
-        return buffer_pool.empty(self._encoders[fragment].nbytes, torch.uint8)
+        return buffer_pool.empty(sum(self.merge.sizes(fragment, slot)), torch.uint8).zero_()
 
     def settle(self, fragment: int, slot: int, committed: bool, counted: bool) -> None:
         """Finalize a slot. The residual is updated only if this island's payload ``counted`` in the merge."""

@@ -17,11 +17,12 @@ import torch
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.transport import Hello, Joined, LineageSuperseded, Transport
 from torchtitan_diloco.island.lifecycle.drain import Phase
+from torchtitan_diloco.net.outer_factory import build_optimizer
 from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import whole
-from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import ARITHMETIC, OuterState, agreed_in
 from torchtitan_diloco.semi_sync import healing
@@ -69,7 +70,8 @@ class OuterLoop(SemiSync):
         self.stepped: float | None = None  # time of the last step, while late
         self.wire = self.make_wire()
         # Shards can be reassigned only if every island stops reading until the slot ends.
-        self.hand_over = len(self.fragments) == 1 and setup.config.overlap == 0
+        blocks = setup.config.overlap == 0 and not setup.config.traits.hub_clock
+        self.hand_over = len(self.fragments) == 1 and blocks
         self.founders = None if self.hand_over else setup.config.num_islands
         self.data = DataAssignment(setup.feed, setup.ledger, setup.group, setup.island, self.founders)
         self.dealt_anew = False  # the island count changed, so the data is redistributed
@@ -82,12 +84,15 @@ class OuterLoop(SemiSync):
         """Continue training from the anchor of a committed slot. Called on all ranks."""
 
     @abstractmethod
-    def make_optimizer(self) -> OuterSGD:
-        """Build the outer optimizer. Raises UserError."""
-
-    @abstractmethod
     def exchange(self, step: int, at_once: bool = False) -> int:
         """Apply the results and send the fragments due after ``step``. Return the step to continue from."""
+
+    def make_optimizer(self) -> OuterOptimizer:
+        """Build the outer optimizer. Raises UserError."""
+        try:
+            return build_optimizer(self.setup.config.outer, self.clock)
+        except ValueError as error:
+            raise UserError(str(error)) from error
 
     def make_wire(self) -> Compressor:
         setup, config = self.setup, self.setup.config

@@ -8,6 +8,7 @@ from safetensors.torch import save_file
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.net.outer_factory import build_rules
 from torchtitan_diloco.outer.fragments import (
     Fragment,
     TensorSpec,
@@ -20,6 +21,10 @@ from torchtitan_diloco.outer.fragments import (
 
 def partition(config: SemiSyncConfig, specs: Sequence[TensorSpec]) -> tuple[Fragment, ...]:
     """Build the configured fragments. Raises UserError if the model cannot be partitioned that way."""
+    try:
+        rules = build_rules(config.merge, specs)
+    except ValueError as error:
+        raise UserError(str(error)) from error
     explicit = config.module_fqns_per_fragment
     try:
         if explicit:
@@ -27,7 +32,7 @@ def partition(config: SemiSyncConfig, specs: Sequence[TensorSpec]) -> tuple[Frag
         if config.fragments == 1:
             return whole_model(specs)
         if config.fragment_by == "tensor":
-            return balanced(specs, config.fragments)
+            return balanced(specs, config.fragments, {name for name in rules if not rules[name].elementwise})
         return by_layer(specs, config.fragments, strided=config.fragment_by == "layer")
     except ValueError as error:
         setting = "module_fqns_per_fragment" if explicit else f"fragments = {config.fragments}"

@@ -70,6 +70,8 @@ def trace_round(
         digest=state.digest,
         **({"empty": True} if outcome.empty else {}),
     )
+    if committed and state.consensus is not None:
+        trace.event("consensus", round=outcome.slot, fragment=fragment, js=None, **state.consensus.metrics())
     if outcome.empty:
         logger.info("slot %d has nothing to merge: %s", outcome.slot, outcome.reason)
     elif not committed:

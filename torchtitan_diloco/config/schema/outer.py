@@ -1,6 +1,6 @@
 """The subsections of [semi_sync] that define the outer step: optimizer, merge rule and codec."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 
@@ -9,17 +9,33 @@ class OuterConfig:
     """[semi_sync.outer]: the outer optimizer"""
 
     name: str = "sgd"
-    """Outer optimizer."""
+    """Outer optimizer: "sgd" or "adamw"."""
     lr: float = 0.7
     """Outer learning rate."""
     momentum: float = 0.9
-    """Outer momentum."""
+    """Outer momentum; with "adamw", beta1."""
     nesterov: bool = True
-    """Use Nesterov momentum."""
+    """Use Nesterov momentum ("sgd" only)."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """How the outer learning rate falls over the run, from `lr` at its first slot to min_lr_factor times `lr` at its last."""
     min_lr_factor: float = 0.1
     """Share of `lr` that the schedule ends with."""
+    beta2: float = 0.95
+    """Decay of the second moment ("adamw" only)."""
+    eps: float = 1e-8
+    """Added to the denominator ("adamw" only)."""
+    weight_decay: float = 0.0
+    """Decoupled weight decay of the global parameters ("adamw" only)."""
+
+
+@dataclass(kw_only=True, slots=True)
+class MergeGroup:
+    """One [[semi_sync.merge.rules]] table: the merge rule of some parameters"""
+
+    match: str
+    """Regular expression, searched for in parameter names. It must select at least one parameter."""
+    method: str
+    """Merge rule of these parameters."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -27,9 +43,37 @@ class MergeConfig:
     """[semi_sync.merge]: how deltas are merged"""
 
     method: str = "mean"
-    """Merge rule."""
+    """Registered merge rule: "mean", "rda", "iso_c", "ties", "dare" or "fisher"."""
     weight: Literal["tokens", "steps", "equal"] = "tokens"
     """Weight of an island's delta: "tokens" is tokens^2 / steps (quantity times effective batch), "equal" one for all."""
+    rules: list[MergeGroup] = field(default_factory=list)
+    """Exceptions to `method` for groups of parameters; the first match wins."""
+    ties_density: float = 0.1
+    """Share of each delta's entries that "ties" keeps."""
+    dare_drop: float = 0.1
+    """Share of each delta's entries that "dare" drops."""
+    device: Literal["cpu", "auto"] = "cpu"
+    """Where rules other than the mean run; "auto" = on the GPU of the merging island, hub or worker, if it has one."""
+    consensus: bool = False
+    """Write a `consensus` event for each committed slot: distance and cosine between the islands' deltas."""
+
+
+@dataclass(kw_only=True, slots=True)
+class OptimizerStateConfig:
+    """[semi_sync.optimizer_state]: averaging of the inner optimizer's moments"""
+
+    exp_avg: int = 0
+    """Rounds between two averages of Adam's first moment; 0 = never."""
+    exp_avg_sq: int = 0
+    """Rounds between two averages of Adam's second moment; 0 = never."""
+    wire: Literal["bf16", "fp32"] = "bf16"
+    """Format in which moments are sent, also for the "fisher" merge rule."""
+
+    @property
+    def periods(self) -> dict[str, int]:
+        """The periods of the moments that are averaged."""
+        periods = {"exp_avg": self.exp_avg, "exp_avg_sq": self.exp_avg_sq}
+        return {name: period for name, period in periods.items() if period}
 
 
 @dataclass(kw_only=True, slots=True)

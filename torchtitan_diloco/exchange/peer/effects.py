@@ -88,7 +88,7 @@ class Offer:
     waits: int = 0  # ticks without an epoch to attempt it under
     roll: ParticipantSet | None = None
     stage: Stage = "whole"
-    division: Division | None = None  # among the owners of slices, if they merge
+    division: Division | None = None  # of the result among the owners of slices, if they merge
     advance: OuterStepResult | None = None
     digest: str = ""  # digest of the result, sent in the confirmation
     weights: tuple[float, ...] = ()

@@ -7,18 +7,20 @@ import torch
 from torchtitan_diloco.exchange.peer.effects import Offer, Stage, Transfer
 from torchtitan_diloco.exchange.transport import Merge
 from torchtitan_diloco.outer.merge.slices import FEW, Division, owners
+from torchtitan_diloco.outer.merge.tensor_merger import TensorMerger
 
 
 def first_transfer(offer: Offer, island: int, merge: Merge) -> Transfer:
     """Plan the first transfer after participants are selected. All members compute the same plan."""
     assert offer.roll is not None
     members, contributors = offer.roll.members, offer.roll.contributors
-    sizes = merge.sizes(offer.header.fragment) if len(members) > FEW else ()
+    sizes, result_sizes = _slice_sizes(merge, offer.header.fragment, offer.slot, len(members))
     stage: Stage = "whole"
     size, sends = offer.payload.nbytes, [offer.payload] * len(members)
-    if len(sizes) > 1:
-        stage, offer.division = "slices", Division(owners(members, len(sizes)), sizes)
-        size, sends = offer.division.nbytes(island), [offer.division.part(offer.payload, i) for i in members]
+    if sizes:
+        division = Division(owners(members, len(sizes)), sizes)
+        stage, offer.division = "slices", Division(division.owners, result_sizes)
+        size, sends = division.nbytes(island), [division.part(offer.payload, i) for i in members]
     # A non-contributing member receives the result and owns slices, but sends no delta.
     if island not in contributors:
         sends = [offer.payload[:0]] * len(members)
@@ -30,6 +32,16 @@ def second_transfer(offer: Offer, part: torch.Tensor) -> Transfer:
     assert offer.roll is not None and offer.division is not None
     coming = [offer.division.nbytes(i) for i in offer.roll.members]
     return _bulk(offer, "merged", [part] * len(coming), coming)
+
+
+def _slice_sizes(
+    merge: Merge, fragment: int, slot: int, members: int
+) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Return the slice sizes of a payload and of the result. Both are empty if every member merges for itself."""
+    if isinstance(merge, TensorMerger):  # its bits depend on the machine, so it always needs owners
+        return merge.sizes(fragment, slot), merge.result_sizes(fragment, slot)
+    sizes = merge.sizes(fragment) if members > FEW else ()
+    return (sizes, sizes) if len(sizes) > 1 else ((), ())
 
 
 def _bulk(offer: Offer, stage: Stage, sends: Sequence[torch.Tensor], sizes: Sequence[int]) -> Transfer:

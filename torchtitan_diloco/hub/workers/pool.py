@@ -273,8 +273,10 @@ class RemoteMergeJob(MergeJob):
             made=made,
             anchor=key_of(held.anchor),
             momentum="" if held.momentum is None else key_of(held.momentum),
+            version=held.version,
+            extra={name: key_of(tensor) for name, tensor in held.extra.items()},
             residuals={name: key_of(kept) for name, kept in self.merger.kept(fragment).items()},
-            contributions=[(c.island, c.steps, c.tokens, key_of(c.payload)) for c in self.contributions],
+            contributions=[_describe(c) for c in self.contributions],
         )
         self.contributions = []
         original, amended = (
@@ -296,7 +298,10 @@ class RemoteMergeJob(MergeJob):
         self.payload = result("payload", int(reply["nbytes"]), torch.uint8)
         anchor = result("anchor", numel, digest=digest)
         momentum = result("momentum", numel) if reply["momentum"] else None
-        self.advance = OuterStepResult(anchor, momentum, digest, str(reply["merged"]), bool(reply["finite"]))
+        extra = {name: result(name, numel) for name in reply.get("extra", ())}
+        self.advance = OuterStepResult(
+            anchor, momentum, digest, str(reply["merged"]), bool(reply["finite"]), extra
+        )
         self.weights = tuple(float(weight) for weight in reply["weights"])
         self.merger.propose(
             fragment, slot, {name: result(name, int(size)) for name, size in reply["residuals"].items()}
@@ -330,6 +335,11 @@ class RemoteTensorFiles(TensorFiles):
 
     def keep(self, files: Collection[str]) -> None:
         self._pool.each("keep", files=sorted(files))
+
+
+def _describe(c: Contribution) -> list[Any]:
+    """Describe a contribution for a worker. Workers of release 0.1 reject a factor, so the default is omitted."""
+    return [c.island, c.steps, c.tokens, key_of(c.payload), *([] if c.factor == 1 else [c.factor])]
 
 
 def key_of(tensor: torch.Tensor) -> str:

@@ -259,17 +259,23 @@ class WorkerService:
         merger, state, fragment, slot = self._merger, self._terms.blank(), data["fragment"], data["slot"]
         momentum = held.tensors[data["momentum"]] if data["momentum"] else None
         amendments = amendments_of(data)  # those of all fragments
+        extra = {name: held.tensors[key] for name, key in data.get("extra", {}).items()}
         state.states[fragment] = FragmentState(
-            held.tensors[data["anchor"]], momentum, 0, "", amendments=amendments
+            held.tensors[data["anchor"]],
+            momentum,
+            data.get("version", 0),
+            "",
+            amendments=amendments,
+            extra=extra,
         )
         merger.restore({name: held.residuals[key] for name, key in data["residuals"].items()})
         # Stop accepting chunks: the merged delta may reuse these buffers.
         contributions = [
-            Contribution(island, steps, tokens, held.arrivals.pop(key).upload.data, spare=True)
-            for island, steps, tokens, key in data["contributions"]
+            Contribution(island, steps, tokens, held.arrivals.pop(key).upload.data, True, *factor)
+            for island, steps, tokens, key, *factor in data["contributions"]
         ]
         job = MergeJob(slot, fragment, contributions, merger, state.outer_step(fragment, slot))
-        del contributions, momentum, state
+        del contributions, momentum, extra, state
         await asyncio.get_running_loop().run_in_executor(self._merging, job.run)
         merger.settle(fragment, slot, committed=True)
         advance, payload, made = job.advance, job.payload, data["made"]
@@ -278,13 +284,14 @@ class WorkerService:
         held.tensors[f"{made}.anchor"] = advance.anchor
         if advance.momentum is not None:
             held.tensors[f"{made}.momentum"] = advance.momentum
+        held.tensors |= {f"{made}.{name}": tensor for name, tensor in advance.extra.items()}
         residuals = merger.kept(fragment)
         merger.reset(fragment)
         held.residuals |= {f"{made}.{name}": kept for name, kept in residuals.items()}
         return {
             "weights": list(job.weights), "nbytes": payload.nbytes, "momentum": advance.momentum is not None,
             "digest": advance.digest, "merged": advance.merged, "finite": advance.finite,
-            "amendments": len(amendments),
+            "amendments": len(amendments), "extra": list(advance.extra),
             "residuals": {name: kept.numel() for name, kept in residuals.items()},
         }  # fmt: skip
 

@@ -9,11 +9,11 @@ from torchtitan_diloco.outer.codec import Codec, SlicedPlan, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.merge.slices import cut
-from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, mean, weights
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, mean, weights_of
 
 
 class Merger:
-    """The gateway's merger. The exchange thread merges; the training thread reports each slot's outcome.
+    """Computes the weighted mean. The exchange thread merges; the training thread reports each slot's outcome.
 
     With error feedback, an owner adds the previous encoding error to each merged slice. That residual changes only on a
     commit, and is dropped when the slice changes owner. Tensors are replaced, never modified, so the threads do not race.
@@ -31,18 +31,35 @@ class Merger:
     ) -> None:
         self._codec = codec
         self._weight: Weight = weight
-        self._plans = [SlicedPlan(codec, cut(f.numel, codec.unit, slices)) for f in fragments]
+        self._fragments, self._slices = fragments, slices
+        self._plans = self.make_plans()
         self._error_feedback = error_feedback and not codec.is_plain
         self._run_id, self._island = run_id, island
         self._residuals: list[dict[int, torch.Tensor]] = [{} for _ in fragments]  # by slice
         self._candidates: dict[int, tuple[int, dict[int, torch.Tensor]]] = {}  # fragment -> slot, by slice
 
-    def __call__(self, fragment: int, contributions: Sequence[Contribution]) -> tuple[Merged, list[float]]:
+    def make_plans(self) -> list[SlicedPlan]:
+        """Return new codec plans for the fragments' deltas. Each thread needs its own."""
+        return [SlicedPlan(self._codec, self._ranges(fragment)) for fragment in self._fragments]
+
+    def _ranges(self, fragment: Fragment) -> Sequence[tuple[int, int]]:
+        """Return the ranges of values that are encoded separately."""
+        return cut(fragment.numel, self._codec.unit, self._slices)
+
+    def pack(
+        self, fragment: int, slot: int, delta: torch.Tensor, moments: Mapping[str, torch.Tensor]
+    ) -> torch.Tensor:
+        """Build an island's payload from its encoded delta and the flat moments that the slot carries."""
+        return delta
+
+    def __call__(
+        self, fragment: int, contributions: Sequence[Contribution], slot: int | None = None
+    ) -> tuple[Merged, list[float]]:
         """Decode and merge whole payloads: (merged delta, weights)."""
         self._candidates.pop(fragment, None)
         return mean(contributions, self._weight, self._plans[fragment])
 
-    def sizes(self, fragment: int) -> tuple[int, ...]:
+    def sizes(self, fragment: int, slot: int = 0) -> tuple[int, ...]:
         """Return the byte size of each encoded slice. A payload concatenates the slices."""
         return tuple(s.nbytes for s in self._plans[fragment].slices)
 
@@ -54,7 +71,7 @@ class Merger:
         The contributions' payloads contain only these slices, concatenated.
         """
         plan, kept, candidates = self._plans[fragment], self._residuals[fragment], {}
-        shares = weights([(c.steps, c.tokens) for c in contributions], self._weight)
+        shares = weights_of(contributions, self._weight)
         if self._codec.is_plain and len(slices) == len(plan.slices):
             self._candidates[fragment] = (slot, {})
             return mean(contributions, self._weight, plan)[0].whole().view(torch.uint8), shares

@@ -73,3 +73,12 @@ class Division:
             }
         payload = buffer_pool.empty(sum(self.sizes), torch.uint8)
         return torch.cat([slices[j] for j in range(len(self.sizes))], out=payload)
+
+
+def group_tensors(sizes: Sequence[int], count: int) -> list[list[int]]:
+    """Divide consecutive tensors into ``count`` slices of similar size, by their midpoints. Some slices may be empty."""
+    groups: list[list[int]] = [[] for _ in range(count)]
+    total = sum(sizes)
+    for i, end in enumerate(accumulate(sizes)):
+        groups[(2 * end - sizes[i]) * count // (2 * total + 1)].append(i)
+    return groups

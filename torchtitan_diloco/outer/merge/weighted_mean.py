@@ -1,26 +1,28 @@
 """The weighted-mean merge rule."""
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Literal
 
 import torch
 
 from torchtitan_diloco.outer.codec import Plan, SlicedPlan
 from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.merge.consensus import ConsensusSums
 
 Weight = Literal["tokens", "steps", "equal"]
 
 ELEMENTWISE = frozenset({"mean"})
-"""Elementwise merge rules. Only these allow fragments to be sliced."""
+"""Merge rules that give the same bits on every CPU, so that each island may compute them itself."""
 
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
     """An island's encoded delta, with its inner steps and tokens since it last applied the fragment.
 
-    If ``spare`` is set, the merged delta may reuse the payload's memory.
+    If ``spare`` is set, the merged delta may reuse the payload's memory. ``factor`` scales the island's weight before
+    normalization, for example to discount a stale delta.
     """
 
     island: int
@@ -28,17 +30,21 @@ class Contribution:
     tokens: int
     payload: torch.Tensor
     spare: bool = False
+    factor: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Merged:
     """A lazily merged delta, so that the consumer finds each tile in the CPU cache.
 
-    The 1-D ``delta`` is valid from 0 to the end of the last range that ``pieces`` yielded.
+    The 1-D ``delta`` is valid from 0 to the end of the last range that ``pieces`` yielded. ``moments`` holds the inner
+    optimizer's flat moments, if the slot averaged any.
     """
 
     delta: torch.Tensor
     pieces: Iterator[slice]
+    moments: Mapping[str, torch.Tensor] = field(default_factory=dict)
+    consensus: ConsensusSums | None = None
 
     @classmethod
     def of(cls, delta: torch.Tensor) -> "Merged":
@@ -62,8 +68,8 @@ class Merged:
             yield slice(start, self.delta.numel())
 
 
-def weights(counts: Sequence[tuple[int, int]], kind: Weight) -> list[float]:
-    """Normalised weights (float64, sum 1) from each island's (steps, tokens).
+def weights(counts: Sequence[tuple[int, int]], kind: Weight, factors: Sequence[float] = ()) -> list[float]:
+    """Normalised weights (float64, sum 1) from each island's (steps, tokens) and optional factor.
 
     "tokens" is tokens^2 / steps: quantity times effective batch (Decoupled DiLoCo, arXiv 2604.21428, section 3.2). An island
     without steps has weight zero. Raises ValueError if no island has any steps.
@@ -74,11 +80,18 @@ def weights(counts: Sequence[tuple[int, int]], kind: Weight) -> list[float]:
         raw = [float(steps) for steps, _ in counts]
     else:
         raw = [tokens * tokens / steps if steps else 0.0 for steps, tokens in counts]
+    if factors:
+        raw = [value * factor for value, factor in zip(raw, factors, strict=True)]
     # sum() rounds differently from Python 3.12 on, and islands need not run the same one.
     total = math.fsum(raw)
     if total == 0.0:
         raise ValueError("no island made an inner step since its last slot")
     return [value / total for value in raw]
+
+
+def weights_of(contributions: Sequence[Contribution], kind: Weight) -> list[float]:
+    """Return the ``weights`` of contributions, in their order."""
+    return weights([(c.steps, c.tokens) for c in contributions], kind, [c.factor for c in contributions])
 
 
 def mean(
@@ -90,7 +103,7 @@ def mean(
     own, or that of a spare payload) and the weights.
     """
     ordered = sorted(contributions, key=lambda c: c.island)
-    shares = weights([(c.steps, c.tokens) for c in ordered], kind)
+    shares = weights_of(ordered, kind)
     spare = next((c.payload for c in ordered if c.spare), None) if plan.in_place else None
     delta = buffer_pool.empty(plan.numel, plan.dtype) if spare is None else spare.view(plan.dtype)
     return Merged(

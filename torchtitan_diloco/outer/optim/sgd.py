@@ -1,18 +1,17 @@
-"""The outer optimizer, which updates the anchor from the merged delta.
+"""SGD as the outer optimizer.
 
 Every operation is elementwise, a separate multiplication or addition in a fixed order, so that all islands get the same
 bits on any CPU and with any number of threads (a fused multiply-add, or ``add_(x, alpha=...)``, would not).
 """
 
-from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
-from functools import lru_cache, partial
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import lru_cache
 
 import torch
 
-from torchtitan_diloco.outer.amendments import LR, MIN_LR_FACTOR, MOMENTUM, SCHEDULE, Amendment, at
 from torchtitan_diloco.outer.kernels.jit import ready
-from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
 
 
 @lru_cache(maxsize=16)
@@ -22,7 +21,7 @@ def number(value: float, dtype: torch.dtype) -> torch.Tensor:
 
 
 @dataclass(frozen=True, slots=True)
-class OuterSGD:
+class OuterSGD(OuterOptimizer):
     """SGD with (Nesterov) momentum on the anchor (DiLoCo, arXiv 2311.08105, Algorithm 1; as torch.optim.SGD orders it).
 
     v' = mu v + delta;  u = mu v' + delta (Nesterov) or v';  theta' = theta - lr u
@@ -30,29 +29,20 @@ class OuterSGD:
     ``lr=1, momentum=0`` is local SGD: theta' is then the weighted mean of the islands' parameters.
     """
 
-    lr: float
-    momentum: float = 0.0
-    nesterov: bool = False
-    schedule: Schedule = field(default_factory=Schedule)
-
-    def at(self, slot: int, amendments: Iterable[Amendment] = ()) -> "OuterSGD":
-        """Return the optimizer for a slot, with the schedule and amendments applied."""
-        now = partial(at, amendments, slot=slot)
-        schedule = Schedule(
-            now(SCHEDULE, self.schedule.shape),
-            now(MIN_LR_FACTOR, self.schedule.least),
-            self.schedule.clock.amended(amendments),
-        )
-        return replace(
-            self,
-            lr=now(LR, self.lr) * schedule.factor(slot),
-            momentum=now(MOMENTUM, self.momentum),
-            schedule=schedule,
-        )
-
     @property
-    def keeps_momentum(self) -> bool:
-        return self.momentum != 0.0
+    def state_names(self) -> tuple[str, ...]:
+        return (MOMENTUM_BUFFER,) if self.momentum else ()
+
+    def update(
+        self,
+        anchor: torch.Tensor,
+        delta: torch.Tensor,
+        old: Mapping[str, torch.Tensor],
+        new: Mapping[str, torch.Tensor],
+        scratch: torch.Tensor,
+        count: int,
+    ) -> None:
+        self.step(anchor, delta, old.get(MOMENTUM_BUFFER), new.get(MOMENTUM_BUFFER), scratch)
 
     def step(
         self,

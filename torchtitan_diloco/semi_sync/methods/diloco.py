@@ -5,11 +5,8 @@ Fault tolerance lives in ``streaming_loop``, ``outage``, ``healing`` and ``shard
 
 import time
 
-from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.kernels.flat_view import whole
-from torchtitan_diloco.outer.optim.lr_schedule import Schedule
-from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.semi_sync import outage
 from torchtitan_diloco.semi_sync.base import register_semi_sync
 from torchtitan_diloco.semi_sync.pending import PendingSync
@@ -25,16 +22,9 @@ class DiLoCo(StreamingLoop):
     The fragments take turns. Once every ``sync_every`` inner steps, each goes through::
 
         delta  = anchor - local                          send
-        anchor = OuterSGD(anchor, mean of the deltas)    in the transport, while training continues
+        anchor = outer_step(anchor, merge(deltas))       in the transport, while training continues
         local  = alpha * local + (1 - alpha) * anchor    take_over, ``overlap`` steps after the send
     """
-
-    def make_optimizer(self) -> OuterSGD:
-        outer = self.setup.config.outer
-        if outer.name != "sgd":
-            raise UserError(f'semi_sync.outer.name: "{outer.name}" is not an outer optimizer; use "sgd"')
-        schedule = Schedule(outer.schedule, outer.min_lr_factor, self.clock)
-        return OuterSGD(outer.lr, outer.momentum, outer.nesterov, schedule)
 
     def after_inner_step(self, step: int, tokens: int) -> int:
         step = self.keep_up(step)

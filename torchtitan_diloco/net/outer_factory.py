@@ -1,0 +1,93 @@
+"""Build the merger and the outer optimizer from settings. Islands, the hub and its workers all use these functions."""
+
+from collections.abc import Iterable, Sequence
+
+import torch
+
+from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig
+from torchtitan_diloco.outer.codec import Codec, make_codec
+from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
+from torchtitan_diloco.outer.merge.merger import Merger
+from torchtitan_diloco.outer.merge.registry import MergeRule, select_rules
+from torchtitan_diloco.outer.merge.rules import MergeContext
+from torchtitan_diloco.outer.merge.slices import count_for
+from torchtitan_diloco.outer.merge.tensor_merger import MergePolicy, TensorMerger
+from torchtitan_diloco.outer.moments import MomentSchedule
+from torchtitan_diloco.outer.optim.adamw import OuterAdamW
+from torchtitan_diloco.outer.optim.base import OuterOptimizer
+from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.slots import SlotClock
+
+
+def build_optimizer(config: OuterConfig, clock: SlotClock) -> OuterOptimizer:
+    """Raises ValueError for an unknown optimizer."""
+    schedule = Schedule(config.schedule, config.min_lr_factor, clock)
+    if config.name == "sgd":
+        return OuterSGD(config.lr, config.momentum, config.nesterov, schedule)
+    if config.name == "adamw":
+        return OuterAdamW(
+            config.lr,
+            config.momentum,
+            schedule=schedule,
+            beta2=config.beta2,
+            eps=config.eps,
+            weight_decay=config.weight_decay,
+        )
+    raise ValueError(f'semi_sync.outer.name: "{config.name}" is not an outer optimizer; use "sgd" or "adamw"')
+
+
+def build_codec(config: CodecConfig) -> Codec:
+    """Raises ValueError naming the invalid setting."""
+    try:
+        return make_codec(config.wire, block=config.block, density=config.density, rounding=config.rounding)
+    except ValueError as error:
+        raise ValueError(f"semi_sync.codec: {error}") from error
+
+
+def build_rules(config: MergeConfig, specs: Iterable[TensorSpec]) -> dict[str, MergeRule]:
+    """Map tensor names to merge rules. Raises ValueError naming the invalid setting."""
+    names = [spec.name for spec in specs]
+    groups = [(group.match, group.method) for group in config.rules]
+    return select_rules(config.method, groups if names else [], names)  # only gateways hold fragments
+
+
+def build_moment_schedule(
+    merge: MergeConfig, moments: OptimizerStateConfig, fragments: Sequence[Fragment]
+) -> MomentSchedule:
+    """Raises ValueError naming the invalid setting."""
+    rules = build_rules(merge, (piece.spec for f in fragments for piece in f.pieces))
+    fisher = tuple(any(rules[piece.spec.name].needs_fisher for piece in f.pieces) for f in fragments)
+    return MomentSchedule(moments.periods, fisher)
+
+
+def is_plain_mean(merge: MergeConfig, moments: OptimizerStateConfig) -> bool:
+    """Whether slots compute only the mean of the deltas, which needs no tensor names or shapes."""
+    return merge.method == "mean" and not (merge.rules or merge.consensus or moments.periods)
+
+
+def build_merger(
+    codec: CodecConfig,
+    merge: MergeConfig,
+    moments: OptimizerStateConfig,
+    fragments: Sequence[Fragment],
+    run_id: str,
+    island: int,
+    islands: int,
+) -> Merger:
+    """Build the merger of one of ``islands`` islands, or of the hub. Raises ValueError naming the invalid setting."""
+    wire, feedback = build_codec(codec), codec.error_feedback
+    if is_plain_mean(merge, moments):
+        return Merger(wire, merge.weight, fragments, count_for(islands), feedback, run_id, island)
+    device = torch.device("cpu")
+    if merge.device == "auto" and torch.cuda.is_available():
+        device = torch.device("cuda", torch.cuda.current_device())
+    policy = MergePolicy(
+        rules=build_rules(merge, (piece.spec for f in fragments for piece in f.pieces)),
+        context=MergeContext(ties_density=merge.ties_density, dare_drop=merge.dare_drop),
+        moments=build_moment_schedule(merge, moments, fragments),
+        moment_codec=make_codec(moments.wire),
+        consensus=merge.consensus,
+        device=device,
+    )
+    return TensorMerger(wire, merge.weight, fragments, islands, feedback, run_id, island, policy)

@@ -1,0 +1,115 @@
+"""Register merge rules, select one per tensor, and apply it."""
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+
+import torch
+
+from torchtitan_diloco.outer.merge import rules
+from torchtitan_diloco.outer.merge.rules import MergeContext
+from torchtitan_diloco.outer.registry import MERGE, add, load_declared
+
+RuleFunction = Callable[[Sequence[torch.Tensor], Sequence[float], MergeContext], torch.Tensor]
+
+BUFFERS = "expert_bias"
+"""Pattern of the tensors that no optimizer trains. They use the mean unless a ``match`` selects them."""
+
+
+@dataclass(frozen=True, slots=True)
+class MergeRule:
+    """A registered rule; see ``register_merge_rule``."""
+
+    function: RuleFunction
+    elementwise: bool = False
+    needs_fisher: bool = False
+
+
+MEAN = MergeRule(rules.mean, elementwise=True)
+
+_RULES = {
+    "mean": MEAN,
+    "rda": MergeRule(rules.rda),
+    "iso_c": MergeRule(rules.iso_c),
+    "ties": MergeRule(rules.ties),
+    "dare": MergeRule(rules.dare, elementwise=True),
+    "fisher": MergeRule(rules.fisher, needs_fisher=True),
+}
+
+
+def register_merge_rule(
+    name: str, *, elementwise: bool = False, needs_fisher: bool = False
+) -> Callable[[RuleFunction], RuleFunction]:
+    """Decorator: make ``rule(deltas, weights, context)`` selectable as ``[semi_sync.merge] method = "<name>"``.
+
+    Args:
+        elementwise: Each result entry depends only on the same entry of the deltas, so fragments may split the tensor.
+        needs_fisher: Islands send Adam's second moment in every slot, to fill ``context.fisher``.
+    """
+
+    def register(function: RuleFunction) -> RuleFunction:
+        _RULES[name] = MergeRule(function, elementwise, needs_fisher)
+        add(MERGE, name)
+        return function
+
+    return register
+
+
+def merge_rule(name: str) -> MergeRule:
+    """Look up a rule. Raises ValueError for an unknown name."""
+    if name not in _RULES:
+        load_declared(MERGE, name)
+    if name not in _RULES:
+        raise ValueError(
+            f'semi_sync.merge.method: "{name}" is not a merge rule; use one of {", ".join(_RULES)}'
+        )
+    return _RULES[name]
+
+
+def select_rules(
+    default: str, groups: Sequence[tuple[str, str]], names: Iterable[str]
+) -> dict[str, MergeRule]:
+    """Map tensor names to rules. ``groups`` are (regular expression, rule name) pairs; the first match wins.
+
+    Raises ValueError for an unknown rule, or a pattern that is invalid or selects no tensor.
+    """
+    fallback, remaining = merge_rule(default), sorted(set(names))
+    selected: dict[str, MergeRule] = {}
+    for i, (pattern, method) in enumerate(groups):
+        setting = f'semi_sync.merge.rules[{i}].match: "{pattern}"'
+        try:
+            matched = [name for name in remaining if re.search(pattern, name)]
+        except re.error as error:
+            raise ValueError(f"{setting} is not a regular expression: {error}") from None
+        if not matched:
+            examples = {re.sub(r"\.\d+\.", ".", name): name for name in reversed(remaining)}
+            raise ValueError(
+                f"{setting} matches no parameter{' that earlier rules leave' if i else ''}; remove it, or match names "
+                f"such as: {', '.join(sorted(examples.values())) or '(none left)'}"
+            )
+        selected |= dict.fromkeys(matched, merge_rule(method))
+        remaining = [name for name in remaining if name not in selected]
+    return selected | {name: MEAN if re.search(BUFFERS, name) else fallback for name in remaining}
+
+
+def merge_tensor(
+    rule: MergeRule, deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext
+) -> torch.Tensor:
+    """Apply a rule to a tensor of any shape. Islands with zero weight are left out; experts are merged one by one."""
+    shape = deltas[0].shape
+    if len(shape) > 2:
+        merged = torch.empty_like(deltas[0])
+        for i in range(shape[0]):
+            seed = (context.seed * 1_000_003 + i) % (1 << 63)
+            expert = replace(context, seed=seed, fisher=[estimate[i] for estimate in context.fisher])
+            merged[i] = merge_tensor(rule, [delta[i] for delta in deltas], weights, expert)
+        return merged
+    counted = [i for i, weight in enumerate(weights) if weight > 0]
+    if context.fisher:
+        context = replace(context, fisher=[context.fisher[i] for i in counted])
+    merged = rule.function([deltas[i] for i in counted], [weights[i] for i in counted], context)
+    if merged.shape != shape:
+        raise ValueError(
+            f"a merge rule returned shape {tuple(merged.shape)} for deltas of shape {tuple(shape)}"
+        )
+    return merged

@@ -1,0 +1,119 @@
+"""Merge rules: pure, device-agnostic functions from the islands' deltas of one tensor to one delta.
+
+A rule receives float32 tensors of at most two dimensions and positive weights that sum to 1. It must not modify its inputs.
+``registry.merge_tensor`` handles zero weights and stacked experts.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+
+FISHER_FLOOR = 1e-6
+"""Added to each Fisher estimate, relative to the mean estimate of the tensor."""
+
+NOISE = 1e-5
+"""Relative size below which a singular value or a mean direction counts as float32 rounding error."""
+
+DOT_CHUNK = 1 << 20
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class MergeContext:
+    """Inputs of a rule other than deltas and weights.
+
+    Attributes:
+        seed: Differs for every run, slot and tensor.
+        fisher: Each island's diagonal Fisher estimate, for rules registered with ``needs_fisher``.
+    """
+
+    seed: int = 0
+    fisher: Sequence[torch.Tensor] = ()
+    ties_density: float = 0.1
+    dare_drop: float = 0.1
+
+
+def dot(a: torch.Tensor, b: torch.Tensor) -> float:
+    """Inner product of all elements, summed in chunks to stay accurate for large tensors."""
+    chunks = zip(a.reshape(-1).split(DOT_CHUNK), b.reshape(-1).split(DOT_CHUNK), strict=True)
+    return sum(torch.stack([torch.dot(x, y) for x, y in chunks]).tolist(), 0.0)
+
+
+def norm(tensor: torch.Tensor) -> float:
+    return math.sqrt(dot(tensor, tensor))
+
+
+def weighted_sum(tensors: Sequence[torch.Tensor], weights: Sequence[float]) -> torch.Tensor:
+    total = tensors[0] * weights[0]
+    for tensor, weight in zip(tensors[1:], weights[1:], strict=True):
+        total.add_(tensor, alpha=weight)
+    return total
+
+
+def mean(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
+    """Weighted mean."""
+    return weighted_sum(deltas, weights)
+
+
+def rda(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
+    """Radial-directional averaging: the mean direction, scaled to the mean norm (Decoupled DiLoCo, arXiv 2604.21428).
+
+    A zero delta has no direction but lowers the mean norm. If the directions cancel, the result is the mean.
+    """
+    pairs = list(zip(weights, map(norm, deltas), strict=True))
+    direction = weighted_sum(deltas, [weight / radius if radius else 0.0 for weight, radius in pairs])
+    length = norm(direction)
+    if length < NOISE:
+        return weighted_sum(deltas, weights)
+    return direction.mul_(sum(weight * radius for weight, radius in pairs) / length)
+
+
+def iso_c(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
+    """Iso-C: the mean U diag(s) V^T becomes mean(s) U V^T (IsoLoCo, arXiv 2607.03011). Vectors use the mean.
+
+    Zero singular values stay zero, because their singular vectors are arbitrary.
+    """
+    merged = weighted_sum(deltas, weights)
+    if merged.ndim < 2 or not merged.isfinite().all():  # a non-finite result fails the slot
+        return merged
+    u, s, vh = torch.linalg.svd(merged, full_matrices=False)
+    return torch.mm(u.mul_(s.mean() * (s > NOISE * s[0])), vh)
+
+
+def ties(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
+    """TIES: trim each delta to its largest entries, elect the sign of their sum, and average the entries that agree."""
+    numel = deltas[0].numel()
+    keep = max(1, round(context.ties_density * numel))
+    trimmed = [d * (d.abs() >= d.abs().reshape(-1).kthvalue(numel - keep + 1).values) for d in deltas]
+    sign = weighted_sum(trimmed, weights).sign_()
+    total, votes = torch.zeros_like(sign), torch.zeros_like(sign)
+    for delta, weight in zip(trimmed, weights, strict=True):
+        vote = (delta * sign > 0) * weight
+        total.addcmul_(delta, vote)
+        votes.add_(vote)
+    return total.div_(votes.masked_fill_(votes == 0, 1.0))
+
+
+def dare(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
+    """DARE: drop entries of each delta at random, rescale the rest to stay unbiased, and average."""
+    generator = torch.Generator().manual_seed(
+        context.seed
+    )  # on the CPU, so that all devices drop the same entries
+    total = torch.zeros_like(deltas[0])
+    for delta, weight in zip(deltas, weights, strict=True):
+        kept = torch.rand(delta.shape, generator=generator) >= context.dare_drop
+        total.add_(delta * kept.to(delta.device), alpha=weight / (1 - context.dare_drop))
+    return total
+
+
+def fisher(deltas: Sequence[torch.Tensor], weights: Sequence[float], context: MergeContext) -> torch.Tensor:
+    """Fisher-weighted mean: sum(w F delta) / sum(w F). Entries without a gradient on any island use the mean."""
+    information = weighted_sum(context.fisher, weights)
+    scale = information.mean().item()
+    if scale < torch.finfo(torch.float32).tiny:
+        return weighted_sum(deltas, weights)
+    total = torch.zeros_like(information)
+    for delta, estimate, weight in zip(deltas, context.fisher, weights, strict=True):
+        total.addcmul_(delta, (estimate / scale).add_(FISHER_FLOOR), value=weight)
+    return total.div_(information.div_(scale).add_(FISHER_FLOOR))

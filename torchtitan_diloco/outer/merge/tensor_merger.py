@@ -1,0 +1,232 @@
+"""Merge a fragment tensor by tensor, for rules other than the mean, moment averaging and consensus metrics.
+
+Norms and factorizations differ between CPUs and thread counts. Each tensor is therefore merged once, by the owner of its
+slice (an island, the hub or a worker), and all islands decode that owner's result.
+
+A *channel* is the delta or one of Adam's moments. A slice is a run of whole tensors, laid out as follows::
+
+    contribution:            for each tensor: delta, the moments that are sent
+    result:        HEADER,   for each tensor: delta, the moments that are averaged
+"""
+
+import struct
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import torch
+
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.codec import Codec, Plan, SlicedPlan, noise_seed
+from torchtitan_diloco.outer.fragments import Fragment
+from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.merge.consensus import ConsensusSums
+from torchtitan_diloco.outer.merge.merger import Merger
+from torchtitan_diloco.outer.merge.registry import MEAN, MergeRule, merge_tensor
+from torchtitan_diloco.outer.merge.rules import MergeContext
+from torchtitan_diloco.outer.merge.slices import group_tensors
+from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, weights_of
+from torchtitan_diloco.outer.moments import EXP_AVG_SQ, MomentSchedule
+
+DELTA = "delta"
+
+HEADER = struct.Struct("<q5d16x")
+"""The slot and the slice's ``ConsensusSums``, padded to a cache line."""
+
+Channels = Mapping[str, torch.Tensor]
+"""The encoded channels of one tensor, by name."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class MergePolicy:
+    """What a ``TensorMerger`` computes. ``rules`` are keyed by tensor name and run on ``device``."""
+
+    rules: Mapping[str, MergeRule]
+    context: MergeContext
+    moments: MomentSchedule
+    moment_codec: Codec
+    consensus: bool
+    device: torch.device
+
+
+class TensorMerger(Merger):
+    """A ``Merger`` that encodes each tensor separately and keeps one error-feedback residual per owned tensor."""
+
+    def __init__(
+        self,
+        codec: Codec,
+        weight: Weight,
+        fragments: Sequence[Fragment],
+        slices: int,
+        error_feedback: bool,
+        run_id: str,
+        island: int,
+        policy: MergePolicy,
+    ) -> None:
+        super().__init__(codec, weight, fragments, slices, error_feedback, run_id, island)
+        self._policy = policy
+        self._groups = [group_tensors([piece.numel for piece in f.pieces], slices) for f in fragments]
+        self._moment_plans = [SlicedPlan(policy.moment_codec, self._ranges(f)) for f in fragments]
+
+    def __call__(
+        self, fragment: int, contributions: Sequence[Contribution], slot: int | None = None
+    ) -> tuple[Merged, list[float]]:
+        """Merge whole payloads as the owner of all slices. The bits of the result depend on the machine."""
+        if slot is None:
+            raise UserError(
+                'transport.kind: this transport supports only the plain mean; use "gloo", "hub" or "spool", or remove '
+                "[semi_sync.merge] and [semi_sync.optimizer_state]"
+            )
+        result, weights = self.own(fragment, slot, range(self._slices), contributions)
+        return self.decode(fragment, result), weights
+
+    # ---- layout ----------------------------------------------------------------------------------------------------
+
+    def sizes(self, fragment: int, slot: int = 0) -> tuple[int, ...]:
+        return self._sizes(fragment, self._policy.moments.sent(fragment, slot))
+
+    def result_sizes(self, fragment: int, slot: int) -> tuple[int, ...]:
+        """Return the bytes of each slice of the result."""
+        return tuple(
+            HEADER.size + size for size in self._sizes(fragment, self._policy.moments.averaged(slot))
+        )
+
+    def pack(
+        self, fragment: int, slot: int, delta: torch.Tensor, moments: Mapping[str, torch.Tensor]
+    ) -> torch.Tensor:
+        sent = self._policy.moments.sent(fragment, slot)
+        if not sent:
+            return delta
+        if not moments:
+            raise UserError(
+                "semi_sync.method: this method does not send Adam's moments, which the merge rule or "
+                '[semi_sync.optimizer_state] needs; use "diloco"'
+            )
+        payload = buffer_pool.empty(sum(self.sizes(fragment, slot)), torch.uint8)
+        cursor = _Cursor(payload)
+        # A new plan, because the exchange thread may be using the shared one.
+        encoder = SlicedPlan(self._policy.moment_codec, self._ranges(self._fragments[fragment]))
+        for part, moment in zip(self._plans[fragment].slices, encoder.slices, strict=True):
+            cursor.take(part.nbytes).copy_(delta[part.low : part.high])
+            for name in sent:
+                moment.plan.encode(moments[name][part.start : part.stop], cursor.take(moment.nbytes))
+        return payload
+
+    def decode(self, fragment: int, payload: torch.Tensor) -> Merged:
+        cursor, sums, pieces = _Cursor(payload), ConsensusSums(), self._fragments[fragment].pieces
+        averaged = self._policy.moments.averaged(HEADER.unpack_from(payload.numpy().data)[0])
+        values = {name: buffer_pool.empty(self._plans[fragment].numel) for name in (DELTA, *averaged)}
+        for group in self._groups[fragment]:
+            sums = sums.plus(HEADER.unpack(cursor.take(HEADER.size).numpy().data)[1:])
+            for i in group:
+                for name, plan in self._channels(fragment, i, averaged).items():
+                    plan.decode(cursor.take(plan.nbytes), values[name][pieces[i].slice])
+        merged = Merged.of(values.pop(DELTA))
+        return replace(merged, moments=values, consensus=sums if self._policy.consensus else None)
+
+    def _ranges(self, fragment: Fragment) -> Sequence[tuple[int, int]]:
+        return [(piece.offset, piece.offset + piece.numel) for piece in fragment.pieces]
+
+    def _channels(self, fragment: int, i: int, moments: Sequence[str]) -> dict[str, Plan]:
+        """Return the codec plans of tensor ``i``, in wire order."""
+        delta, moment = self._plans[fragment].slices[i], self._moment_plans[fragment].slices[i]
+        return {DELTA: delta.plan} | dict.fromkeys(moments, moment.plan)
+
+    def _sizes(self, fragment: int, moments: Sequence[str]) -> tuple[int, ...]:
+        return tuple(
+            sum(plan.nbytes for i in group for plan in self._channels(fragment, i, moments).values())
+            for group in self._groups[fragment]
+        )
+
+    # ---- merging ---------------------------------------------------------------------------------------------------
+
+    def own(
+        self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
+    ) -> tuple[torch.Tensor, list[float]]:
+        contributions = sorted(contributions, key=lambda c: c.island)
+        weights, sizes = weights_of(contributions, self._weight), self.result_sizes(fragment, slot)
+        batches = [c.tokens / max(1, c.steps) for c in contributions]
+        result = buffer_pool.empty(sum(sizes[j] for j in slices), torch.uint8)
+        writer, readers = _Cursor(result), [_Cursor(c.payload) for c in contributions]
+        # Parts are numbered after those of the deltas, so that no rounding noise is used twice.
+        seed = noise_seed(self._run_id, slot, len(self._plans) + fragment, self._island)
+        schedule, kept, residuals = self._policy.moments, self._residuals[fragment], {}
+        for j in slices:
+            header, sums = writer.take(HEADER.size), ConsensusSums()
+            for i in self._groups[fragment][j]:
+                plans = self._channels(fragment, i, schedule.sent(fragment, slot))
+                inputs = [{name: r.take(plan.nbytes) for name, plan in plans.items()} for r in readers]
+                merged, measured = self._merge_deltas(fragment, slot, i, inputs, weights, batches)
+                sums = sums.plus(measured)
+                if self._error_feedback:
+                    residuals[i] = merged = merged + kept.get(i, 0.0)
+                part = self._plans[fragment].slices[i]
+                part.plan.encode(merged, writer.take(part.nbytes), seed, residuals.get(i), part.start)
+                for name in schedule.averaged(slot):
+                    plan = plans[name]
+                    plan.encode(_average_moment(name, plan, inputs, weights), writer.take(plan.nbytes))
+            HEADER.pack_into(header.numpy().data, 0, slot, *sums)
+        self._candidates[fragment] = (slot, residuals)
+        return result, weights
+
+    def _merge_deltas(
+        self,
+        fragment: int,
+        slot: int,
+        i: int,
+        inputs: Sequence[Channels],
+        weights: Sequence[float],
+        batches: Sequence[float],
+    ) -> tuple[torch.Tensor, ConsensusSums]:
+        """Return the flat merged delta of tensor ``i``. ``batches`` are the islands' tokens per step."""
+        policy, piece = self._policy, self._fragments[fragment].pieces[i]
+        rule, plans = policy.rules[piece.spec.name], self._channels(fragment, i, [EXP_AVG_SQ])
+
+        def load(name: str) -> list[torch.Tensor]:
+            return [_decoded(plans[name], each[name]).view(piece.shape).to(policy.device) for each in inputs]
+
+        deltas = load(DELTA) if rule is not MEAN or policy.consensus else []
+        if rule is MEAN:  # fused with decoding, which spares a copy of the embedding per island
+            merged = buffer_pool.empty(piece.numel)
+            plans[DELTA].weighted_sum([each[DELTA] for each in inputs], weights, merged)
+        else:
+            context = replace(
+                policy.context, seed=noise_seed(f"{self._run_id}/{piece.spec.name}", slot, i, 0)
+            )
+            if rule.needs_fisher:
+                # Adam's v is the square of a batch mean, so it shrinks as the batch grows.
+                roots = zip(load(EXP_AVG_SQ), batches, strict=True)
+                context = replace(context, fisher=[root.square().mul_(batch) for root, batch in roots])
+            merged = merge_tensor(rule, deltas, weights, context)
+        sums = ConsensusSums.measure(deltas, weights, merged) if policy.consensus else ConsensusSums()
+        return merged.to("cpu", torch.float32).contiguous().view(-1), sums
+
+
+class _Cursor:
+    """Hands out consecutive views of a byte buffer."""
+
+    def __init__(self, buffer: torch.Tensor) -> None:
+        self._rest = buffer
+
+    def take(self, nbytes: int) -> torch.Tensor:
+        view, self._rest = self._rest[:nbytes], self._rest[nbytes:]
+        return view
+
+
+def _decoded(plan: Plan, encoded: torch.Tensor) -> torch.Tensor:
+    """Return float32 values, which may share memory with ``encoded``."""
+    if plan.codec.is_plain and encoded.storage_offset() % 4 == 0:
+        return encoded.view(torch.float32)
+    values = buffer_pool.empty(plan.numel)
+    plan.decode(encoded, values)
+    return values
+
+
+def _average_moment(
+    name: str, plan: Plan, inputs: Sequence[Channels], weights: Sequence[float]
+) -> torch.Tensor:
+    """Return a moment's weighted mean. The second moment is sent as its root, so it is squared for averaging."""
+    total = buffer_pool.empty(plan.numel).zero_()
+    for each, weight in zip(inputs, weights, strict=True):
+        values = _decoded(plan, each[name])
+        total.add_(values.square() if name == EXP_AVG_SQ else values, alpha=weight)
+    return total.sqrt_() if name == EXP_AVG_SQ else total

@@ -1,0 +1,64 @@
+"""The interface of outer optimizers."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Self
+
+import torch
+
+from torchtitan_diloco.outer.amendments import LR, MIN_LR_FACTOR, MOMENTUM, SCHEDULE, Amendment, at
+from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+
+MOMENTUM_BUFFER = "momentum"
+
+
+@dataclass(frozen=True, slots=True)
+class OuterOptimizer(ABC):
+    """Hyperparameters and update rule. The state tensors belong to ``FragmentState``."""
+
+    lr: float
+    momentum: float = 0.0
+    nesterov: bool = False
+    schedule: Schedule = field(default_factory=Schedule)
+
+    def at(self, slot: int, amendments: Iterable[Amendment] = ()) -> Self:
+        """Return the optimizer of a slot, with the schedule and the amendments applied."""
+        now = partial(at, amendments, slot=slot)
+        schedule = Schedule(
+            now(SCHEDULE, self.schedule.shape),
+            now(MIN_LR_FACTOR, self.schedule.least),
+            self.schedule.clock.amended(amendments),
+        )
+        return replace(
+            self,
+            lr=now(LR, self.lr) * schedule.factor(slot),
+            momentum=now(MOMENTUM, self.momentum),
+            schedule=schedule,
+        )
+
+    @property
+    @abstractmethod
+    def state_names(self) -> tuple[str, ...]:
+        """Names of the state tensors, each the size of the anchor."""
+
+    @property
+    def keeps_momentum(self) -> bool:
+        return MOMENTUM_BUFFER in self.state_names
+
+    @abstractmethod
+    def update(
+        self,
+        anchor: torch.Tensor,
+        delta: torch.Tensor,
+        old: Mapping[str, torch.Tensor],
+        new: Mapping[str, torch.Tensor],
+        scratch: torch.Tensor,
+        count: int,
+    ) -> None:
+        """Take step number ``count`` (from 1) on 1-D tensors of equal length, with the same bits on every CPU.
+
+        Writes the new anchor to ``delta`` and the new state to ``new``. ``anchor`` and ``old``, which is empty at the first
+        step, stay unchanged because a heal may be reading them.
+        """

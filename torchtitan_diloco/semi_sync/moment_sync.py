@@ -1,0 +1,59 @@
+"""Send the inner optimizer's moments with a fragment, and load their averages. All ranks call each method together."""
+
+from collections.abc import Iterable, Sequence
+
+import torch
+
+from torchtitan_diloco.island.moments import IslandMoment, prepare_state, require_adam
+from torchtitan_diloco.net.outer_factory import build_moment_schedule
+from torchtitan_diloco.outer.fragments import Fragment
+from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.moments import EXP_AVG_SQ
+from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.semi_sync.base import Setup
+
+
+class MomentSync:
+    """Serves Fisher merging and ``[semi_sync.optimizer_state]``. Without them it does nothing."""
+
+    def __init__(self, setup: Setup, fragments: Sequence[Fragment]) -> None:
+        """Raises UserError if moments are needed and the inner optimizer has none."""
+        self._setup, self._fragments = setup, fragments
+        self._schedule = build_moment_schedule(setup.config.merge, setup.config.optimizer_state, fragments)
+        self._optimizers = setup.replica.optimizers if setup.replica else ()
+        if self._schedule.periods or any(self._schedule.fisher):
+            require_adam(self._optimizers)
+
+    def gather(self, index: int, slot: int) -> dict[str, torch.Tensor]:
+        """Return, on the gateway, the flat moments that a slot carries for fragment ``index``."""
+        fragment, gathered = self._fragments[index], {}
+        for name in self._schedule.sent(index, slot):
+            if self._setup.group.is_gateway:
+                gathered[name] = buffer_pool.empty(fragment.numel)
+            self._moment(name).snapshot(fragment, gathered.get(name))
+        return gathered
+
+    def apply(self, outer: OuterState | None, index: int, slot: int) -> None:
+        """Load the moments that a committed slot has averaged."""
+        self._load(outer, index, self._schedule.averaged(slot))
+
+    def heal(self, outer: OuterState | None, indices: Iterable[int]) -> None:
+        """Load the latest averages of fragments that were downloaded from the run."""
+        for index in indices:
+            self._load(outer, index, tuple(self._schedule.periods))
+
+    def _load(self, outer: OuterState | None, index: int, wanted: Sequence[str]) -> None:
+        if not wanted:
+            return
+        held, version = (outer.states[index].extra, outer.states[index].version) if outer else ({}, 0)
+        names, version = self._setup.group.broadcast(([name for name in wanted if name in held], version))
+        if names:
+            # A joiner that must estimate the second moment itself needs the full bias correction.
+            prepare_state(
+                self._optimizers, version * self._setup.config.sync_every if EXP_AVG_SQ in names else 1
+            )
+        for name in names:
+            self._moment(name).scatter(self._fragments[index], held.get(name))
+
+    def _moment(self, name: str) -> IslandMoment:
+        return IslandMoment(self._setup.parameters, self._optimizers, name)
