@@ -31,6 +31,7 @@ from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
 from torchtitan_diloco.semi_sync.forks import join_preserving_fork
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
+from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import dump, partition
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
@@ -69,6 +70,7 @@ class OuterLoop(SemiSync):
         self.late = False  # joined a running run and has not caught up yet
         self.stepped: float | None = None  # time of the last step, while late
         self.wire = self.make_wire()
+        self.moments = MomentSync(setup, self.fragments)
         # Shards can be reassigned only if every island stops reading until the slot ends.
         blocks = setup.config.overlap == 0 and not setup.config.traits.hub_clock
         self.hand_over = len(self.fragments) == 1 and blocks
@@ -99,7 +101,13 @@ class OuterLoop(SemiSync):
         # Ranks other than the gateway only validate the settings.
         fragments = self.fragments if self.group.is_gateway else ()
         return Compressor(
-            config.codec, config.merge, fragments, setup.run_id, setup.island, config.num_islands
+            config.codec,
+            config.merge,
+            fragments,
+            setup.run_id,
+            setup.island,
+            config.num_islands,
+            config.optimizer_state,
         )
 
     # ---- joining -----------------------------------------------------------------------------------------------------
@@ -196,6 +204,7 @@ class OuterLoop(SemiSync):
         joined = self._wait(partial(self._poll_join, future), self._stop_waiting, "membership wait")
         change = self.group.broadcast(healing.compare(self, outer, before, sent) if outer else None)
         self._follow(change.amendments)
+        self.moments.heal(outer, [i for i in change.changed if i not in change.late])
         return healing.adopt(self, joined, change, sent, step)
 
     def begin_at_anchor(self, index: int, alpha: float = 0.0) -> None:

@@ -69,6 +69,7 @@ class DiLoCo(StreamingLoop):
         index = self.clock.fragment_of(slot)
         fragment = self.fragments[index]
         local = self.parameters.present(fragment)
+        moments = self.moments.gather(index, slot)
         flight = PendingSync(slot, index, self.clock.due(slot) + self.setup.config.overlap)
         self.flights.append(flight)
         self.flights.sort(key=lambda f: f.slot)
@@ -77,7 +78,7 @@ class DiLoCo(StreamingLoop):
             if self.setup.dump_sends:
                 self._dump(f"slot-{slot:06d}", [(index, whole(local))])
             state = self.outer.states[index]
-            self.offer_delta(flight, PseudoGradient(fragment, state.anchor, local))
+            self.offer_delta(flight, PseudoGradient(fragment, state.anchor, local), **moments)
         flight.stall_s = time.monotonic() - began
 
     def take_over(self, flight: PendingSync) -> None:
@@ -87,3 +88,4 @@ class DiLoCo(StreamingLoop):
             self.begin_at_anchor(flight.fragment, alpha)
         else:
             outage.apply_overdue(self, flight.fragment, flight.overdue, alpha)
+        self.moments.apply(self.outer, flight.fragment, flight.slot)

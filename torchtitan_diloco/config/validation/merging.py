@@ -1,0 +1,74 @@
+"""Errors, warnings and notes for merge rules, outer AdamW and moment averaging."""
+
+from collections.abc import Iterator
+
+from torchtitan_diloco.config.schema.fields import get
+from torchtitan_diloco.config.schema.run import RunConfig
+
+LARGE_FOR_ISO_C = 5e8
+"""Parameter count from which ``validate`` warns about Iso-C on a CPU."""
+
+
+def _rules(config: RunConfig) -> set[str]:
+    merge = config.semi_sync.merge
+    return {merge.method, *(group.method for group in merge.rules)}
+
+
+def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (keys, message) for each setting that the method cannot apply."""
+    sync = config.semi_sync
+    if sync.traits.standalone or sync.traits.sends_moments:
+        return
+    keys = [f"optimizer_state.{name}" for name in sync.optimizer_state.periods]
+    why = "does not exchange Adam's moments"
+    if sync.traits.per_step:
+        keys += [f"merge.{name}" for name in ("rules", "consensus") if getattr(sync.merge, name)]
+        why = "averages gradients in every step"
+    elif "fisher" in _rules(config):
+        keys.append("merge.method" if sync.merge.method == "fisher" else "merge.rules")
+    for key in keys:
+        yield (
+            (f"semi_sync.{key}", "semi_sync.method"),
+            f'is not supported with semi_sync.method = "{sync.method}", which {why}; remove it or use "diloco"',
+        )
+
+
+def merging_notes(config: RunConfig) -> Iterator[str]:
+    """Yield notes on settings that have no effect or are likely to diverge."""
+    sync, rules, defaults = config.semi_sync, _rules(config), RunConfig()
+    if sync.traits.standalone:
+        return
+    adamw = sync.outer.name == "adamw"
+    needs = {
+        **dict.fromkeys(
+            ("outer.beta2", "outer.eps", "outer.weight_decay"), (adamw, 'semi_sync.outer.name = "adamw"')
+        ),
+        "outer.nesterov": (not adamw, 'semi_sync.outer.name = "sgd"'),
+        "merge.ties_density": ("ties" in rules, 'the merge rule "ties"'),
+        "merge.dare_drop": ("dare" in rules, 'the merge rule "dare"'),
+        "merge.device": (rules != {"mean"}, 'a merge rule other than "mean"'),
+        "optimizer_state.wire": (
+            "fisher" in rules or bool(sync.optimizer_state.periods),
+            "moment averaging or a merge rule that uses Fisher estimates",
+        ),
+    }
+    for name, (used, needed) in needs.items():
+        key = f"semi_sync.{name}"
+        if not used and get(config, key) != get(defaults, key):
+            yield f"{key}: has no effect without {needed}"
+    if adamw and sync.outer.lr > 0.1 and sync.outer.eps < 0.01:
+        yield (
+            f'semi_sync.outer.lr = {sync.outer.lr:g}: "adamw" moves every parameter by about this much per round, so '
+            "training is likely to diverge; start from a small multiple of optimizer.lr"
+        )
+
+
+def merging_warnings(config: RunConfig, parameters: float) -> Iterator[str]:
+    """Warn if Iso-C would run on a CPU for a model with this many parameters."""
+    if "iso_c" not in _rules(config) or parameters < LARGE_FOR_ISO_C:
+        return
+    cost = f'semi_sync.merge: "iso_c" computes an SVD of each matrix of this {parameters / 1e9:g}B model in every round'
+    if config.semi_sync.merge.device == "cpu":
+        yield f'{cost}, which takes minutes to hours on a CPU; set semi_sync.merge.device = "auto", or use "rda"'
+    elif config.transport.traits.uses_hub:
+        yield f"{cost}, on a CPU unless the hub or its workers have a GPU"
