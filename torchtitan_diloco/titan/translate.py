@@ -58,6 +58,8 @@ def trainer_config(
     )
     from torchtitan.tools.profiler import Profiler
 
+    from torchtitan_diloco.titan.loss import with_z_loss
+
     c = config
     given = dict(replace)
     base = base_config(c.job.base) if c.job.base else None
@@ -125,6 +127,8 @@ def trainer_config(
         else:
             inner = _config_class(loss_cls or CrossEntropyLoss)(global_vocab_size=vocabulary)
             given["loss"] = ChunkedLossWrapper.Config(loss_fn=inner)
+    if c.loss.z_loss:
+        given["loss"] = with_z_loss(given["loss"], c.loss.z_loss)
     with refused_by_torchtitan():
         return cls(**given)
 

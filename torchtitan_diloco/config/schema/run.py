@@ -30,6 +30,7 @@ from torchtitan_diloco.config.schema.titan import (
     CompileConfig,
     JobConfig,
     LoaderConfig,
+    LossConfig,
     LRSchedulerConfig,
     ModelConfig,
     OptimizerConfig,
@@ -53,6 +54,7 @@ __all__ = [
     "LRSchedulerConfig",
     "LighthouseConfig",
     "LoaderConfig",
+    "LossConfig",
     "MergeConfig",
     "MetricsConfig",
     "ModelConfig",
@@ -91,6 +93,7 @@ class RunConfig:
     profiling: ProfilingConfig = field(default_factory=ProfilingConfig)
     validation: ValidationConfig = field(default_factory=ValidationConfig)
     debug: DebugConfig = field(default_factory=DebugConfig)
+    loss: LossConfig = field(default_factory=LossConfig)
     data: DataConfig = field(default_factory=DataConfig)
     island: IslandConfig = field(default_factory=IslandConfig)
     lighthouse: LighthouseConfig = field(default_factory=LighthouseConfig)

@@ -107,6 +107,14 @@ class TrainingConfig:
 
 
 @dataclass(kw_only=True, slots=True)
+class LossConfig:
+    """[loss]: not a v0.2.2 section"""
+
+    z_loss: float = 0.0
+    """Weight of the penalty logsumexp(logits)^2 per token, typically 1e-4; 0 = off. Reported losses exclude it."""
+
+
+@dataclass(kw_only=True, slots=True)
 class OptimizerConfig:
     """[optimizer]: the inner optimizer"""
 
