@@ -18,9 +18,11 @@ def trainer_config(resolved: Resolved) -> Any:
     cpu.install()
     from torchtitan_diloco.config.tokenizer import tokenizer_folder
     from torchtitan_diloco.config.validation.consistency import agreement, lockstep_agreement
+    from torchtitan_diloco.data.held_out import HeldOutSet
     from torchtitan_diloco.data.samples import source_digest
     from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
     from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+    from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
     from torchtitan_diloco.titan.metrics import IslandMetrics
     from torchtitan_diloco.titan.model import run_model
     from torchtitan_diloco.titan.translate import trainer_config as translate
@@ -44,6 +46,7 @@ def trainer_config(resolved: Resolved) -> Any:
             sources=config.data.sources,
             seed=config.data.seed,
             shards=config.data.shards,
+            held_out=config.data.held_out,
             island_id=config.island.id,
             num_islands=config.semi_sync.num_islands,
             model_vocab_size=spec.model.vocab_size,
@@ -56,7 +59,7 @@ def trainer_config(resolved: Resolved) -> Any:
         for name in ("island", "lighthouse", "transport", "semi_sync", "walltime")
         if name in ours
     }
-    return translate(
+    trainer = translate(
         DiLoCoTrainer.Config,
         config,
         checkpoint_cls=IslandCheckpointManager,
@@ -72,3 +75,8 @@ def trainer_config(resolved: Resolved) -> Any:
         **sections,
         **replaced,
     )
+    if config.validation.enable and (held_out := HeldOutSet.of(config)):
+        # Report a wrong corpus now, before the island joins the run.
+        held_out.open(trainer.hf_assets_path, config.training.seq_len, spec.model.vocab_size)
+        trainer.validator.dataloader = HeldOutLoader.Config(data=held_out)
+    return trainer

@@ -8,7 +8,7 @@ import os
 import time
 import uuid
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -26,6 +26,7 @@ from torchtitan_diloco.island.lifecycle.drain import drain_flag, outlast_signals
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.observe.logs import without_message
+from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
@@ -86,9 +87,8 @@ class DiLoCoTrainer(Trainer):
             self.trace,
             self.tokens_per_step,
         )
-        self.method = semi_sync.make_method(
-            build_setup(self, self.group, self.trace, self.drain, self.started)
-        )
+        setup = build_setup(self, self.group, self.trace, self.drain, self.started)
+        self.method = semi_sync.make_method(setup)
         # The LR schedule was built for the run's steps. From here on, the loop counts the island's steps.
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
         training.steps = self.method.last_step() or training.steps
@@ -102,6 +102,8 @@ class DiLoCoTrainer(Trainer):
                 call = getattr(self.checkpointer, name)
                 setattr(self.checkpointer, name, self.drain.watch(call, "checkpoint write"))
         if config.validator.enable:
+            self.validator.global_model = partial(self._global_model, setup)
+            self.validator.last_step = training.steps
             self.validator.stops = lambda: self.group.any(self.drain.is_set())
             self.validator.validate = self.drain.watch(self.validator.validate, "validation")
         self.walltime = Walltime(config.walltime, folder) if self.group.is_gateway else None
@@ -196,6 +198,10 @@ class DiLoCoTrainer(Trainer):
             self.ntokens_seen = seen
             raise
         self.train_timeout.warmed_up = True
+
+    def _global_model(self, setup: semi_sync.Setup) -> AbstractContextManager[None]:
+        self.checkpointer.maybe_wait_for_staging()  # an asynchronous save may still be reading the local parameters
+        return global_model(self.method, setup)
 
     def _continue_after(self, step: int) -> None:
         """Continue after ``step``. The learning rate follows the run's progress, not the island's step count."""

@@ -28,6 +28,7 @@ COMMANDS = {
     "preflight": "check network, storage and GPUs before starting a job",
     "slurm": "submit and manage an island's Slurm jobs, and list the known sites",
     "chaos": "inject faults into a local run and report goodput",
+    "eval": "measure the held-out loss and perplexity of a run's global model",
     "export": "export a run's global parameters for TorchTitan or Hugging Face",
     "data": "prepare, verify and inspect corpora, and audit the samples a run consumed",
 }

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 import tyro
 
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
 
@@ -43,21 +44,27 @@ class Export:
     """TOML file that the run was started with; by default config.toml in its folder, which `run` writes."""
 
 
-def main(argv: list[str]) -> int:
-    """Returns 0. Raises UserError."""
-    options = tyro.cli(Export, prog="torchtitan-diloco export", args=argv)
-    run, to, file = options.run, options.to, options.config or options.run / "config.toml"
+def run_config(run: Path, file: Path | None) -> RunConfig:
+    """Load a run's configuration from ``file``, by default the one in its folder. Raises UserError."""
+    file = file or run / "config.toml"
     if not run.is_dir():
         raise UserError(f"RUN: there is no folder {run}")
-    if to.exists():
-        raise UserError(f"--to: {to} exists; name a new folder")
-    if not to.absolute().parent.is_dir():
-        raise UserError(f"--to: there is no folder {to.absolute().parent}; make it, or name another")
     if not file.is_file():
         raise UserError(
             f"--config: there is no {file}; give the TOML file that the islands were started with"
         )
-    config = load_config(file).with_model().config
+    return load_config(file).with_model().config
+
+
+def main(argv: list[str]) -> int:
+    """Returns 0. Raises UserError."""
+    options = tyro.cli(Export, prog="torchtitan-diloco export", args=argv)
+    run, to = options.run, options.to
+    config = run_config(run, options.config)
+    if to.exists():
+        raise UserError(f"--to: {to} exists; name a new folder")
+    if not to.absolute().parent.is_dir():
+        raise UserError(f"--to: there is no folder {to.absolute().parent}; make it, or name another")
     from torchtitan_diloco.export import export
     from torchtitan_diloco.export.checkpoints import newest
 

@@ -1,5 +1,6 @@
 """Verify and open the corpus of a ``[[data.sources]]`` table, in any supported format."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -79,3 +80,14 @@ def _entries(folder: Path) -> int | None:
     if not file.is_file():
         return None
     return max(load_tokenizer(file, "model.hf_assets_path").get_vocab().values()) + 1
+
+
+def read_mixed(
+    parts: Sequence[Samples], part: npt.NDArray[np.int64], ids: npt.NDArray[np.int64]
+) -> Sequences:
+    """Read a batch whose row i is sequence ``ids[i]`` of ``parts[part[i]]``."""
+    groups = [parts[index].read(ids[part == index]) for index in np.unique(part)]
+    if len(groups) == 1:
+        return groups[0]
+    rows = np.argsort(np.argsort(part, kind="stable"))  # undoes the grouping
+    return Sequences(*(np.concatenate(arrays)[rows] for arrays in zip(*groups, strict=True)))

@@ -1,21 +1,16 @@
 """Export a run's global parameters in TorchTitan or Hugging Face format."""
 
-import warnings
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
 import torch
-from torch.distributed.checkpoint.api import CheckpointException
 
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.checkpoint.commit_marker import broken
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.atomic import appearing_folder
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.export.checkpoints import Anchors, Checkpoint
-from torchtitan_diloco.outer.fragments import fingerprint
-from torchtitan_diloco.semi_sync.partition import partition
+from torchtitan_diloco.export.checkpoints import Checkpoint, reading
 from torchtitan_diloco.titan import cpu
 
 Format = Literal["dcp", "hf", "safetensors"]
@@ -53,24 +48,9 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
             )
         if buffers:
             done.notes.append(f"without {some(buffers)}, which Hugging Face's model does not have")
-    if checkpoint.anchors:
-        fragments = partition(config.semi_sync, model.specs)
-        if checkpoint.outer["own"]["layout"] != fingerprint(fragments):
-            raise UserError(
-                f"RUN: {checkpoint.folder} was written with another [model], or other [semi_sync] fragments, than the "
-                "configuration specifies; give the one that the run was started with (--config)"
-            )
-        parts = model.filled(Anchors(checkpoint, fragments))
-    else:
-        if damage := broken(checkpoint.folder, checkpoint.files, checkpoint.files):
-            raise UserError(
-                f"RUN: {checkpoint.folder} is damaged ({damage}); give another --step or --island"
-            )
-        parts = model.loaded(checkpoint)
-    parts = formats.cast(parts, kind)
+    parts = formats.cast(model.global_parameters(checkpoint), kind)
     try:
-        with appearing_folder(to, clean=False) as folder, warnings.catch_warnings():
-            warnings.filterwarnings("ignore", message="torch.distributed is")
+        with appearing_folder(to, clean=False) as folder, reading(checkpoint):
             if form == "dcp":
                 formats.write_dcp(folder, parts, model.blank, kind)
             elif form == "safetensors":
@@ -84,10 +64,6 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
                 if lacking:
                     done.notes.append(lacking)
             done.bytes = sum(file.stat().st_size for file in folder.iterdir())
-    except CheckpointException as error:
-        raise UserError(
-            f"RUN: {checkpoint.folder} cannot be read; give another --step or --island"
-        ) from error
     except OSError as error:
         raise unwritable(to, error, "--to") from None
     return done

@@ -1,13 +1,16 @@
 """Select a checkpoint to export and read its global parameters."""
 
 import json
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors import SafetensorError, safe_open
+from torch.distributed.checkpoint.api import CheckpointException
 
 from torchtitan_diloco.checkpoint import commit_marker
 from torchtitan_diloco.config.parsing.expansion import require_expanded
@@ -80,6 +83,19 @@ def newest(run: Path, config: RunConfig, island: int | None, step: int | None) -
             f"--step: {whose} has no checkpoint of step {step}; there are {_listed(c.step for c in found)}"
         )
     return max(fitting.values(), key=Checkpoint.rank)
+
+
+@contextmanager
+def reading(checkpoint: Checkpoint) -> Iterator[None]:
+    """Context for using torch's distributed checkpoints in one process. Turns their failures into UserError."""
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", message="torch.distributed is")
+            yield
+    except CheckpointException as error:
+        raise UserError(
+            f"RUN: {checkpoint.folder} cannot be read; give another --step or --island"
+        ) from error
 
 
 def _listed(numbers: Any) -> str:

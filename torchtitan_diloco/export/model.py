@@ -8,10 +8,13 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
 
+from torchtitan_diloco.checkpoint.commit_marker import broken
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Anchors, Checkpoint
 from torchtitan_diloco.island.parameters import canonical_tensors
-from torchtitan_diloco.outer.fragments import TensorSpec
+from torchtitan_diloco.outer.fragments import TensorSpec, fingerprint
+from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.titan.model import run_model
 from torchtitan_diloco.titan.warm_start import unknown_to_hf
 
@@ -26,6 +29,7 @@ class BlankModel:
         """Build the model. Raises UserError if it is unknown."""
         config = deepcopy(config)
         config.model.converters = []  # converters need specific hardware and do not affect names
+        self._semi_sync = config.semi_sync
         self.spec = run_model(config)
         with torch.device("meta"):
             self._model: nn.Module = self.spec.model.build()
@@ -45,6 +49,22 @@ class BlankModel:
                 yield from ((f"{name}.{key}.", block) for key, block in child.named_children())
             else:
                 yield f"{name}.", child
+
+    def global_parameters(self, checkpoint: Checkpoint) -> Iterator[Part]:
+        """Verify a checkpoint and return its global parameters, block by block. Raises UserError."""
+        if checkpoint.anchors:
+            fragments = partition(self._semi_sync, self.specs)
+            if checkpoint.outer["own"]["layout"] != fingerprint(fragments):
+                raise UserError(
+                    f"RUN: {checkpoint.folder} was written with another [model], or other [semi_sync] fragments, than the "
+                    "configuration specifies; give the one that the run was started with (--config)"
+                )
+            return self.filled(Anchors(checkpoint, fragments))
+        if damage := broken(checkpoint.folder, checkpoint.files, checkpoint.files):
+            raise UserError(
+                f"RUN: {checkpoint.folder} is damaged ({damage}); give another --step or --island"
+            )
+        return self.loaded(checkpoint)
 
     @torch.no_grad()
     def filled(self, anchors: Anchors) -> Iterator[Part]:

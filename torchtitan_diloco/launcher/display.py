@@ -12,6 +12,7 @@ from rich.text import Text
 
 from torchtitan_diloco.launcher.supervisor import Island, Phase
 from torchtitan_diloco.observe.reading import Agreement, anchors
+from torchtitan_diloco.observe.scores import describe
 
 LIVE_EVERY_S = 0.5
 PLAIN_EVERY_S = 5.0
@@ -125,7 +126,7 @@ class View:
 
 
 def print_closing(console: Console, islands: Sequence[Island], agreement: Agreement, folder: Path) -> None:
-    """Print the summary table, whether the anchors agree, and the run folder."""
+    """Print the summary table, whether the anchors agree, the held-out loss and the run folder."""
     table = _table(
         "island",
         "state",
@@ -160,7 +161,16 @@ def print_closing(console: Console, islands: Sequence[Island], agreement: Agreem
     elif agreement.slot is not None:
         held = ", ".join(f"island {i}: {digest[:SHORT]}" for i, digest in sorted(agreement.digests.items()))
         say(console, f"anchors DIFFER at slot {agreement.slot}: {held}", style="bold red")
+    for line in _held_out_lines(islands):
+        say(console, line)
     say(console, f"run folder: {folder}")
+
+
+def _held_out_lines(islands: Sequence[Island]) -> list[str]:
+    """Describe the latest validations: in one line if they agree, otherwise per island."""
+    results = {i.number: describe(*i.figures.validation) for i in islands if i.figures.validation}
+    distinct = set(results.values())
+    return list(distinct) if len(distinct) == 1 else [f"island {i}: {text}" for i, text in results.items()]
 
 
 def _agreement_scope(all_held: Mapping[int, Mapping[int, str]], agreement: Agreement) -> str:

@@ -17,6 +17,7 @@ NEEDED: Mapping[str, tuple[str, ...]] = {
     "round": ("round", "exchange_s"),
     "checkpoint": ("step", "seconds"),
     "join": ("step",),
+    "validation": ("step",),
     "rewind": ("step",),
     "amend": ("changes",),
 }
@@ -137,6 +138,8 @@ class IslandFigures:
     """Settings amended during the run."""
     taken_from: int | None = None
     """Source island of the last heal, until the next committed slot."""
+    validation: tuple[float | None, int] | None = field(default=None, kw_only=True)
+    """Loss (None if not finite) and step of the latest validation, unless the island went back before that step."""
     _gap_s: float = 0.0
     """Seconds between the latest two `inner` events of this incarnation; 0 before there are two."""
     _counted: int = 0
@@ -175,6 +178,9 @@ class IslandFigures:
                 self.waiting = _waiting(event)
             elif kind == "inner":
                 self._inner(event)
+            elif kind == "validation":
+                loss = event.get("loss")
+                self.validation = loss if isinstance(loss, int | float) else None, int(event["step"])
             elif kind == "drain":
                 # Count the steps since the last `inner` event, which are not logged separately.
                 self._trained_to(int(event.get("step") or 0))
@@ -187,6 +193,8 @@ class IslandFigures:
                 self.digests = {
                     s: d for s, d in self.digests.items() if self._applied[s] <= self.current_step
                 }
+                if self.validation and self.validation[1] > self.current_step:
+                    self.validation = None
                 self.taken_from = event.get("source", self.taken_from)
             elif kind == "error" and event.get("kind") in ("fork", "checkpoint", "amend"):
                 self.troubles.append(str(event.get("message") or event["kind"]))

@@ -6,8 +6,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 
-import numpy as np
-import numpy.typing as npt
 import torch
 import tyro
 from torchtitan.components.dataloader import BaseDataLoader
@@ -16,7 +14,8 @@ from torchtitan.components.tokenizer import BaseTokenizer
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.corpus import Sequences
 from torchtitan_diloco.data.corpus_size import require_batch, require_vocabulary
-from torchtitan_diloco.data.samples import Samples, open_samples
+from torchtitan_diloco.data.held_out import split
+from torchtitan_diloco.data.samples import Samples, open_samples, read_mixed
 from torchtitan_diloco.data.streams import NAME_LENGTH, Source, check_streams
 from torchtitan_diloco.data.walk import Walk
 from torchtitan_diloco.errors import UserError
@@ -46,6 +45,9 @@ class CorpusDataLoader(BaseDataLoader):
 
         shards: int = 64
         """Number of shards per source; the same for all islands of a run."""
+
+        held_out: Annotated[float, tyro.conf.Suppress] = 0.0
+        """Share at the end of each source that is never read."""
 
         island_id: int = 0
         """Number of this island, from 0."""
@@ -85,13 +87,14 @@ class CorpusDataLoader(BaseDataLoader):
                 f"not {type(tokenizer).__name__}"
             )
         self._config = config
-        self.samples: list[Samples] = [open_samples(source, folder, seq_len) for source in config.sources]
+        self.samples: list[Samples] = [
+            split(open_samples(source, folder, seq_len), config.held_out)[0] for source in config.sources
+        ]
         self.batch_size = dp_world_size * local_batch_size
         """Sequences that all ranks of the island read together for one micro-batch."""
         self._check(seq_len, dp_world_size, local_batch_size)
         self.sources = [_cut(s, o, config) for s, o in zip(config.sources, self.samples, strict=True)]
         _check_names(config.sources, self.sources)
-        self._seq_len = seq_len
         self._first, self._count = dp_rank * local_batch_size, local_batch_size
         self.walk = Walk(self.sources, self.batch_size, phase=config.island_id)
         self.placed = False
@@ -135,22 +138,7 @@ class CorpusDataLoader(BaseDataLoader):
         while True:
             # Advance before yielding, so that a state saved while the batch is in use counts it as consumed.
             source, ids, _ = self.walk.next_batch(self._first, self._count)
-            inputs, positions, labels = self._read(source, ids)
-            yield (
-                {"input": torch.from_numpy(inputs), "positions": torch.from_numpy(positions)},
-                torch.from_numpy(labels),
-            )
-
-    def _read(self, source: npt.NDArray[np.int64], ids: npt.NDArray[np.int64]) -> Sequences:
-        used = np.unique(source)
-        if len(used) == 1:
-            return self.samples[used[0]].read(ids)
-        whole = Sequences(*(np.empty((len(ids), self._seq_len), dtype=np.int64) for _ in range(3)))
-        for index in used:
-            here = source == index
-            for target, part in zip(whole, self.samples[index].read(ids[here]), strict=True):
-                target[here] = part
-        return whole
+            yield as_batch(read_mixed(self.samples, source, ids))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the stream positions (as JSON, since their number varies) and order settings. Equal on all ranks."""
@@ -180,7 +168,7 @@ class CorpusDataLoader(BaseDataLoader):
         if unknown := check_streams(positions, self.sources):
             raise UserError(
                 f"data.sources.path: the checkpoint was made with another corpus (digest {unknown[0].split('/')[0]}; "
-                f"here {', '.join(source.name for source in self.sources)}); use that one"
+                f"here {', '.join(source.name for source in self.sources)}); use that one, with the same data.held_out"
             )
         self.walk.assign(positions)
         self.placed = True
@@ -204,6 +192,12 @@ class CorpusDataLoader(BaseDataLoader):
             dp_ranks=ranks,
             local_batch_size=local_batch_size,
         )
+
+
+def as_batch(sequences: Sequences) -> tuple[dict[str, torch.Tensor], torch.Tensor]:
+    """Convert sequences to TorchTitan's batch format without copying."""
+    inputs, positions, labels = map(torch.from_numpy, sequences)
+    return {"input": inputs, "positions": positions}, labels
 
 
 def _cut(source: DataSource, samples: Samples, config: CorpusDataLoader.Config) -> Source:

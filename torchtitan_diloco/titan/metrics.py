@@ -17,13 +17,14 @@ from torchtitan.components.metrics import (
 from torchtitan.tools import utils
 
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.observe.scores import scores
 from torchtitan_diloco.observe.wandb_run import exported, wandb_variables
 from torchtitan_diloco.titan.curves import Curves
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 
 
 class IslandMetrics(MetricsProcessor):
-    """Also logs the last step, and writes an ``inner`` event for every step it logs.
+    """Also logs the last step, and writes an ``inner`` or ``validation`` event for every loss it logs.
 
     The trainer sets ``trace``, ``last_step``, ``has_last_stage`` and ``tokens_per_step`` once it is built.
     """
@@ -98,6 +99,8 @@ class IslandMetrics(MetricsProcessor):
             local = torch.tensor(loss, device=utils.device_type)
             loss = float(last_stage_loss(local, self.parallel_dims, self.has_last_stage))
         super().log_validation(loss, step, extra_metrics)
+        if self.trace is not None:
+            self.trace.event("validation", step=step, **scores(loss))
 
     def begin_step(self, step: int) -> None:
         """``step`` is about to be trained, perhaps for the second time."""

@@ -1,10 +1,11 @@
-"""TorchTitan's validation, made interruptible and safe for ranks with unequal amounts of data."""
+"""TorchTitan's validation, applied to the global model, interruptible and safe for ranks with unequal amounts of data."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any
 
+import torch
 from torch import nn
 from torchtitan.components.validate import Validator
 from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
@@ -21,7 +22,13 @@ class _Interrupted(Exception):
 
 
 class IslandValidator(Validator):
-    """Interruptible validator. The trainer sets ``stops``, which all ranks call before every batch."""
+    """Interruptible validator that leaves training unchanged. The trainer sets its attributes.
+
+    Attributes:
+        stops: Whether to interrupt; all ranks call it before every batch.
+        global_model: Opens the context in which the model holds the parameters to evaluate.
+        last_step: The island's final step, which is always validated.
+    """
 
     @dataclass(kw_only=True, slots=True)
     class Config(Validator.Config):
@@ -33,10 +40,15 @@ class IslandValidator(Validator):
         with without_message("Setting validation steps to -1 might cause hangs"):
             super().__init__(config, **arguments)
         self.stops: Callable[[], bool] = lambda: False
+        self.global_model: Callable[[], AbstractContextManager[None]] = nullcontext
+        self.last_step: int | None = None
         self._loader, self.dl_config = (
             self.dl_config,
             self,
         )  # upstream has it build a loader for every validation
+
+    def should_validate(self, step: int) -> bool:
+        return bool(super().should_validate(step)) or step == self.last_step
 
     def build(self, **arguments: Any) -> Iterator[Any]:
         """The batches of one validation, equally many on all ranks. Raises UserError if there are none."""
@@ -68,7 +80,10 @@ class IslandValidator(Validator):
 
     def validate(self, model_parts: Sequence[nn.Module], step: int) -> None:
         """Run validation. An interrupted pass reports no loss, since it covers fewer samples."""
-        with suppress(_Interrupted):
+        if self.stops():
+            return
+        # Starting a torch DataLoader draws a seed from the CPU generator.
+        with self.global_model(), torch.random.fork_rng(devices=[]), suppress(_Interrupted):
             super().validate(model_parts, step)
         for part in model_parts:
             part.train()

@@ -57,3 +57,31 @@ def test_an_island_that_makes_no_steps_and_gives_no_reason_is_called_silent(
     clock = lambda: next(now, 102.0 + after_s)
     View(Console(file=out, width=200), [island], header="", steps={0: 9}, now=clock).refresh()
     assert said in out.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("losses", "resumed_at", "lines"),
+    [
+        ([2.0, 2.0], 8, ["held-out loss at step 8: 2.0000 (perplexity 7.39)"]),
+        (
+            [0.0, None],
+            8,
+            [
+                "island 0: held-out loss at step 8: 0.0000 (perplexity 1.00)",
+                "island 1: held-out loss at step 8: diverged",
+            ],
+        ),
+        ([1000.0], 8, ["held-out loss at step 8: diverged"]),
+        ([2.0], 4, []),
+    ],
+)
+def test_the_summary_shows_the_latest_held_out_loss(
+    losses: list[float | None], resumed_at: int, lines: list[str], tmp_path: Path
+) -> None:
+    islands = [Island(i, 1, tmp_path / f"island-{i}") for i in range(len(losses))]
+    for island, loss in zip(islands, losses, strict=True):
+        island.figures.add(
+            [{"event": "validation", "step": 8, "loss": loss}, {"event": "join", "step": resumed_at}]
+        )
+    print_closing(Console(file=(out := io.StringIO()), width=110), islands, anchor_agreement({}), tmp_path)
+    assert [line for line in out.getvalue().splitlines() if "held-out" in line] == lines

@@ -55,20 +55,20 @@ class ProfilingConfig:
 
 @dataclass(kw_only=True, slots=True)
 class ValidationConfig:
-    """[validation]: TorchTitan's validator; batch and sequence length are those of [training]"""
+    """[validation]: held-out loss of the global model; batch and sequence length are those of [training]"""
 
     enable: bool = False
     """Whether to validate."""
     dataset: str = "c4_validation"
-    """Data set."""
+    """Dataset of TorchTitan's loader. If it and dataset_path keep their defaults, a data.held_out share replaces it."""
     dataset_path: str | None = None
-    """Local path of the data set."""
+    """Prepared or Megatron corpus, or the local path of `dataset`."""
     freq: int = 10
-    """Inner steps between two validations."""
+    """Inner steps between two validations. The first and the last step are validated too."""
     steps: int = -1
     """Batches of one validation; -1 = the whole set."""
     dataloader: LoaderConfig = field(default_factory=LoaderConfig)
-    """Settings of its loader."""
+    """Settings of TorchTitan's loader."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -1,0 +1,78 @@
+"""The held-out split, and the order in which it is read."""
+
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import pytest
+
+from torchtitan_diloco.config.schema.run import DataConfig, DataSource, RunConfig, ValidationConfig
+from torchtitan_diloco.data.corpus import Sequences
+from torchtitan_diloco.data.held_out import HeldOutSet, batches, split
+from torchtitan_diloco.data.samples import Samples
+from torchtitan_diloco.errors import UserError
+
+SOURCES = [DataSource(path="corpus")]
+
+
+@dataclass
+class Numbers:
+    """A corpus of one-token sequences."""
+
+    tokens: range
+    digest: str = "0"
+    vocab_size: int = 100
+
+    def __len__(self) -> int:
+        return len(self.tokens)
+
+    def read(self, ids: np.ndarray) -> Sequences:
+        rows = np.array(self.tokens)[ids, None]
+        return Sequences(rows, rows, rows)
+
+
+def read(*parts: Samples, rows: int = 4, **options: Any) -> list[int]:
+    return [int(token) for batch in batches(parts, rows, **options) for token in batch.inputs[:, 0]]
+
+
+@pytest.mark.parametrize(("share", "boundary"), [(0.0, 50), (1e-9, 49), (0.14, 43)])
+def test_the_parts_are_disjoint_and_complete(share: float, boundary: int) -> None:
+    whole = Numbers(range(50))
+    training, held_out = split(whole, share)
+    assert sorted(read(training)) == list(range(boundary))
+    assert sorted(read(held_out)) == list(range(boundary, 50))
+    assert (training.digest == whole.digest) == (share == 0)
+
+
+def test_a_share_that_leaves_nothing_is_refused() -> None:
+    with pytest.raises(UserError, match=r"^data\.held_out"):
+        split(Numbers(range(3)), 0.9)
+
+
+@pytest.mark.parametrize("ranks", [1, 3, 16])
+def test_ranks_read_each_sequence_of_all_sources_once(ranks: int) -> None:
+    parts = Numbers(range(10)), Numbers(range(10, 23))
+    assert sorted(t for rank in range(ranks) for t in read(*parts, rank=rank, ranks=ranks)) == list(range(23))
+
+
+def test_a_partial_pass_samples_all_sources_whatever_the_batch_size() -> None:
+    parts = Numbers(range(50)), Numbers(range(50, 100))
+    sample = read(*parts, limit=10)
+    assert sample == read(*parts, rows=1)[:10]
+    assert min(sample) < 50 <= max(sample)
+
+
+@pytest.mark.parametrize(
+    ("validation", "expected"),
+    [
+        (ValidationConfig(), HeldOutSet(sources=SOURCES, share=0.1)),
+        (ValidationConfig(dataset_path="valid.bin"), HeldOutSet(corpus="valid.bin")),
+        (ValidationConfig(dataset_path="allenai/c4"), None),
+        (ValidationConfig(dataset="c4_test"), None),
+    ],
+)
+def test_named_data_takes_precedence_over_the_share(
+    validation: ValidationConfig, expected: HeldOutSet | None
+) -> None:
+    config = RunConfig(validation=validation, data=DataConfig(sources=SOURCES, held_out=0.1))
+    assert HeldOutSet.of(config) == expected

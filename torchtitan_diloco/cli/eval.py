@@ -1,0 +1,70 @@
+"""``torchtitan-diloco eval``: measure the held-out loss and perplexity of a run's global model."""
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+import tyro
+
+from torchtitan_diloco.cli.export import run_config
+from torchtitan_diloco.config.parsing.expansion import require_expanded
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.scores import describe, scores
+
+
+@dataclass(kw_only=True, slots=True)
+class Eval:
+    """Measure the held-out loss and perplexity of the global parameters in a run's latest checkpoint.
+
+    Runs in one process, on a GPU if there is one. Relative paths in the run's configuration start at the working directory.
+    """
+
+    run: Annotated[tyro.conf.Positional[Path], tyro.conf.arg(metavar="RUN")]
+    """Folder of the run, <job.dump_folder>/<job.name>."""
+    data: Path | None = None
+    """Prepared or Megatron corpus (default: validation.dataset_path, or the data.held_out share)."""
+    sequences: int | None = None
+    """Evaluate a fixed sample of this many sequences (default: all)."""
+    batch_size: int = 1
+    """Sequences per forward pass."""
+    island: int | None = None
+    """Island whose checkpoint is read (default: the most advanced)."""
+    step: int | None = None
+    """Checkpoint step to evaluate (default: the latest)."""
+    config: Path | None = None
+    """TOML file that the run was started with (default: RUN/config.toml)."""
+    json: tyro.conf.FlagCreatePairsOff[bool] = False
+    """Print one JSON object."""
+
+
+def main(argv: list[str]) -> int:
+    """Returns 0. Raises UserError."""
+    options = tyro.cli(Eval, prog="torchtitan-diloco eval", args=argv)
+    for flag, count in (("--sequences", options.sequences), ("--batch-size", options.batch_size)):
+        if count is not None and count < 1:
+            raise UserError(f"{flag}: must be at least 1, not {count}")
+    config = run_config(options.run, options.config)
+    from torchtitan_diloco.data.held_out import HeldOutSet
+    from torchtitan_diloco.export.checkpoints import newest
+
+    chosen = newest(options.run, config, options.island, options.step)
+    config = for_island(config, chosen.island)
+    source = "validation.dataset_path" if config.validation.dataset_path else "data.sources"
+    require_expanded(config, ["model.hf_assets_path", *([] if options.data else [source])])
+    data = HeldOutSet(corpus=str(options.data), setting="--data") if options.data else HeldOutSet.of(config)
+    if data is None:
+        raise UserError(
+            "--data: this run validates on neither a data.held_out share nor a prepared corpus; give a corpus made with "
+            "`torchtitan-diloco data prepare`"
+        )
+    from torchtitan_diloco.export.evaluate import evaluate
+
+    loss, tokens = evaluate(chosen, config, data, options.batch_size, options.sequences)
+    if options.json:
+        where = {"island": chosen.island, "step": chosen.step, "checkpoint": str(chosen.folder)}
+        print(json.dumps({**scores(loss), "tokens": tokens, **where}))
+    else:
+        print(f"{describe(loss, chosen.step)}\n{tokens:,} tokens, checkpoint {chosen.folder}")
+    return 0

@@ -1,0 +1,52 @@
+"""Evaluate the global parameters of a checkpoint on held-out data."""
+
+import json
+from pathlib import Path
+
+import torch.distributed.checkpoint as dcp
+
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.data.held_out import HeldOutSet, batches, split
+from torchtitan_diloco.data.samples import open_samples
+from torchtitan_diloco.data.streams import NAME_LENGTH
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.export.checkpoints import Checkpoint, reading
+from torchtitan_diloco.export.model import BlankModel
+from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.scoring import Scorer
+
+POSITIONS = "dataloader.positions"
+
+
+def evaluate(
+    checkpoint: Checkpoint, config: RunConfig, data: HeldOutSet, batch_size: int, limit: int | None = None
+) -> tuple[float, int]:
+    """Return the mean loss over at most ``limit`` sequences of ``data``, and the number of tokens.
+
+    Raises:
+        UserError: The checkpoint or the data is damaged, or does not match ``config``.
+    """
+    cpu.install()
+    model, tokenizer = BlankModel(config), tokenizer_folder(config.model.hf_assets_path)
+    parts = data.open(tokenizer, config.training.seq_len, model.spec.model.vocab_size)
+    with reading(checkpoint):
+        if data.share:
+            _require_held_out(checkpoint, data, tokenizer, config.training.seq_len)
+        scorer = Scorer(config, model.global_parameters(checkpoint))
+    return scorer.loss(batches(parts, batch_size, limit=limit))
+
+
+def _require_held_out(checkpoint: Checkpoint, data: HeldOutSet, tokenizer: Path, seq_len: int) -> None:
+    """Raise UserError if the saved loader state shows that the run used another split."""
+    state = {POSITIONS: "{}"}
+    if (checkpoint.folder / ".metadata").is_file():
+        planner = dcp.DefaultLoadPlanner(allow_partial_load=True)
+        dcp.load(state, checkpoint_id=str(checkpoint.folder), planner=planner, no_dist=True)
+    training = [split(open_samples(source, tokenizer, seq_len), data.share)[0] for source in data.sources]
+    names = tuple(part.digest[:NAME_LENGTH] for part in training)
+    if not all(stream.startswith(names) for stream in json.loads(state[POSITIONS])):
+        raise UserError(
+            f"data.held_out: {checkpoint.folder} was not trained with {data.share} of these sources held out; give the "
+            "file that the run was started with (--config), or a separate corpus (--data)"
+        )

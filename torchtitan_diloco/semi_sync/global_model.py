@@ -1,0 +1,28 @@
+"""Temporarily load a method's global parameters into the island's model."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from torchtitan_diloco.semi_sync.base import SemiSync, Setup
+
+
+@contextmanager
+def global_model(method: SemiSync, setup: Setup) -> Iterator[None]:
+    """Hold the global parameters inside the context, and restore the local ones exactly on exit. Call on all ranks.
+
+    Each rank keeps its own shards in host memory meanwhile, so neither the GPUs nor the gateway hold a second model.
+    """
+    assert setup.replica is not None
+    fragments = method.global_parameters()
+    setup.replica.reshard()
+    shards = setup.replica.tensors(moments=False) if fragments else []
+    saved = [shard.to("cpu", copy=True) for shard in shards]
+    try:
+        for fragment, values in fragments:
+            setup.parameters.scatter(fragment, values)
+        setup.group.any(False)  # wait for the scatter here, since model collectives have a short timeout
+        yield
+    finally:
+        setup.replica.reshard()
+        for shard, local in zip(shards, saved, strict=True):
+            shard.copy_(local)

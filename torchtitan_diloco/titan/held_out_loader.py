@@ -1,0 +1,45 @@
+"""TorchTitan's loader interface over a held-out set."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Annotated, Any
+
+import tyro
+from torchtitan.components.dataloader import BaseDataLoader
+
+from torchtitan_diloco.data.held_out import HeldOutSet, batches
+from torchtitan_diloco.titan.dataloader import as_batch
+from torchtitan_diloco.titan.even_batches import Batch, pad_rows
+
+
+class HeldOutLoader(BaseDataLoader):
+    """One pass over this rank's part of a held-out set, in batches of a constant shape. It has no state to save."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaseDataLoader.Config):
+        data: Annotated[HeldOutSet, tyro.conf.Suppress] = field(default_factory=HeldOutSet)
+        infinite: Annotated[bool, tyro.conf.Suppress] = False
+        """Set by TorchTitan's validator and unused: repeated sequences would bias the loss."""
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        dp_world_size: int,
+        dp_rank: int,
+        tokenizer: Any,
+        seq_len: int,
+        local_batch_size: int,
+    ) -> None:
+        self._parts = config.data.open(tokenizer.tokenizer_path, seq_len)
+        self._rank, self._ranks, self._rows = dp_rank, dp_world_size, local_batch_size
+
+    def __iter__(self) -> Iterator[Batch]:
+        for sequences in batches(self._parts, self._rows, rank=self._rank, ranks=self._ranks):
+            yield pad_rows(as_batch(sequences), self._rows)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Ignore the state: every pass starts at the beginning."""
