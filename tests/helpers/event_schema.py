@@ -68,7 +68,10 @@ KINDS: dict[str, dict[str, Check]] = {
     "error": {"kind": TEXT, "message": TEXT},
     "end": {"tokens": POSITIVE},
 }
-OPTIONAL: dict[str, dict[str, Check]] = {"round": {"empty": FLAG}}
+OPTIONAL: dict[str, dict[str, Check]] = {
+    "consensus": {"fragment": WHOLE, "norm_ratio": maybe(NUMBER)},
+    "round": {"empty": FLAG},
+}
 STATE = {
     "state": lambda v: v in ("running", "done", "resume", "fatal"),
     "reason": lambda v: isinstance(v, str),

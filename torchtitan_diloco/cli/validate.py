@@ -12,9 +12,11 @@ from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, i
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.fields import items, leaves
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT
+from torchtitan_diloco.config.validation.merging import merging_warnings
 from torchtitan_diloco.config.validation.paths import absent_paths
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
+from torchtitan_diloco.preflight.disk_space import parameters
 from torchtitan_diloco.sites.load import site_names
 from torchtitan_diloco.sites.network import broken_transport, sites_of
 
@@ -89,7 +91,7 @@ def remarks(resolved: Resolved) -> Iterator[Text]:
     warnings = (
         s for view in views for s in (*absent_paths(view), *unexpanded(view, HUB_PATHS + SLURM_PATHS))
     )
-    for warning in dict.fromkeys(warnings):
+    for warning in (*dict.fromkeys(warnings), *merging_warnings(config, parameters(config))):
         yield Text(f"warning: {warning}", style="bold yellow")
     known = site_names(resolved.path)
     for table in config.islands:

@@ -18,6 +18,8 @@ class MethodTraits:
     """The gateway keeps an outer state and exchanges it over ``transport.kind``."""
     hub_clock: bool = False
     """The hub schedules slots and merges a quorum, and islands never wait for a result."""
+    sends_moments: bool = False
+    """Slots can carry Adam's moments, for Fisher merging and ``semi_sync.optimizer_state``."""
     plain_average: bool = False
     """The global parameters are the mean of the local ones; ``semi_sync.outer`` is unused."""
 
@@ -52,9 +54,9 @@ class TransportTraits:
 METHODS = {
     "none": MethodTraits(standalone=True),
     "sync": MethodTraits(per_step=True),
-    "local_sgd": MethodTraits(outer_loop=True, plain_average=True),
+    "local_sgd": MethodTraits(outer_loop=True, sends_moments=True, plain_average=True),
     "decoupled": MethodTraits(outer_loop=True, hub_clock=True),
-    "diloco": MethodTraits(outer_loop=True),
+    "diloco": MethodTraits(outer_loop=True, sends_moments=True),
 }
 
 TRANSPORTS = {

@@ -41,7 +41,8 @@ def disk_space_probe(config: RunConfig) -> Probe:
         free, limits = shutil.disk_usage(there).free, list(left_by_quota(there))
         left = min([free, *limits])
         known = "" if limits else "; only Lustre quotas are checked"
-        one = int(BYTES_A_PARAMETER * parameters(config))
+        extra = len(config.semi_sync.optimizer_state.periods) + (config.semi_sync.outer.name == "adamw")
+        one = int((BYTES_A_PARAMETER + 4 * extra) * parameters(config))
         if lacking := space_shortage(folder, one, config.checkpoint.keep_latest_k, int(left)):
             return [probe.row("fail", lacking.rpartition(";")[0] + known)]
         return [probe.row("ok", f"{size(left)} left{known}")]

@@ -6,6 +6,7 @@ from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULT
+from torchtitan_diloco.config.validation.merging import merging_notes
 
 _MODEL_OF_BASE = ("model.name", "model.flavor", "parallelism.expert_parallel_comm_backend")
 
@@ -142,6 +143,7 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone; when '
             "such islands connect later, the history with more committed tokens is kept and the other is put aside"
         )
+    found += merging_notes(c)
     if not c.checkpoint.enable:
         found.append("checkpoint.enable = false: a stopped run cannot be continued")
     elif c.checkpoint.last_save_model_only:
