@@ -1,0 +1,124 @@
+"""Mailbox for islands that reach each other. Each gateway serves its own inbox; the Lighthouse only supplies addresses."""
+
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import httpx
+import uvicorn
+from starlette.applications import Starlette
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from torchtitan_diloco.address import advertised
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.gloo.membership import Membership, Peer
+from torchtitan_diloco.exchange.gossip.http import DEPARTURE_S, HttpMailbox
+from torchtitan_diloco.exchange.gossip.mailbox import take
+from torchtitan_diloco.listening import bind, url_of
+from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.http_body import problem
+from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, KEPT_S, RUN, AcyclicClient, as_header
+from torchtitan_diloco.net.inbox import Address, Inbox, Status
+from torchtitan_diloco.net.inbox_routes import Handler, InboxRoutes
+from torchtitan_diloco.net.tracebacks import drop_tracebacks
+from torchtitan_diloco.outer.quorum import Member
+
+REACH_S = 10.0  # for the Lighthouse's first response
+
+
+class DirectMailbox(HttpMailbox):
+    """Connections to different peers are independent, so a failure affects only one pair."""
+
+    def __init__(
+        self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig,
+        status: Status, run_id: str, awake: Callable[[], bool],
+    ) -> None:  # fmt: skip
+        """Raises UserError if the address is unavailable or the Lighthouse does not respond."""
+        super().__init__(status, lighthouse, transport, awake)
+        self._inbox = Inbox(lighthouse.heartbeat_timeout_s)
+        self._urls: dict[int, str] = {}
+        self._client = AcyclicClient(
+            headers={RUN: as_header(run_id), ISLAND: str(status.island), INCARNATION: status.incarnation},
+            limits=httpx.Limits(keepalive_expiry=KEPT_S),
+            trust_env=False,
+        )
+        host = advertised(island.advertise, lighthouse.address)
+        listener = bind(host, island.port)
+        url = url_of(host, listener.getsockname()[1])
+        self._server = _server_of(self._inbox, run_id)
+        self._serving = threading.Thread(
+            target=self._server.run, args=([listener],), daemon=True, name="gossip-inbox"
+        )
+        self._members = Membership(
+            lighthouse.address,
+            # In this phase, a second process with the same id does not displace the first.
+            Peer(status.island, status.incarnation, run_id, time.time(), "joining", 0, url, "", 0, 0),
+            heartbeat_interval_s=lighthouse.heartbeat_interval_s,
+            quorum_interval_s=lighthouse.quorum_interval_s,
+            on_change=self._discover,
+        )
+        self._members.start(min(REACH_S, lighthouse.patience_s))
+        self._serving.start()
+
+    def statuses(self) -> dict[int, Status]:
+        return self._inbox.statuses()
+
+    def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
+        return take(self._inbox, Address(peer, self.status.member, turn, topic), wait_s)
+
+    def close(self, phase: str) -> None:
+        super().close(phase)
+        self._members.close()
+        self._server.should_exit = True
+        self._serving.join(DEPARTURE_S)
+        self._client.close()
+
+    def _publish(self) -> None:
+        self._inbox.announce(self.status)
+        super()._publish()
+
+    def _discover(self, peers: list[Peer]) -> None:
+        for peer in peers:
+            if peer.island != self.status.island:
+                self._urls[peer.island] = peer.url
+                self._start_heartbeats(peer.island)
+
+    def _request(self, island: int, method: str, path: str, **arguments: Any) -> httpx.Response:
+        url = self._urls.get(island)
+        if url is None:
+            raise Unreachable(f"the Lighthouse has not listed island {island}")
+        try:
+            response = self._client.request(method, url + path, **arguments)
+        except (httpx.TransportError, RuntimeError) as error:  # RuntimeError: the client is closed
+            drop_tracebacks(error)
+            raise Unreachable(f"{url}: {str(error) or type(error).__name__}") from None
+        if not response.is_success:
+            raise Unreachable(f"{url} returned {response.status_code}: {response.text[:300]}")
+        return response
+
+
+def _server_of(inbox: Inbox, run_id: str) -> uvicorn.Server:
+    async def answer(handler: Handler, request: Request) -> Response:
+        if request.headers.get(RUN) != as_header(run_id):
+            return problem("this island belongs to another run", "refused", 409)
+        try:
+            return await handler(request)
+        except RequestError as error:
+            return problem(str(error), error.kind, 400)
+        except ClientDisconnect:
+            return Response(status_code=400)
+
+    routes = [
+        Route(path, partial(answer, handler), methods=[method])
+        for method, path, handler in InboxRoutes(inbox).routes()
+        if method != "GET"  # the only reader is in this process
+    ]
+    app, keep_alive_s = Starlette(routes=routes), int(1.5 * KEPT_S)
+    return uvicorn.Server(
+        uvicorn.Config(app, log_level="warning", lifespan="off", ws="none", timeout_keep_alive=keep_alive_s)
+    )

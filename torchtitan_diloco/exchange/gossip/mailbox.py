@@ -1,0 +1,98 @@
+"""The mailbox interface, and its implementation for islands that are threads of one process."""
+
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
+from torchtitan_diloco.net.inbox import Address, Inbox, Status
+from torchtitan_diloco.outer.quorum import Member
+
+STREAMS = 8
+
+
+class Mailbox(ABC):
+    """A gateway's connection to the other islands. Thread-safe.
+
+    Attributes:
+        status: What the other islands see of this one.
+        streams: Messages in flight at once.
+        stopped: Once set, all waits end.
+    """
+
+    def __init__(self, status: Status, lighthouse: LighthouseConfig, transport: TransportConfig) -> None:
+        self.status, self.lighthouse = status, lighthouse
+        self.streams = transport.streams or STREAMS
+        self.timeout_s = transport.exchange_timeout_s
+        self.stopped = threading.Event()
+        self._updated = threading.Condition()
+
+    def update(self, **changes: Any) -> None:
+        """Change fields of ``status`` without waiting for the network."""
+        with self._updated:
+            self.status = replace(self.status, **changes)
+            self._publish()
+
+    def peers(self) -> dict[int, Status]:
+        """Return the other live islands."""
+        return {i: one for i, one in self.statuses().items() if i != self.status.island and not one.gone}
+
+    def close(self, phase: str) -> None:
+        """Announce the departure, as "left" or "failed", and release all resources."""
+        self.stopped.set()
+        self.update(phase=phase)
+
+    def outage(self) -> str:
+        """Return why the other islands cannot see this one, or "". Raises UserError if that is permanent."""
+        return ""
+
+    @abstractmethod
+    def _publish(self) -> None:
+        """Pass on a new ``status``. Called with ``_updated`` held."""
+
+    @abstractmethod
+    def statuses(self) -> dict[int, Status]:
+        """Return the last known ``Inbox.statuses`` without blocking."""
+
+    @abstractmethod
+    def put(self, peer: Member, turn: int, topic: str, data: bytes) -> None:
+        """Send a message, returning once the peer can poll it. Raises Unreachable or RequestError."""
+
+    @abstractmethod
+    def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
+        """Take a message from ``peer``, or return None after ``wait_s``. Raises Unreachable or RequestError."""
+
+
+MakeMailbox = Callable[[Status, str, Callable[[], bool]], Mailbox]
+"""Called with the initial status, the run id and ``IslandGroup.awake``."""
+
+
+def take(inbox: Inbox, address: Address, wait_s: float) -> bytes | None:
+    """Remove and return a message of a local inbox."""
+    data = inbox.get(address, wait_s)
+    if data is not None:
+        inbox.delete(address)
+    return data
+
+
+class MemoryMailbox(Mailbox):
+    """For simulations and tests. Give every island ``partial(MemoryMailbox, inbox)`` with the same ``Inbox()``."""
+
+    def __init__(self, inbox: Inbox, status: Status, *_: object) -> None:
+        super().__init__(status, LighthouseConfig(), TransportConfig(streams=1))
+        self._inbox = inbox
+        self.update()
+
+    def _publish(self) -> None:
+        self._inbox.announce(self.status)
+
+    def statuses(self) -> dict[int, Status]:
+        return self._inbox.statuses()
+
+    def put(self, peer: Member, turn: int, topic: str, data: bytes) -> None:
+        self._inbox.put(Address(self.status.member, peer, turn, topic), data)
+
+    def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
+        return take(self._inbox, Address(peer, self.status.member, turn, topic), wait_s)

@@ -1,0 +1,1 @@
+"""Factored Gossip DiLoCo. ``method`` holds the algorithm."""

@@ -1,0 +1,88 @@
+"""The outer state of one island. Unlike DiLoCo's, it differs between islands."""
+
+import threading
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+
+from torchtitan_diloco.outer.digest import is_finite
+from torchtitan_diloco.outer.fragments import Fragment, fingerprint
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
+
+FORMAT = 1
+
+Blocks = dict[str, torch.Tensor]
+"""Flat float32 tensors by block name."""
+
+
+class Mix2Plan(NamedTuple):
+    """Whether Mix2 runs and on which blocks, as decided in ``round``. Of two plans, the greater one wins."""
+
+    round: int
+    enabled: bool
+    blocks: list[str]
+
+
+@dataclass(slots=True)
+class GossipState:
+    """Tensors exist on the gateway only. They are replaced, never modified, so saves and joiners can read them.
+
+    Attributes:
+        round: The current round. The final average counts as a round after the last regular one.
+        anchor: The parameters at the start of the round.
+        origin: With a codec, the result of the last global Mix1, against which the next one is encoded.
+        counts: Inner steps and tokens of this round, which weight the delta.
+        anchor_counts: Those of the previous round, which weight the anchor.
+    """
+
+    blocks: dict[str, Fragment]
+    plan: Mix2Plan
+    round: int = 0
+    anchor: Blocks = field(default_factory=dict)
+    momentum: Blocks = field(default_factory=dict)
+    origin: Blocks = field(default_factory=dict)
+    counts: tuple[int, int] = (0, 0)
+    anchor_counts: tuple[int, int] = (0, 0)
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def outer_step(self, optimizer: OuterSGD, mixed: Blocks, deltas: Blocks) -> None:
+        """Step from ``mixed``, consuming ``deltas``. A block that overflows stays there and loses its momentum."""
+        with self._lock:
+            for name, delta in deltas.items():
+                old = self.momentum.pop(name, None)
+                momentum = torch.empty_like(delta) if optimizer.keeps_momentum else None
+                optimizer.step(mixed[name], delta, old, momentum, torch.empty_like(delta))
+                finite = is_finite(delta)
+                self.anchor[name] = delta if finite else mixed[name]
+                if finite and momentum is not None:
+                    self.momentum[name] = momentum
+
+    def snapshot(self) -> tuple[dict[str, Any], Blocks]:
+        """Return JSON metadata and named tensors. Callable from any thread."""
+        with self._lock:
+            description = {name: getattr(self, name) for name in ("round", "plan", "counts", "anchor_counts")}
+            tensors = {f"{kind}.{name}": flat for kind, held in self._kinds() for name, flat in held.items()}
+        return description | {"format": FORMAT, "layout": self.layout()}, tensors
+
+    def load(self, description: dict[str, Any], tensors: Blocks) -> None:
+        """Load a snapshot; ``tensors`` is empty off the gateway. Raises ValueError if it does not fit."""
+        if description["format"] != FORMAT:
+            raise ValueError(f"it has format {description['format']}, this version reads {FORMAT}")
+        if description["layout"] != self.layout():
+            raise ValueError("it belongs to a model with other parameters")
+        with self._lock:
+            self.round, self.plan = description["round"], Mix2Plan(*description["plan"])
+            self.counts, self.anchor_counts = (
+                tuple(description["counts"]),
+                tuple(description["anchor_counts"]),
+            )
+            for kind, held in self._kinds():
+                held.clear()
+                held |= {name: tensors[key] for name in self.blocks if (key := f"{kind}.{name}") in tensors}
+
+    def layout(self) -> str:
+        return fingerprint(list(self.blocks.values()))
+
+    def _kinds(self) -> list[tuple[str, Blocks]]:
+        return [("anchor", self.anchor), ("momentum", self.momentum), ("origin", self.origin)]
