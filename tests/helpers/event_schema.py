@@ -51,7 +51,7 @@ KINDS: dict[str, dict[str, Check]] = {
         "exchange_s": SECONDS,
         "stall_s": SECONDS,
         "committed": FLAG,
-        "digest": SHA256,
+        "digest": maybe(SHA256),
     },
     "consensus": {"round": WHOLE, "js": maybe(NUMBER), "l2": maybe(NUMBER), "cosine": maybe(NUMBER)},
     "checkpoint": {"path": TEXT, "seconds": SECONDS, "bytes": POSITIVE, "durable": FLAG},
@@ -72,6 +72,8 @@ OPTIONAL: dict[str, dict[str, Check]] = {
     "consensus": {"fragment": WHOLE, "norm_ratio": maybe(NUMBER)},
     "round": {"empty": FLAG},
 }
+OPTIONAL["round"]["missed"] = each(WHOLE)
+OPTIONAL.setdefault("consensus", {})["js_error"] = SECONDS
 STATE = {
     "state": lambda v: v in ("running", "done", "resume", "fatal"),
     "reason": lambda v: isinstance(v, str),

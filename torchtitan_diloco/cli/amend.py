@@ -103,6 +103,8 @@ def require_amendable(config: RunConfig, changes: dict[str, Any], can: str) -> N
     """Raise UserError if a setting cannot be amended with this run's method."""
     method = config.semi_sync.method
     for key in changes:
+        if method_traits(method).gossip:
+            raise UserError(f'{key} cannot be changed in a live run with semi_sync.method = "{method}"')
         if key not in AMENDABLE:
             raise UserError(f"{key} cannot be changed in a live run; {can}")
         if not method_traits(method).has_slots or (

@@ -157,7 +157,7 @@ def _type(kind: Kind, allowed: Range | None) -> str:
     if kind.base == "choice":
         text = ", ".join(f"`{json.dumps(choice)}`" for choice in kind.choices)
     elif kind.item is not None:
-        text = f"array of {_type(kind.item, None)}"
+        text = "".join(f'`"{word}"`, ' for word in kind.choices) + f"array of {_type(kind.item, None)}"
     else:
         text = {"bool": "boolean", "int": "integer", "float": "number", "str": "string"}[kind.base]
     if allowed:

@@ -20,6 +20,8 @@ class MethodTraits:
     """The hub schedules slots and merges a quorum, and islands never wait for a result."""
     sends_moments: bool = False
     """Slots can carry Adam's moments, for Fisher merging and ``semi_sync.optimizer_state``."""
+    gossip: bool = False
+    """Each island has its own outer state and exchanges messages with partners, without a commit protocol."""
     plain_average: bool = False
     """The global parameters are the mean of the local ones; ``semi_sync.outer`` is unused."""
 
@@ -57,6 +59,7 @@ METHODS = {
     "local_sgd": MethodTraits(outer_loop=True, sends_moments=True, plain_average=True),
     "decoupled": MethodTraits(outer_loop=True, hub_clock=True),
     "diloco": MethodTraits(outer_loop=True, sends_moments=True),
+    "gossip": MethodTraits(outer_loop=True, gossip=True),
 }
 
 TRANSPORTS = {

@@ -112,8 +112,9 @@ def measure(
     # Every token counts once in each of the fragments.
     possible //= fragments
     slots = {
-        int(e["round"]): int(e["tokens"])
-        for own in events.values()
+        # With gossip, each island reports only its own tokens.
+        (e["round"], island if method_traits(e.get("method", "")).gossip else None): int(e["tokens"])
+        for island, own in events.items()
         for e in own
         if e["event"] == "round" and e["committed"] and began < e["t"] <= ended
     }

@@ -4,7 +4,7 @@ A third party's name is known once its module has registered it in this process,
 as an entry point: group ``torchtitan_diloco.`` + the setting, name = the registered one, for instance in its pyproject.toml
 
     [project.entry-points."torchtitan_diloco.semi_sync.method"]
-    gossip = "my_package.gossip"     # holds @register_semi_sync("gossip")
+    custom = "my_package.custom"     # holds @register_semi_sync("custom")
 """
 
 from importlib.metadata import entry_points
@@ -14,7 +14,7 @@ METHOD, TRANSPORT, WIRE = "semi_sync.method", "transport.kind", "semi_sync.codec
 OUTER, MERGE = "semi_sync.outer.name", "semi_sync.merge.method"
 
 SHIPPED: dict[str, tuple[str, ...]] = {
-    METHOD: ("none", "sync", "local_sgd", "diloco"),
+    METHOD: ("none", "sync", "local_sgd", "diloco", "gossip"),
     TRANSPORT: ("gloo", "memory", "hub", "spool"),
     WIRE: ("fp32", "bf16", "int8", "int4", "fp4_e3m0", "topk"),
     OUTER: ("sgd", "adamw"),

@@ -12,6 +12,7 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.data.ledger import Ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.collectives import Lockstep
+from torchtitan_diloco.exchange.gossip.mailbox import MakeMailbox
 from torchtitan_diloco.exchange.transport import Transport
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
@@ -36,6 +37,9 @@ class Setup:
         ledger: The record of consumed samples, on the gateway.
         make_lockstep: Connects this rank to the other islands, for methods that act within inner steps.
         replica: The training state that such methods act on.
+        make_mailbox: Opens point-to-point messaging with the other islands. Called on the gateway only.
+        probe: Returns the model's logits (positions, vocabulary) on a text common to all islands. Called on all ranks.
+        log_metrics: Writes scalars to TensorBoard and W&B at the current step. Called on all ranks.
     """
 
     config: SemiSyncConfig
@@ -56,6 +60,9 @@ class Setup:
     dump_sends: Path | None = None
     make_lockstep: Callable[[IslandGroup], Lockstep] | None = None
     replica: Replica | None = None
+    make_mailbox: MakeMailbox | None = None
+    probe: Callable[[], torch.Tensor] | None = None
+    log_metrics: Callable[[dict[str, Any]], None] = lambda metrics: None
 
 
 class Discarded(Exception):

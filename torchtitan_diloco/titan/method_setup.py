@@ -10,6 +10,7 @@ from torchtitan.trainer import Trainer
 from torchtitan_diloco.data.ledger import Ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange import make_transport
+from torchtitan_diloco.exchange.gossip.connect import open_mailbox
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
@@ -21,6 +22,7 @@ from torchtitan_diloco.semi_sync.sync.connect import open_lockstep
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.lr_schedule import move_schedule
+from torchtitan_diloco.titan.probe import probe_logits
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 
 RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
@@ -55,6 +57,9 @@ def build_setup(
         ledger=Ledger(folder, config.island.id) if keeps_ledger else None,
         dump_sends=folder / "sends" if config.dump_sends else None,
         make_lockstep=partial(open_lockstep, *network),
+        make_mailbox=partial(open_mailbox, *network),
+        probe=partial(probe_logits, trainer),
+        log_metrics=lambda metrics: trainer.metrics_processor.logger.log(metrics, trainer.step),
         replica=Replica(
             trainer.model_parts, trainer.optimizers.optimizers, trainer.gradient_accumulation_steps
         ),

@@ -73,6 +73,10 @@ def check_value(kind: Kind, value: Any) -> Any:
     elif kind.base == "list":
         if isinstance(value, list):
             return _check_items(kind, value)
+        if value in kind.choices:
+            return value
+        if kind.choices:
+            raise WrongValue(f"must be an array, {_one_of(kind.choices)}, got {describe(value)}")
     elif isinstance(value, str):
         if kind.base == "choice" and value not in kind.choices:
             near = nearest_choice(value, kind.choices)
@@ -141,7 +145,7 @@ def parse_text(kind: Kind, text: str) -> Any:
         except ValueError:
             raise WrongValue(f"must be a number, got {_quoted(text)}") from None
         return check_value(kind, number)
-    if kind.base == "list":
+    if kind.base == "list" and text not in kind.choices:
         return _parse_list(kind, text)
     return check_value(kind, text)
 

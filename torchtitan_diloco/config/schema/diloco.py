@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
+from torchtitan_diloco.config.schema.gossip import GossipConfig
 from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig
 from torchtitan_diloco.config.traits import MethodTraits, TransportTraits, method_traits, transport_traits
 
@@ -162,6 +163,10 @@ class SyncerConfig:
     """Folders, mirrored from and to the `transport.dir` of islands with `transport.kind = "spool"`."""
     spool_timeout_s: float = 86400.0
     """Time without contact before a spool island is evicted: the longest tolerated mirror outage."""
+    relay_quota_mb: int = 1024
+    """With gossip, the MiB of undelivered messages that the hub holds per sending island."""
+    relay_expiry_s: float = 7200.0
+    """With gossip, the time after which the hub deletes an undelivered message."""
     workers: int = 0
     """Local worker processes, with fragments balanced across them by size; 0 = the hub does all the work."""
     worker_port: int = 0
@@ -208,6 +213,8 @@ class SemiSyncConfig:
     """Averaging of the inner optimizer's moments."""
     decoupled: DecoupledConfig = field(default_factory=DecoupledConfig)
     """Options of method "decoupled"."""
+    gossip: GossipConfig = field(default_factory=GossipConfig)
+    """Settings of method "gossip"."""
 
     @property
     def traits(self) -> MethodTraits:

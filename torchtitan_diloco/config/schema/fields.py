@@ -25,6 +25,8 @@ def kind_of(annotation: Any) -> Kind:
     """Kind of a field annotation of the schema; TypeError for one the loader could not check."""
     origin, args = get_origin(annotation), get_args(annotation)
     if origin in (types.UnionType, typing.Union):
+        if [get_origin(a) for a in args] == [Literal, list]:  # a keyword or a list
+            return Kind(base="list", choices=get_args(args[0]), item=kind_of(args[1]).item)
         (inner,) = (a for a in args if a is not type(None))
         k = kind_of(inner)
         return Kind(base=k.base, optional=True, choices=k.choices, item=k.item, table=k.table)

@@ -11,6 +11,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import DATASETS, is_dataset
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.decoupled import broken_decoupled
+from torchtitan_diloco.config.validation.gossip import broken_gossip
 from torchtitan_diloco.config.validation.merging import broken_merging
 from torchtitan_diloco.config.validation.ranges import RANGES, TABLE_RANGES, broken_range, broken_ranges
 from torchtitan_diloco.config.validation.table_rules import broken_tables
@@ -388,6 +389,11 @@ def broken_relations(config: RunConfig, world: int | None = None) -> Iterator[tu
         if not rule.holds(*values):
             written = [str(value).lower() if isinstance(value, bool) else value for value in values]
             yield rule.keys, rule.broken.format(*written)
-    for involved, message in (*broken_tables(config), *broken_merging(config), *broken_decoupled(config)):
+    for involved, message in (
+        *broken_tables(config),
+        *broken_merging(config),
+        *broken_decoupled(config),
+        *broken_gossip(config),
+    ):
         if not outside.intersection(involved):
             yield involved, message

@@ -15,8 +15,8 @@ PLUGIN = """
 from torchtitan_diloco.semi_sync import register_semi_sync
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 
-@register_semi_sync("gossip")
-class Gossip(NoSync):
+@register_semi_sync("custom")
+class Custom(NoSync):
     pass
 """
 
@@ -124,17 +124,17 @@ def test_a_name_that_an_installed_package_declares_is_known_before_and_loaded_wh
     metadata = tmp_path / "my_package-1.0.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: my_package\nVersion: 1.0\n")
-    (metadata / "entry_points.txt").write_text("[torchtitan_diloco.semi_sync.method]\ngossip = my_package\n")
-    (tmp_path / "run.toml").write_text('[semi_sync]\nmethod = "gossip"\n')
+    (metadata / "entry_points.txt").write_text("[torchtitan_diloco.semi_sync.method]\ncustom = my_package\n")
+    (tmp_path / "run.toml").write_text('[semi_sync]\nmethod = "custom"\n')
     code = (
         f"import sys; sys.path.insert(0, {str(tmp_path)!r})\n"
         "from torchtitan_diloco.config.load import load_config\n"
         f"load_config({str(tmp_path / 'run.toml')!r})\n"
         "assert 'my_package' not in sys.modules and 'torch' not in sys.modules\n"
         "from torchtitan_diloco.semi_sync import method_class\n"
-        "print(method_class('gossip').__name__)\n"
+        "print(method_class('custom').__name__)\n"
     )
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False
     )
-    assert done.stdout == "Gossip\n", done.stderr
+    assert done.stdout == "Custom\n", done.stderr
