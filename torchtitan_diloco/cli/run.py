@@ -16,6 +16,7 @@ from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.launch import Dependencies, Request, launch
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S
+from torchtitan_diloco.observe.tape import read_tape, recorded_islands
 
 
 @dataclass(kw_only=True, slots=True)
@@ -44,6 +45,10 @@ class RunOptions:
 
     fresh: bool = False
     """Move an earlier run of this name aside and start from scratch."""
+
+    replay: Path | None = None
+    """Reproduce a finished decoupled run bit for bit from the event tape in this run folder. Give the same settings and
+    another job.name."""
 
 
 def parse_ranks(ranks: str, islands: int) -> list[int]:
@@ -106,7 +111,22 @@ def request_of(
     require_expanded(config, [DUMP_FOLDER, "model.hf_assets_path"])
     if config.transport.traits.uses_hub and not config.transport.urls:
         require_expanded(config, ["syncer.dir", "syncer.spools"])
+    if config.semi_sync.decoupled.replay:
+        require_replayable(config, sorted(request.ranks))
     return request
+
+
+def require_replayable(config: RunConfig, islands: list[int]) -> None:
+    """Raise UserError unless the recorded run is another one, with these islands and complete tapes."""
+    run = config.semi_sync.decoupled.replay
+    if Path(run).resolve() == Path(config.job.dump_folder, config.job.name).resolve():
+        raise UserError(f"--replay: {run} is this run's own folder; give the replay another --job.name")
+    for island in islands:
+        read_tape(run, island)
+    if (recorded := recorded_islands(run)) != islands:
+        raise UserError(
+            f"--replay: {run} had islands {recorded}, not {islands}; give --islands {len(recorded)}"
+        )
 
 
 def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
@@ -117,6 +137,8 @@ def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
         raise UserError(f"--max-restarts {options.max_restarts}: give 0 or more")
     if not options.drain_limit > 0:
         raise UserError(f"--drain-limit {options.drain_limit:g}: give a number of seconds above 0")
+    if options.replay is not None:
+        overrides = [*overrides, "--semi_sync.decoupled.replay", str(options.replay.resolve())]
     request = request_of(
         options.file,
         overrides,

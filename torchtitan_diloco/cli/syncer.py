@@ -20,6 +20,7 @@ from torchtitan_diloco.launcher.command import RUN_ID
 from torchtitan_diloco.listening import is_loopback
 from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.observe.logs import log_to_stderr
+from torchtitan_diloco.observe.tape import read_script
 from torchtitan_diloco.process import quick_imports
 
 
@@ -100,6 +101,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
         from torchtitan_diloco.hub.storage.store import Fenced
         from torchtitan_diloco.hub.workers.process import PoolConfig
         from torchtitan_diloco.net.auth_tokens import read_tokens
+        from torchtitan_diloco.net.inbox import Inbox
 
     host, _, port = config.syncer.bind.rpartition(":")
     wait_s = config.syncer.wait_s
@@ -113,6 +115,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
     tokens, cert = config.syncer.tokens, config.syncer.cert
     run_id = os.environ.get(RUN_ID, config.job.name)
     claim(folder_of(config), run_id, config.job.name)
+    limits = config.syncer.relay_quota_mb << 20, config.syncer.relay_expiry_s
     server = HubServer(
         host.strip("[]"),
         int(port),
@@ -133,6 +136,9 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
             config.transport.ca_file,
         ),
         tokens=tokens,
+        relay=Inbox(config.syncer.heartbeat_timeout_s, *limits) if config.semi_sync.traits.gossip else None,
+        log_size=config.syncer.result_log_size,
+        script=read_script(tape) if (tape := config.semi_sync.decoupled.replay) else None,
     )
     warn_of_readers(host, cert, server.url)
     logging.info("the hub of run %s listens on %s", config.job.name, server.url)

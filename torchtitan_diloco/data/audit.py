@@ -105,15 +105,23 @@ def audit(accounts: Sequence[Account]) -> Report:
     """Audit a run from its islands' ledgers. Each ledger covers all slots committed while that island was a member."""
     report = Report()
     sources = _sources(accounts, report)
-    head = _head(accounts, report)
-    if head is None:
+    # With gossip, each island records only its own rounds.
+    separate = any(entry.get("own_history") for account in accounts for entry in account.entries)
+    histories = [[account] for account in accounts] if separate else [accounts]
+    heads = [(head, history) for history in histories if (head := _head(history, report))]
+    if not heads:
         report.empty = True
         return report
     report.slots = any(account.slots for account in accounts)
-    chain, spans = _follow(head, accounts, report)
-    on_chain = {entry["lineage"] for entry in chain} | {head["lineage"]}
-    _add_reads(spans, accounts, on_chain, report.lineage)
-    held = _held(chain, accounts)
+    spans: dict[str, list[Span]] = defaultdict(list)
+    held: set[str] = set()
+    for head, history in sorted(heads, key=lambda pair: pair[0]["slot"]):
+        chain, found = _follow(head, history, report)
+        on_chain = {entry["lineage"] for entry in chain} | {head["lineage"]}
+        _add_reads(found, history, on_chain, report.lineage)
+        held |= _held(chain, history)
+        for name, more in found.items():
+            spans[name] += more
     for name, about in sorted(sources.items()):
         report.epochs += _source_report(name, about, spans, held, report)
     known = {split(name)[0] for name in spans} - sources.keys()
@@ -201,6 +209,8 @@ def _follow(
         for use, part in (("skipped", entry["skipped"]), ("consumed", entry["consumed"])):
             for island, streams in part.items():
                 cause = f"the weights of island {island} were not finite at slot {entry['slot']}"
+                if "skip_cause" in entry:
+                    cause = f"a delta of island {island} before slot {entry['slot']} {entry['skip_cause']}"
                 for name, (begin, end) in streams.items():
                     if begin > reached.get(name, 0):
                         report.problems.append(

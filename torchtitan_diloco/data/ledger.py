@@ -8,7 +8,7 @@ that are on no chain any more, and ``audit`` skips them. Lines are JSON objects 
   counts once its inner step is done: with method "none", whose entries ``commit`` are its checkpoints, numbered by step.
 - ``head``: the island's position after it joined or healed. lineage, slot, tokens_total, positions.
 - ``commit``: a slot. lineage, parent (lineage before), slot, tokens_total, consumed and skipped (island -> stream ->
-  [from, to)), members (island -> shards it holds).
+  [from, to)), members (island -> shards it holds), and optionally skip_cause.
 - ``dropped``: read and trained on, but no longer part of this island's weights. lineage, streams, cause.
 
 ``reading.json`` is overwritten after every inner step: lineage, and streams -> [from, to) read since its last entry.
@@ -90,6 +90,7 @@ class Ledger:
         consumed: Mapping[int, Ranges],
         skipped: Mapping[int, Ranges],
         members: Mapping[int, Mapping[str, str]],
+        skip_cause: str = "",
     ) -> None:
         """Record a committed slot, which finalizes this island's reads."""
         self._write(
@@ -101,6 +102,7 @@ class Ledger:
             consumed=dict(sorted(consumed.items())),
             skipped=dict(sorted(skipped.items())),
             members=dict(sorted(members.items())),
+            **({"skip_cause": skip_cause} if skip_cause and any(skipped.values()) else {}),
         )
         self._lineage = lineage
         self.read({})

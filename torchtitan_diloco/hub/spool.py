@@ -191,7 +191,7 @@ class SpoolReader:
         kind, _, number = message.name.kind.partition("-")
         handlers = {
             "join": self._join, "admit": self._admit, "state": self._state, "slot": self._slot,
-            "withdraw": self._withdraw, "leave": self._leave,
+            "withdraw": self._withdraw, "leave": self._leave, "rounds": self._rounds, "log": self._log,
         }  # fmt: skip
         handle = handlers.get(kind)
         if handle is None:
@@ -264,6 +264,26 @@ class SpoolReader:
         await self._answer(message, {"reply": reply}, self._lacking(reply, message.body.get("holds")))
         return True
 
+    async def _rounds(self, sender: Sender, message: Message, _: int) -> bool:
+        reply = await self._request(message.member, "POST", "/rounds", message.body, wait=0)
+        if reply["open"] == message.body.get("open"):
+            return False
+        await self._answer(message, {"reply": reply})
+        return True
+
+    async def _log(self, sender: Sender, message: Message, _: int) -> bool:
+        """Respond, once there are results that the island lacks, with all of them attached."""
+        reply = await self._request(message.member, "POST", "/log", message.body, wait=0)
+        if reply["entries"] == []:
+            return False
+        parts = {}
+        for i, entry in enumerate(reply["entries"] or ()):
+            if entry["record"]["nbytes"]:
+                parts[f"result.{i}"] = self._hub.log.payload(entry["at"].removeprefix("/log/"))
+                entry["at"] = f"/log/result.{i}"
+        await self._answer(message, {"reply": reply}, parts)
+        return True
+
     async def _slot(self, sender: Sender, message: Message, slot: int) -> bool:
         """Submit header and payload, and respond with the slot's outcome."""
         member, body, name = message.member, message.body, str(message.name)
@@ -333,7 +353,7 @@ class SpoolReader:
     def _release_results(self, sender: Sender) -> None:
         """Let the hub release results already written to the spool, without waiting for the island to apply them."""
         holder = self._hub.seats.holder(sender.member.island)
-        if holder is None or holder.member != sender.member or self._hub.state is None:
+        if holder is None or holder.member != sender.member or self._hub.state is None or self._hub.rounds:
             return
         slots = [int(m.name.kind[5:]) for m in sender.pending.values() if m.name.kind.startswith("slot-")]
         holder.slot = max(holder.slot, min([self._hub.state.slot, *slots]))

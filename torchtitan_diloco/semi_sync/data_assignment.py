@@ -85,8 +85,8 @@ class DataAssignment:
         """
         if healed and self._ledger is not None:
             self._ledger.drop(f"island {self._island} took the state of another")
-        if self._ledger is not None and outer is not None:
-            self._ledger.head(outer.lineage, outer.slot, outer.tokens_total, outer.positions)
+        if outer is not None:
+            self.moved_to(outer)
         if healed or not self._kept or self.idle:
             self._assign(outer, present)
         elif self._feed is not None:
@@ -132,9 +132,10 @@ class DataAssignment:
         """Return the data fields of a slot header."""
         if self._feed is None:
             return {"positions": {}, "skipped": {}, "holds": {}, "guest": False}
+        positions = {name: end for name, (_, end) in self._read(outer).items()}
         return {
-            "positions": {name: end for name, (_, end) in self._read(outer).items()},
-            "skipped": self._skipped,
+            "positions": positions,
+            "skipped": {name: end for name, end in self._skipped.items() if name in positions},
             "holds": self._feed.holds(),
             "guest": self.guest,
         }
@@ -163,10 +164,24 @@ class DataAssignment:
         if self._feed is not None and outer is not None:
             self._skipped = {name: end for name, (_, end) in self._read(outer).items()}
 
+    def skip(self, positions: Mapping[str, int]) -> None:
+        """Report the uncommitted samples before ``positions`` as lost in the following headers. Gateway only."""
+        self._skipped |= {name: max(end, self._skipped.get(name, 0)) for name, end in positions.items()}
+
+    def moved_to(self, outer: OuterState) -> None:
+        """Record in the ledger that the island has loaded this state. Gateway only."""
+        if self._ledger is not None:
+            self._ledger.head(outer.lineage, outer.slot, outer.tokens_total, outer.positions)
+
     # ---- slots -----------------------------------------------------------------------------------------------------
 
     def committed(
-        self, parent: str, positions: Mapping[str, int], after: OuterState, outcome: Outcome
+        self,
+        parent: str,
+        positions: Mapping[str, int],
+        after: OuterState,
+        outcome: Outcome,
+        skip_cause: str = "",
     ) -> None:
         """Record a committed slot on the gateway. ``parent`` and ``positions`` are from before the commit."""
         if self._ledger is None:
@@ -188,6 +203,7 @@ class DataAssignment:
             },
             skipped={i: ranges(positions, ends) for i, ends in outcome.skipped.items()},
             members=outcome.members,
+            skip_cause=skip_cause,
         )
 
     def settle(self, outer: OuterState | None, outcome: Outcome) -> None:

@@ -85,6 +85,7 @@ class SpoolLink:
         self._whole = False  # the attached state was insufficient
         self._admission: dict[str, Any] = {}
         self._results: dict[int, Message] = {}
+        self._log: Message | None = None  # the latest part of the result log
         self._read: set[str] = set()
         self._sequence = 0
         self._joined_as = -1  # sequence of the last join; notes about earlier requests are ignored
@@ -107,6 +108,8 @@ class SpoolLink:
                 if what[2] == "header":
                     return self._header(slot, body)
                 return self._outcome(slot, wait_s) if what[2] == "outcome" else self._withdraw(slot)
+            if what[0] in ("rounds", "log"):
+                return self._poll(what[0], body, wait_s)
             calls = {"join": self._join, "admit": self._admit, "beat": self._beat, "leave": self._leave}
             return self._state() if what[0] == "state" else calls[what[0]](body)
         except (OSError, Damaged) as error:
@@ -141,6 +144,10 @@ class SpoolLink:
     def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None:
         """Fill the buffer from a received message. Raises Unreachable."""
         what = path.strip("/").split("/")
+        if what[0] == "log":
+            self._read_logged(what[1], into)
+            moved(into.nbytes)
+            return
         state = what[0] == "state"
         message = self._offer if state else self._results.get(int(what[1]))
         part = message.parts.get(what[2] if state else "result") if message is not None else None
@@ -252,12 +259,49 @@ class SpoolLink:
             self._done(self._offer)
         self._offer, self._fresh = message, True
 
+    # ---- following the hub -----------------------------------------------------------------------------------------
+
+    def _poll(self, kind: str, body: dict[str, Any], wait_s: float) -> Answer:
+        """Long-poll for announcements or results. The request stays in the spool until the hub has news."""
+        with self._lock:
+            if kind == "log":
+                self._fresh = False  # a state that came with a rejoin is outdated by the time it is needed
+                if self._log is not None:
+                    self._done(self._log)
+                    self._log = None
+            request = self._requests.get(kind)
+            if request is None or request.lost or request.body != body:
+                self._drop(kind)
+                request = self._requests[kind] = Request(kind, self._next(), body)
+                self._send(request)
+        message = self._await(request, wait_s)
+        if message is None:
+            return {"entries": []} if kind == "log" else {"step": 0, **body}
+        with self._lock:
+            answer = self._consume(kind, message)
+            if message.parts:
+                self._log = message
+            else:
+                self._done(message)
+            return answer
+
+    def _read_logged(self, label: str, into: Upload) -> None:
+        if self._log is None or label not in self._log.parts:
+            raise Unreachable(f"{label} was not attached to the hub's response")
+        try:
+            read_into(self._log.parts[label], into.data.numpy().data)
+        except (OSError, Damaged) as error:
+            raise Unreachable(f"{label}: {error}") from error
+        into.add(0, into.nbytes)
+
     # ---- slots -----------------------------------------------------------------------------------------------------
 
     def _header(self, slot: int, header: dict[str, Any]) -> Answer:
         with self._lock:
             kind = f"slot-{slot}"
-            if self._offer is not None and not self._fresh:
+            # A follower reads the state in the background, and only while it has no request for the log.
+            reading = "rounds" in self._requests and "log" not in self._requests
+            if self._offer is not None and not self._fresh and not reading:
                 self._done(self._offer)
                 self._offer = None
             request = self._requests.get(kind)

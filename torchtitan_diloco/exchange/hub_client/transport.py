@@ -4,7 +4,7 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal, TypeVar
 
@@ -15,6 +15,8 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.heal import StateDownloader
+from torchtitan_diloco.exchange.hub_client.catch_up import LogReader, Replayed
+from torchtitan_diloco.exchange.hub_client.follower import Follower
 from torchtitan_diloco.exchange.hub_client.http import HubLink, Link
 from torchtitan_diloco.exchange.hub_client.retry import RetryPolicy
 from torchtitan_diloco.exchange.hub_client.shutdown import WithdrawalTimeout, notify_leave
@@ -34,6 +36,7 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.outcome import SlotResult
@@ -45,7 +48,7 @@ from torchtitan_diloco.outer.state import OuterState, OuterStep
 class Offer:
     header: Header
     payload: torch.Tensor
-    outer_step: OuterStep
+    outer_step: OuterStep | None  # None for a decoupled submission
     began: float
     withdrawn: bool = False
     merged: Upload | None = None  # possibly incomplete
@@ -61,6 +64,7 @@ class DownloadedState:
 
     joined: Joined
     settled: bool
+    key: str = ""  # ``state_key`` of the hub's state
 
 
 logger = logging.getLogger(__name__)
@@ -105,10 +109,18 @@ class HubTransport(Transport):
         self._last_progress = float("-inf")  # time.monotonic() of the latest transferred chunk of a state
         self._step = 0
         self._link: Link | None = None
-        self._joined = False
+        self._joined = self._entered = self._following = (
+            False  # admitted; ``join`` returned; ``follow`` called
+        )
         self._drain_delay = DrainDelay()
         self._overdue = False  # timed out, and the bootstrap rule allows fewer islands
         self._state = StateDownloader()
+        self._offered: dict[str, Any] | None = None  # the snapshot of an interrupted download
+        self.log = LogReader(merge, self._get)
+        self.replayed: list[Replayed] = []
+        """The slots that ``join`` took from the result log."""
+        self._step_s = 0.0
+        self._beat_now = threading.Event()
         self._withdrawal = WithdrawalTimeout(self.withdraw_s)
         self._retry_policy = RetryPolicy(island.id, transport.token_file, self._patience_s)
 
@@ -140,7 +152,7 @@ class HubTransport(Transport):
         taken: list[DownloadedState] = []
         while len(taken) < self.passes and (not taken or taken[-1].joined.heals):
             taken.append(self._retry(lambda: self._take(state, whole=True), deadline))
-        admit = lambda: self._ask("POST", "/admit", {"slot": state.slot})
+        admit = lambda: self._ask("POST", "/admit", {"slot": state.slot, "warming": True})
         admitted = self._retry(admit, deadline)
         self._joined = True
         # Peers wait for this island from now on. Slots in progress without it finish before its first offer.
@@ -153,6 +165,7 @@ class HubTransport(Transport):
             self._pause(RETRY_S)
         self._state.done()
         self._note(None)
+        self._entered = True
         if hello.finished:
             logger.info("the hub holds the run's last state; no island needs this one's")
         heals = tuple(heal for each in taken for heal in each.joined.heals)
@@ -223,7 +236,11 @@ class HubTransport(Transport):
 
     def _beat(self) -> None:
         """Send heartbeats even between slots: peers wait for this island as soon as the hub readmits it."""
-        while not self._left.wait(self._beat_s):
+        while True:
+            self._beat_now.wait(self._beat_s)
+            self._beat_now.clear()
+            if self._left.is_set():
+                return
             try:
                 self._sign_of_life()
             except (Unreachable, UserError) as error:
@@ -240,8 +257,9 @@ class HubTransport(Transport):
         if not self.awake():
             raise Unreachable("requests to the hub are paused while a rank of this island is stalled")
         idle = max(0.0, time.monotonic() - self._alive)
+        body = {"step": self._step, "slot": self._published.slot, "idle_s": idle, "step_s": self._step_s}
         try:
-            answer = self._link.beat({"step": self._step, "slot": self._published.slot, "idle_s": idle})
+            answer = self._link.beat(body)
         except (Unreachable, RequestError) as error:
             drop_tracebacks(error)
             raise
@@ -275,9 +293,10 @@ class HubTransport(Transport):
     def leave(self, reason: str) -> str:
         if self._left.is_set():
             return ""
-        if reason == "drain" and self._joined and self._hello.num_islands > 1:
+        if reason == "drain" and self._joined and self._hello.num_islands > 1 and not self._following:
             self._drain_delay.stay()
         self._left.set()
+        self._beat_now.set()
         if self._link is not None:
             notify_leave(
                 lambda: self._ask("POST", "/leave", {"reason": reason}), f"the hub at {self._link.url}"
@@ -299,27 +318,108 @@ class HubTransport(Transport):
         """Copy the hub's state, or only its newer fragments, into ``state``. Raises Unreachable or RequestError."""
         began = time.monotonic()
         self._note(Waiting(f"the hub at {self._url}", time.time(), "its state"))
-        offered = self._ask("GET", "/state")
+        offered, self._offered = self._offered or self._ask("GET", "/state"), None
         places = offered.get("at", {})
         get = lambda name, to: self._get(places.get(name) or f"/state/{offered['key']}/{name}", to)
         last_progress = self._last_progress
+        # Over a spool, the state has already arrived with the response.
+        has_log = offered.get("log") and self.passes > 1
         try:
-            received = self._state.take(state, offered, get, whole, self._hello.clock)
+            received = self._replay(state, state_key(offered["state"])) if has_log else 0
+            if state.describe() != offered["state"]:
+                received += self._state.take(state, offered, get, whole, self._hello.clock)
         except ValueError as error:
             self._last_progress = last_progress  # a corrupt state is discarded, so it is no progress
             raise Unreachable(f"the hub's state arrived damaged: {error}") from error
+        except Unreachable:
+            if has_log and self._last_progress > last_progress:
+                self._offered = offered  # finish this snapshot instead of starting on a newer one
+            raise
         self.publish(state)
         heal = Heal(HUB_SOURCE, received, time.monotonic() - began, max(s.version for s in state.states))
         present = tuple(int(i) for i in offered["present"])
         joined = Joined(int(offered["step"]), (heal,) if received else (), present)
-        return DownloadedState(joined, bool(offered["settled"]))
+        return DownloadedState(joined, bool(offered["settled"]), state_key(offered["state"]))
+
+    def _replay(self, state: OuterState, target: str) -> int:
+        """Bring ``state`` to the one named ``target`` if the result log reaches back far enough. Return the bytes."""
+        request = lambda start: self._ask("POST", "/log", {"from": start, "to": target}, wait=0)["entries"]
+        replayed = self.log.catch_up(state, target, request)
+        if not self._entered:
+            self.replayed += replayed
+        return sum(each.outcome.bytes_received for each in replayed)
+
+    # ---- slots that the hub schedules ------------------------------------------------------------------------------
+
+    def follow(self, state: OuterState, gated: bool = False) -> Follower:
+        """Start following the hub's announcements and results from ``state``."""
+        self._following = True
+        return Follower(self, state, gated)
+
+    def report(self, step: int, step_s: float) -> None:
+        """Send the island's step and step time now, because they drive the hub's clock."""
+        self._step, self._step_s = step, step_s
+        self._live()
+        self._beat_now.set()
+
+    def submit(self, header: Header, payload: torch.Tensor) -> None:
+        """Keep a delta at the hub, across hub restarts, until a slot consumes it. Does not block."""
+        self._start(Offer(header, payload, None, time.monotonic()))
+
+    def receipt(self, number: int) -> Outcome | None:
+        """Return, once, the slot that consumed a submission and its participants."""
+        return self._outcomes.pop(number, None)
+
+    def forget(self, number: int) -> None:
+        """Stop tracking a submission that is known to be consumed."""
+        with self._news:
+            self._offers.pop(number, None)
+            self._outcomes.pop(number, None)
+
+    def hold(self, state: OuterState) -> None:
+        """Like ``publish``, from a background thread, which says nothing about the training loop's health."""
+        self._published = state.copy()
+
+    def reload(self, state: OuterState) -> tuple[Heal, ...]:
+        """Download the fragments in which the hub is ahead. Raises Unreachable or RequestError."""
+        taken = self._take(state, whole=False)
+        self._state.done()
+        self._note(None)
+        if state_key(state.describe()) != taken.key:
+            # The hub lost commits that this island holds. It adopts a longer history only from a joiner.
+            self._ask("POST", "/leave", {"reason": "rejoining with a longer history"})
+            self._pause(SLOWEST_RETRY_S)
+        return taken.joined.heals
+
+    def long_poll(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
+        """Raises Unreachable or RequestError."""
+        return self._ask("POST", path, body, wait_s=POLL_S, wait=int(POLL_S))
+
+    def repeat(self, call: Callable[[], None]) -> None:
+        """Call a function again and again in a thread, with retries, until the island leaves."""
+
+        def run() -> None:
+            with self._reporting_faults():
+                while True:
+                    self._retry(call, None)
+
+        threading.Thread(target=run, daemon=True, name="hub-follow").start()
+
+    def check(self) -> None:
+        """Raise the error that ended a background thread, if any."""
+        self._live()
+        if self._fault is not None:
+            raise self._fault
 
     # ---- slots -----------------------------------------------------------------------------------------------------
 
     def offer(self, header: Header, payload: torch.Tensor, outer_step: OuterStep) -> None:
+        self._start(Offer(header, payload, outer_step, time.monotonic()))
+
+    def _start(self, offer: Offer) -> None:
         self._live()
-        self._traffic.open(header.slot)
-        offer = self._offers[header.slot] = Offer(header, payload, outer_step, time.monotonic())
+        self._traffic.open(offer.header.slot)
+        self._offers[offer.header.slot] = offer
         threading.Thread(target=self._run, args=(offer,), daemon=True, name="hub-slot").start()
 
     def result(self, slot: int, timeout_s: float) -> Outcome | None:
@@ -341,11 +441,16 @@ class HubTransport(Transport):
         return waiting.more(self._traffic.progress(waiting.slot) or self._state.progress())
 
     def _run(self, offer: Offer) -> None:
-        """Run a slot's thread. A failure also ends training, which would otherwise wait forever."""
-        try:
+        with self._reporting_faults():
             outcome = self._retry(lambda: self._carry(offer), None)
             self._note(None)
             self._finish(offer, outcome)
+
+    @contextlib.contextmanager
+    def _reporting_faults(self) -> Iterator[None]:
+        """Pass a background thread's failure to the training loop, which would otherwise wait forever."""
+        try:
+            yield
         except BaseException as error:  # noqa: BLE001 - raised in ``result``
             if self._left.is_set():
                 return
@@ -365,6 +470,8 @@ class HubTransport(Transport):
                     reply = {"status": "withdrawn"}
                 offer.withdrawn = False
             elif reply["status"] == "unknown":
+                if self._is_forgotten(offer):
+                    return Outcome(slot, "withdrawn")
                 reply = self._ask("POST", f"/slots/{slot}/header", offer.header.to_json())
             elif reply["status"] == "open":
                 target = tuple(int(i) for i in reply["islands"]) or "the hub"
@@ -382,12 +489,17 @@ class HubTransport(Transport):
             else:
                 return self._outcome(offer, reply)
 
+    def _is_forgotten(self, offer: Offer) -> bool:
+        return offer.outer_step is None and offer.header.slot not in self._offers
+
     def _outcome(self, offer: Offer, reply: dict[str, Any]) -> Outcome:
         slot = offer.header.slot
         if reply["status"] == "withdrawn":
             return Outcome(slot, "withdrawn", reason="asked to stop")
         if reply["status"] == "behind":
             return Outcome(slot, "behind", reason=str(reply["reason"]))
+        if offer.outer_step is None:
+            return Outcome(int(reply["slot"]), "committed", tuple(reply["participants"]))
         place = reply.pop("at", "")
         record = SlotRecord.from_json(reply)
         if record.status == "failed":
@@ -407,8 +519,7 @@ class HubTransport(Transport):
         return Outcome(**common, advance=advance)
 
     def _finish(self, offer: Offer, outcome: Outcome) -> None:
-        sent, received = self._traffic.close(outcome.slot)
-        self._offers.pop(outcome.slot, None)
+        sent, received = self._traffic.close(offer.header.slot)
         outcome = replace(
             outcome,
             exchange_s=time.monotonic() - offer.began,
@@ -416,7 +527,9 @@ class HubTransport(Transport):
             bytes_received=received,
         )
         with self._news:
-            self._outcomes[outcome.slot] = outcome
+            if not self._is_forgotten(offer):
+                self._outcomes[offer.header.slot] = outcome
+            self._offers.pop(offer.header.slot, None)
             self._news.notify_all()
 
     # ---- requests --------------------------------------------------------------------------------------------------
@@ -488,7 +601,8 @@ class HubTransport(Transport):
 
         def moved(size: int) -> None:
             if slot is None:
-                self._live()
+                if not self._following:  # the training loop is waiting for this transfer
+                    self._live()
                 self._last_progress = time.monotonic()
                 if self._stop.is_set():
                     raise Resumable("stopped while transferring the run's state")

@@ -4,6 +4,8 @@ A slot opens with its first header. Participants are selected once every member 
 order, when their payloads are complete. The hub's commit is final: islands poll for the outcome, and an island that misses
 a commit heals from the hub's state.
 
+With method "decoupled", ``QuorumRounds`` schedules the slots instead and opens each one only to merge it.
+
 Requests are idempotent. They may arrive twice, late, or again after a hub restart.
 """
 
@@ -14,16 +16,20 @@ from typing import Any
 
 import torch
 
+from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase
 from torchtitan_diloco.hub.core.recovery import RETURN_S, Recovery, later
+from torchtitan_diloco.hub.core.rounds import QuorumRounds, Script
 from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
 from torchtitan_diloco.hub.core.state_transfer import PinnedSnapshots, StateUploads
 from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
 from torchtitan_diloco.hub.storage.store import NoStore, Snapshot, Store
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.amendments import amended
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.slots import SlotClock
@@ -37,7 +43,7 @@ class Hub:
 
     def __init__(
         self, rules: Timeouts, store: Store | None = None, now: Callable[[], float] = time.monotonic,
-        workshop: MergeBackend | None = None,
+        workshop: MergeBackend | None = None, log: ResultLog | None = None, script: Script | None = None,
     ) -> None:  # fmt: skip
         self.rules, self.now, self.workshop = rules, now, workshop or MergeBackend()
         self.store: Store = store or NoStore()
@@ -48,6 +54,8 @@ class Hub:
         self.records: dict[int, SlotRecord] = {}
         self.payloads: dict[int, torch.Tensor] = {}
         """The encoded results that some member may still fetch, by slot."""
+        self.log, self._script = log or ResultLog(), script
+        self.rounds: QuorumRounds | None = None
         self.shelf = PinnedSnapshots(now)
         self._uploads = StateUploads(self.workshop)
         self._withdrawn: set[tuple[int, Member]] = set()
@@ -61,10 +69,28 @@ class Hub:
             self.terms, self.state = stored.terms, stored.state
             self.records = {record.slot: record for record in stored.records}
             self._recovery.begin(stored)
+            self.rounds = self._rounds_for(stored.terms)
+            if self.rounds:
+                self._recovery.hurry()
             if rules.resume_together:
                 self._gathering = True
                 for island in stored.members:  # none of them is still training
                     self._recovery.back(island)
+
+    def _rounds_for(self, terms: RunSpec) -> QuorumRounds | None:
+        if not method_traits(terms.settings["semi_sync.method"]).hub_clock:
+            return None
+        return QuorumRounds(self, terms.settings, self._script)
+
+    @property
+    def slots(self) -> "Hub | QuorumRounds":
+        """The handler of ``announce``, ``upload``, ``outcome`` and ``withdraw`` for the run's method."""
+        return self.rounds or self
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether islands have yet to reconnect after a hub restart."""
+        return bool(self._recovery.returning)
 
     # ---- membership ------------------------------------------------------------------------------------------------
 
@@ -89,17 +115,18 @@ class Hub:
                 return self._bootstrap(entry)
             if not self.seats.members and not self.open:
                 return self._resume(entry)
-            if keeps_own(entry.state, self.state.describe(), self._clock):
+            if keeps_own(entry.state, self.state.describe(), self.clock):
                 return self._overtake(entry)
         except RequestError as refusal:
             self._drop(self.seats.leave(hello.member, str(refusal)))
             raise
         return self._offer_state(entry)
 
-    def admit(self, member: Member, slot: int) -> dict[str, Any]:
+    def admit(self, member: Member, slot: int, warming: bool = False) -> dict[str, Any]:
         """Admit an island whose state has ``slot`` as its next slot. Idempotent. Raises RequestError.
 
         Returns the step to resume from, the islands present, and whether the others are already training.
+        A ``warming`` island has not compiled yet, so a slot waits no longer for it than for a dead island.
         """
         entry = self.seats[member]
         self.shelf.done(member)
@@ -113,12 +140,17 @@ class Hub:
                 entry.first = slot
             elif not entry.founder:
                 entry.first = max([slot, *(s + 1 for s in self.open)])
+                entry.warming = warming
+        elif entry.warming and not warming and slot > entry.first:
+            entry.warming = entry.excused = False  # it has compiled and caught up
         entry.slot = max(entry.slot, slot)
         self._uploads.drop(member)
         self.seats.hear(member, 0.0)
         return {"step": self._step_for(entry), "present": self._members(), "late": not entry.founder}
 
-    def beat(self, member: Member, step: int, slot: int, idle_s: float) -> dict[str, Any]:
+    def beat(
+        self, member: Member, step: int, slot: int, idle_s: float, step_s: float = 0.0
+    ) -> dict[str, Any]:
         """Record a heartbeat with the island's run step and the next slot of its state. Raises RequestError.
 
         Returns "member" (whether the island is admitted) and "settling" (whether slots wait for islands to reconnect after
@@ -126,9 +158,10 @@ class Hub:
         """
         entry = self.seats.hear(member, idle_s)
         entry.moved(step, self.now())
+        entry.step_s = step_s
         entry.slot = max(entry.slot, slot)
         self._prune()
-        return {"member": entry.phase is Phase.MEMBER, "settling": bool(self._recovery.returning)}
+        return {"member": entry.phase is Phase.MEMBER, "settling": self.is_recovering}
 
     def leave(self, member: Member, reason: str) -> None:
         """Remove an island, so that slots no longer wait for it. Raises RequestError."""
@@ -154,7 +187,7 @@ class Hub:
             # Before bootstrap, a sole island may restart with different settings.
             if terms != self.terms:
                 try:
-                    self._merger = self.workshop.merger(terms)
+                    self._merger, self.rounds = self.workshop.merger(terms), self._rounds_for(terms)
                 except (ValueError, TypeError, ArithmeticError) as error:
                     raise RequestError("malformed", f"invalid merge settings: {error}") from None
                 self.terms = terms
@@ -172,7 +205,8 @@ class Hub:
         self._merger = self.workshop.merger(terms)
         with suppress(ValueError):  # residuals of a different codec are discarded
             self._merger.restore(residuals)
-        self.terms, self.state = terms, state
+        self.terms, self.state, self.rounds = terms, state, self._rounds_for(terms)
+        self.log.clear()  # its results may have another codec
         self._save(at_once=True)
 
     def _bootstrap(self, entry: MemberEntry) -> dict[str, Any]:
@@ -215,7 +249,7 @@ class Hub:
         """Handle a join while no island is training. An island may hold newer state than the hub."""
         assert self.state is not None and self.terms is not None
         mine = self.state.describe()
-        joining = [] if is_over(mine, self._clock) else self.seats.of(Phase.JOINING)
+        joining = [] if is_over(mine, self.clock) else self.seats.of(Phase.JOINING)
         holders = [each.member.island for each in joining if later(each.state, mine)]
         if entry.member.island in holders:
             return self._adopt(entry)
@@ -227,6 +261,8 @@ class Hub:
             return {"status": "wait", "why": f"islands {awaited}, which may hold later state"}
         # Committed slots that no island applied can be repeated.
         self.records = {s: r for s, r in self.records.items() if s < self.state.slot}
+        if self.rounds:
+            self.rounds.resume(self.records.values())
         if self._gathering:
             self._start_together()
         return self._offer_state(entry)
@@ -291,6 +327,7 @@ class Hub:
         assert self.state is not None
         return {
             "settled": not any(number < entry.first for number in self.open),
+            "log": True,  # release 0.1 has no result log
             "key": self.shelf.put(self.state, member),
             "state": self.state.describe(),
             "tensors": sorted(self.state.tensors()),
@@ -305,11 +342,11 @@ class Hub:
         """The run step of the most advanced island."""
         seats = self.seats.of(Phase.MEMBER) + self.seats.of(Phase.JOINING)
         # The islands present before a hub restart may be gone.
-        slots = self._clock.due(self.state.slot - 1) if self.terms and self.state else 0
+        slots = self.clock.due(self.state.slot - 1) if self.terms and self.state else 0
         return max([slots, *(entry.step for entry in seats)])
 
     @property
-    def _clock(self) -> SlotClock:
+    def clock(self) -> SlotClock:
         assert self.terms is not None
         return self.terms.clock().amended(self.state.amendments if self.state else ())
 
@@ -318,7 +355,7 @@ class Hub:
         if entry.founder:
             return self._start_step if self._is_starting(entry) else self.step
         now = max((each.expected(self.now()) for each in self.seats.members.values()), default=0)
-        return max(self.step, min(now, self._clock.due(entry.first) - 1))
+        return max(self.step, min(now, self.clock.due(entry.first) - 1))
 
     def _members(self) -> list[int]:
         starting = {entry.member.island for entry in self.seats.of(Phase.JOINING) if self._is_starting(entry)}
@@ -327,6 +364,8 @@ class Hub:
     def _drop(self, entry: MemberEntry) -> None:
         self._uploads.drop(entry.member)
         self._recovery.back(entry.member.island)
+        if self.rounds:
+            self.rounds.drop(entry.member)
         for slot in self.open.values():
             slot.drop(entry.member)
         self.open = {number: slot for number, slot in self.open.items() if slot.headers or slot.merging}
@@ -335,20 +374,31 @@ class Hub:
 
     # ---- slots -----------------------------------------------------------------------------------------------------
 
-    def announce(self, member: Member, header: Header) -> dict[str, Any]:
-        """Record an island's slot header and return ``outcome``. Raises RequestError."""
-        entry = self._member(member)
+    def check_header(self, member: Member, header: Header) -> MemberEntry:
+        """Return the sender's entry. Raises RequestError if the header does not fit the sender or the run."""
+        entry = self.admitted(member)
         assert self.state is not None
         if header.island != member.island:
             raise RequestError("malformed", f"the header belongs to island {header.island}")
-        if not 0 <= header.slot < (slots := self._clock.slots):
+        if not 0 <= header.slot < (slots := self.clock.slots):
             raise RequestError("malformed", f"the run has {slots} slots; slot {header.slot} is out of range")
         if header.fragment != header.slot % len(self.state.states):
             raise RequestError(
                 "malformed", f"slot {header.slot} does not exchange fragment {header.fragment}"
             )
+        return entry
+
+    def nbytes(self, number: int) -> int:
+        """Return the size of a contribution to a slot."""
+        return sum(self._merger.sizes(self.clock.fragment_of(number), number))
+
+    def announce(self, member: Member, header: Header) -> dict[str, Any]:
+        """Record an island's slot header and return ``outcome``. Raises RequestError."""
+        entry = self.check_header(member, header)
+        assert self.state is not None
         self._withdrawn.discard((header.slot, member))
-        entry.excused = False
+        if not entry.warming or header.slot >= self.state.slot:  # otherwise it catches up first
+            entry.warming = entry.excused = False
         if header.slot >= self.state.slot and header.slot not in self.records:
             slot = self.open.setdefault(header.slot, OpenSlot(header.slot, header.fragment, self.now()))
             if slot.roll is None:
@@ -358,11 +408,11 @@ class Hub:
 
     def upload(self, member: Member, number: int, nbytes: int | None = None) -> Upload:
         """Return the buffer for a contribution of ``nbytes`` bytes. Raises RequestError if the slot does not accept it."""
-        self._member(member)
+        self.admitted(member)
         slot = self.open.get(number)
         if slot is None or slot.merging or member not in slot.headers:
             raise RequestError("gone", f"slot {number} does not accept a payload from island {member.island}")
-        expected = sum(self._merger.sizes(slot.fragment, number))
+        expected = self.nbytes(number)
         if nbytes not in (None, expected):
             raise RequestError("malformed", f"a payload of slot {number} has {expected} bytes, not {nbytes}")
         if member not in slot.uploads:
@@ -376,7 +426,7 @@ class Hub:
         "withdrawn", "unknown" (no header from this island) or "open" (with the phase, the awaited islands and the missing
         byte ranges of this island's payload).
         """
-        self._member(member)
+        self.admitted(member)
         assert self.state is not None
         record, slot = self.records.get(number), self.open.get(number)
         if record is not None:
@@ -389,20 +439,18 @@ class Hub:
             return {"status": "behind", "reason": "the run is past the slot"}
         if slot is None:
             return {"status": "unknown"}
-        return slot.standing(
-            member, self._missing_headers(slot), sum(self._merger.sizes(slot.fragment, number))
-        )
+        return slot.standing(member, self._missing_headers(slot), self.nbytes(number))
 
     def payload(self, member: Member, number: int) -> torch.Tensor:
         """The encoded merged delta of a committed slot. Raises RequestError."""
-        self._member(member)
+        self.admitted(member)
         if number not in self.payloads:
             raise RequestError("gone", f"the result of slot {number} is no longer held")
         return self.payloads[number]
 
     def withdraw(self, member: Member, number: int) -> dict[str, Any]:
         """Withdraw the island from a slot unless the merge has begun, and return ``outcome``. Raises RequestError."""
-        self._member(member)
+        self.admitted(member)
         slot = self.open.get(number)
         if slot is not None and not slot.merging:
             slot.headers.pop(member, None)
@@ -414,7 +462,8 @@ class Hub:
             self._advance_oldest_slot()
         return self.outcome(member, number)
 
-    def _member(self, member: Member) -> MemberEntry:
+    def admitted(self, member: Member) -> MemberEntry:
+        """Return the entry of an admitted member. Raises RequestError."""
         entry = self.seats[member]
         if entry.phase is not Phase.MEMBER:
             raise RequestError("stranger", f"island {member.island} has not been admitted")
@@ -430,8 +479,10 @@ class Hub:
         slot = self.open.get(min(self.open, default=-1))
         if slot is None or slot.roll is not None:
             return
+        if self.now() - slot.began >= self.rules.lease_s:
+            self.seats.excuse(self.seats.compiling(self._missing_headers(slot)))
         unheard = self._missing_headers(slot)
-        every = self._clock.every(slot.slot)
+        every = self.clock.every(slot.slot)
         patience_s = self.rules.patience_s(self.seats.window_s(unheard, every))
         if unheard and self.now() - slot.began >= patience_s:
             self.seats.excuse(unheard)
@@ -444,10 +495,12 @@ class Hub:
         weight = self.terms.settings["semi_sync.merge.weight"]
         current, reason = slot.call(self.state.states[slot.fragment], weight)
         if reason:
-            self._finalize(slot, SlotRecord(slot.slot, "failed", takers=current, reason=reason))
+            self.fail(slot, current, reason)
 
     def take_job(self) -> MergeJob | None:
         """Return the next merge if its payloads are complete. The caller runs the job and passes it to ``done``."""
+        if self.rounds:
+            self.rounds.advance()
         if self.state is None or not self.open or any(slot.merging for slot in self.open.values()):
             return None
         slot = self.open[min(self.open)]
@@ -464,26 +517,43 @@ class Hub:
         assert self.state is not None and self.terms is not None
         if not job.advance.finite:
             self._merger.settle(job.fragment, job.slot, committed=False)
-            reason = "the outer step is not finite"
-            self._finalize(slot, SlotRecord(slot.slot, "failed", takers=slot.roll.members, reason=reason))
+            self.fail(slot, slot.roll.members, "the outer step is not finite")
             return
         record = slot.committed(job, tuple(sorted(self.seats.members)))
         self._merger.settle(job.fragment, job.slot, committed=True)
         # Persist the commit before publishing it, so that a crash cannot produce a version twice.
         self.store.commit(record, self._members())
+        parent = state_key(self.state.describe())
         self.state.commit(
             record.slot, job.fragment, job.advance, list(record.participants), record.tokens, record.advanced,
             record.members, record.asked,
         )  # fmt: skip
         self.payloads[record.slot] = job.payload
-        self._finalize(slot, record)
+        self._finalize(slot, record, parent)
         self._save()
 
-    def _finalize(self, slot: OpenSlot, record: SlotRecord) -> None:
+    def fail(self, slot: OpenSlot, takers: tuple[int, ...], reason: str) -> None:
+        """Finalize a slot without changing the anchor."""
         assert self.state is not None
-        if record.status == "failed":
-            self.store.commit(record, self._members())
-            self.state.fail(record.slot)
+        record = SlotRecord(slot.slot, "failed", takers=takers, reason=reason)
+        self.store.commit(record, self._members())
+        parent = state_key(self.state.describe())
+        self.state.fail(record.slot)
+        self._finalize(slot, record, parent)
+
+    def results(self, member: Member, start: str, end: str = "") -> list[LogEntry] | None:
+        """Return the log from state ``start`` to ``end`` (default: the newest); None if incomplete. Raises RequestError."""
+        if not self.seats[member].offered or self.state is None:
+            raise RequestError("stranger", f"island {member.island} has not been offered the run's state yet")
+        return self.log.between(start, end or state_key(self.state.describe()))
+
+    def _finalize(self, slot: OpenSlot, record: SlotRecord, parent: str) -> None:
+        assert self.state is not None
+        child = state_key(self.state.describe())
+        self.log.append(LogEntry(parent, child, record, self.payloads.get(record.slot)), self.state)
+        if self.rounds:
+            self.rounds.finalized(record)
+            self.payloads.clear()  # decoupled islands read the log
         self.records[record.slot] = record
         del self.open[slot.slot]
         self._prune()
@@ -494,6 +564,8 @@ class Hub:
         at = {island: entry.slot for island, entry in self.seats.members.items()}
         wanted = lambda s: any(at.get(island, s + 1) <= s for island in self.records[s].takers)
         self.payloads = {s: p for s, p in self.payloads.items() if s in self.records and wanted(s)}
+        readers = [*at.values(), *(entry.slot for entry in self.seats.of(Phase.JOINING))]
+        self.log.release(min(readers, default=float("inf")))
         oldest = max(self.records, default=0) - REMEMBERED
         self.records = {s: r for s, r in self.records.items() if s > oldest}
         self._withdrawn = {(s, m) for s, m in self._withdrawn if s > oldest}

@@ -40,6 +40,8 @@ class MemberEntry:
         state: Description of the state it joined with.
         lease_s: Lease override for heartbeats sent through a spool.
         excused: Whether it is skipped as a straggler until its next header.
+        step_s: Seconds per inner step as a decoupled island reports them; 0 until it has compiled.
+        warming: Whether it joined a running run and may still be compiling.
     """
 
     member: Member
@@ -58,6 +60,8 @@ class MemberEntry:
     lease_s: float | None = None
     excused: bool = False
     why: str = ""
+    step_s: float = 0.0
+    warming: bool = False
 
     @property
     def tokens_total(self) -> int:
@@ -214,6 +218,11 @@ class Membership:
         """
         seats = [self._seats[island] for island in islands if island in self._seats]
         return max((sync_every * entry.pace_s for entry in seats if entry.lease_s is None), default=0.0)
+
+    def compiling(self, islands: list[int]) -> list[int]:
+        """List the joiners among ``islands`` that have not finished their first step."""
+        members = self.members
+        return [i for i in islands if i in members and members[i].warming and members[i].stepped is None]
 
     def excuse(self, islands: list[int]) -> None:
         """Mark islands as stragglers that later slots do not wait for."""

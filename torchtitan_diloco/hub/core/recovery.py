@@ -33,6 +33,10 @@ class Recovery:
                 state.fail(record.slot)
         self._awaited, self._returning = set(found.members), set(found.members)
 
+    def hurry(self) -> None:
+        """Wait no longer for newer state than for reconnections, because the islands keep training meanwhile."""
+        self._state_until = min(self._state_until, self._back_until)
+
     def lacks(self, state: OuterState) -> bool:
         """Whether something was committed that this state does not hold."""
         return any(state.states[i].digest != digest for i, digest in self._lacking.items())

@@ -23,6 +23,7 @@ class OpenSlot:
         began: Opening time, on the hub's clock.
         behind: Islands whose delta is not based on the run's anchor.
         moved: Time of the last upload progress, and the ranges missing then.
+        factors: Weight factors of stale contributors, by island.
     """
 
     slot: int
@@ -34,6 +35,7 @@ class OpenSlot:
     behind: tuple[int, ...] = ()
     merging: bool = False
     moved: tuple[float, Any] = (0.0, None)
+    factors: dict[int, float] = field(default_factory=dict)
 
     def stuck(self, now: float, wait_s: float) -> list[int]:
         """List the awaited contributors if no upload has progressed for ``wait_s``. Must be polled regularly."""
@@ -108,7 +110,8 @@ class OpenSlot:
         found = []
         for member in (of[island] for island in self.roll.contributors):
             header, payload = self.headers[member], self.uploads[member].data
-            found.append(Contribution(member.island, header.steps, header.tokens, payload, spare=True))
+            counts, factor = (header.steps, header.tokens), self.factors.get(member.island, 1.0)
+            found.append(Contribution(member.island, *counts, payload, spare=True, factor=factor))
         self.uploads = {}
         return found
 

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from starlette.applications import Starlette
@@ -31,6 +31,8 @@ from torchtitan_diloco.net.errors import OTHER_RUN, Busy, Kind, RequestError
 from torchtitan_diloco.net.http_body import body_of, chunk_of, problem, query, take_chunk
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec
+from torchtitan_diloco.net.inbox import Inbox
+from torchtitan_diloco.net.inbox_routes import InboxRoutes
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import described, message, natural, whole
 from torchtitan_diloco.outer.quorum import Header, Member
@@ -44,6 +46,7 @@ MESSAGE_LIMIT = 4 << 20  # bytes; a header names every stream that the island ha
 LONGEST_POLL_S = 20.0  # proxies cut connections that are silent for longer
 TICK_S = 0.25
 
+T = TypeVar("T")
 Handler = Callable[[Request], Awaitable[Response]]
 
 
@@ -51,14 +54,16 @@ class Service:
     """The ASGI application. Hub methods run in the event loop, merges in a separate thread."""
 
     def __init__(
-        self, hub: Hub, run_id: str, stop: Callable[[BaseException], None], access: Access | None = None
-    ) -> None:
-        """Build the routes. ``stop`` is called with any fatal error."""
+        self, hub: Hub, run_id: str, stop: Callable[[BaseException], None], access: Access | None = None,
+        relay: Inbox | None = None,
+    ) -> None:  # fmt: skip
+        """Build the routes. ``stop`` is called with any fatal error. ``relay`` holds a gossip run's messages."""
         self.hub, self._run_id, self._stop = hub, run_id, stop
         self.access = access or Access()
         self._merging = ThreadPoolExecutor(1, thread_name_prefix="merge")
         self._condition = asyncio.Condition()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._grace: asyncio.TimerHandle | None = None
         self._warned: deque[str] = deque(maxlen=64)
         self.beside: list[Callable[[], Coroutine[Any, Any, None]]] = []
         """Background tasks that run in the event loop for the service's lifetime."""
@@ -77,6 +82,10 @@ class Service:
             ("GET", "/slots/{slot}/outcome", self._outcome),
             ("GET", "/slots/{slot}/result", self._result),
             ("POST", "/slots/{slot}/withdraw", self._withdraw),
+            ("POST", "/rounds", self._rounds),
+            ("POST", "/log", self._log),
+            ("GET", "/log/{key}", self._logged_result),
+            *(InboxRoutes(relay).routes() if relay else ()),
         ]
         others = [
             ("GET", "/status", self._status, READERS),
@@ -157,22 +166,42 @@ class Service:
         """Start any merge that is ready and wake the long polls."""
         job = self.hub.take_job()
         if job is not None:
-            task = asyncio.create_task(self._merge(job))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._spawn(partial(self._merge, job))
+        if self._grace is not None:
+            self._grace.cancel()
+        if self.hub.rounds and (deadline := self.hub.rounds.deadline()) is not None:
+            delay = deadline - self.hub.now()
+            self._grace = asyncio.get_running_loop().call_later(delay, self._spawn, self._changed)
         async with self._condition:
             self._condition.notify_all()
 
+    def _spawn(self, call: Callable[[], Awaitable[None]]) -> None:
+        async def run() -> None:
+            try:
+                await call()
+            except asyncio.CancelledError:
+                raise
+            except BaseException as error:  # noqa: BLE001 - any failure here is fatal
+                self._stop(error)
+
+        task = asyncio.create_task(run())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
     async def _merge(self, job: Any) -> None:
-        try:
-            await asyncio.get_running_loop().run_in_executor(self._merging, job.run)
-            self.hub.done(job)
-        except asyncio.CancelledError:
-            raise
-        except BaseException as error:  # noqa: BLE001 - any failure here is fatal
-            self._stop(error)
-            return
+        await asyncio.get_running_loop().run_in_executor(self._merging, job.run)
+        self.hub.done(job)
         await self._changed()
+
+    async def _long_poll(self, request: Request, look: Callable[[], T], is_news: Callable[[T], object]) -> T:
+        """Call ``look`` after every change, until its result is news or the request's wait has passed."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + min(query(request, "wait"), LONGEST_POLL_S)
+        while not is_news(found := look()) and (left := deadline - loop.time()) > 0 and not self.ending():
+            async with self._condition:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._condition.wait(), min(left, 2 * TICK_S))
+        return found
 
     # ---- membership ------------------------------------------------------------------------------------------------
 
@@ -200,7 +229,7 @@ class Service:
     async def _admit(self, request: Request) -> Response:
         data, member = await self._json(request), member_of(request)
         known = self.hub.seats.members
-        reply = self.hub.admit(member, natural(data, "slot"))
+        reply = self.hub.admit(member, natural(data, "slot"), data.get("warming") is True)
         if member.island not in known:
             logger.info("island %d takes part", member.island)
         await self._changed()
@@ -208,11 +237,14 @@ class Service:
 
     async def _beat(self, request: Request) -> Response:
         data = await self._json(request)
-        idle = data.get("idle_s")
-        if isinstance(idle, bool) or not isinstance(idle, int | float) or not 0 <= idle < 1e9:
-            raise RequestError("malformed", f"idle_s is {idle!r}")
-        member, step, slot = member_of(request), natural(data, "step"), natural(data, "slot")
-        return JSONResponse(self.hub.beat(member, step, slot, float(idle)))
+        times: dict[str, Any] = {"idle_s": data.get("idle_s"), "step_s": data.get("step_s", 0.0)}
+        for name, value in times.items():
+            if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < 1e9:
+                raise RequestError("malformed", f"{name} is {value!r}")
+        reply = self.hub.beat(member_of(request), natural(data, "step"), natural(data, "slot"), **times)
+        if self.hub.rounds:
+            await self._changed()
+        return JSONResponse(reply)
 
     async def _leave(self, request: Request) -> Response:
         data = await self._json(request)
@@ -246,7 +278,28 @@ class Service:
         await take_chunk(request, lambda: self.hub.bring(member_of(request), request.path_params["name"]))
         return JSONResponse({})
 
+    async def _log(self, request: Request) -> Response:
+        """Long-poll for the results after a state. "entries" is null if the island must download the state instead."""
+        member, data = member_of(request), await self._json(request)
+        look = partial(self.hub.results, member, str(data.get("from")), str(data.get("to", "")))
+        found = await self._long_poll(request, look, lambda entries: entries != [])
+        entries = found and [{"record": entry.record.to_json(), "at": entry.place} for entry in found]
+        return JSONResponse({"entries": entries})
+
+    async def _logged_result(self, request: Request) -> Response:
+        member_of(request)
+        return chunk_of(request, here(self.hub.log.payload(request.path_params["key"])))
+
     # ---- slots -----------------------------------------------------------------------------------------------------
+
+    async def _rounds(self, request: Request) -> Response:
+        """Long-poll until the announced slots differ from those that the island knows."""
+        member, data = member_of(request), await self._json(request)
+        self.hub.seats[member]
+        if self.hub.rounds is None:
+            raise RequestError("malformed", "the hub announces no slots with this run's method")
+        is_news = lambda reply: reply["open"] != data.get("open")
+        return JSONResponse(await self._long_poll(request, self.hub.rounds.announcement, is_news))
 
     async def _header(self, request: Request) -> Response:
         slot, data = number_of(request), await self._json(request)
@@ -258,12 +311,12 @@ class Service:
                 natural(data, name)
         except (ValueError, TypeError) as error:
             raise RequestError("malformed", f"invalid slot header: {error}") from None
-        reply = self.hub.announce(member_of(request), header)
+        reply = self.hub.slots.announce(member_of(request), header)
         await self._changed()
         return await self._slot_response(member_of(request), slot, reply)
 
     async def _upload(self, request: Request) -> Response:
-        where = partial(self.hub.upload, member_of(request), number_of(request), query(request, "of"))
+        where = partial(self.hub.slots.upload, member_of(request), number_of(request), query(request, "of"))
         await take_chunk(request, where)
         await self._changed()
         return JSONResponse({})
@@ -271,18 +324,10 @@ class Service:
     async def _outcome(self, request: Request) -> Response:
         """Long-poll until the slot is finalized, needs data from this island, or the poll times out."""
         member, slot = member_of(request), number_of(request)
-        seconds = min(query(request, "wait"), LONGEST_POLL_S)
-        outcome = lambda: self.hub.outcome(member, slot)
-        deadline = asyncio.get_running_loop().time() + seconds
         if self.hub.workshop.far:
             await self._poll_outcome(member, slot)
-        while (reply := outcome())["status"] == "open" and not reply["missing"]:
-            left = deadline - asyncio.get_running_loop().time()
-            if left <= 0 or self.ending():
-                break
-            async with self._condition:
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._condition.wait(), min(left, 2 * TICK_S))
+        outcome = lambda: self.hub.slots.outcome(member, slot)
+        reply = await self._long_poll(request, outcome, lambda r: r["status"] != "open" or r["missing"])
         return await self._slot_response(member, slot, reply)
 
     async def _result(self, request: Request) -> Response:
@@ -290,18 +335,18 @@ class Service:
 
     async def _withdraw(self, request: Request) -> Response:
         member, slot = member_of(request), number_of(request)
-        reply = self.hub.withdraw(member, slot)
+        reply = self.hub.slots.withdraw(member, slot)
         await self._changed()
         return await self._slot_response(member, slot, reply)
 
     async def _poll_outcome(self, member: Member, slot: int) -> dict[str, Any]:
         """Return the slot's outcome after polling the worker for this island's upload. Raises RequestError."""
-        reply = self.hub.outcome(member, slot)
+        reply = self.hub.slots.outcome(member, slot)
         if reply["status"] == "open" and reply["missing"]:
-            self.hub.upload(member, slot)  # registers the upload for the worker's next sync
+            self.hub.slots.upload(member, slot)  # registers the upload for the worker's next sync
             if await self.hub.workshop.sync():
                 await self._changed()
-            reply = self.hub.outcome(member, slot)
+            reply = self.hub.slots.outcome(member, slot)
         return reply
 
     async def _slot_response(self, member: Member, slot: int, reply: dict[str, Any]) -> Response:
@@ -309,7 +354,7 @@ class Service:
         if self.hub.workshop.far and reply["status"] == "open" and reply["missing"]:
             reply = await self._poll_outcome(member, slot)
             if reply["status"] == "open" and reply["missing"]:
-                reply["at"] = require_memory(self.hub.upload(member, slot)).place
+                reply["at"] = require_memory(self.hub.slots.upload(member, slot)).place
         if self.hub.workshop.far and reply["status"] == "committed" and slot in self.hub.payloads:
             reply["at"] = place_of(self.hub.payloads[slot])
         return JSONResponse(reply)

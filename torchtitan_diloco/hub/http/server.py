@@ -7,16 +7,19 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.rounds import Script
 from torchtitan_diloco.hub.core.timeouts import ActiveClock, Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
 from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.hub.spool import SpoolReader
+from torchtitan_diloco.hub.storage.result_log import ResultLog
 from torchtitan_diloco.hub.storage.store import FileStore, NoStore
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import RemoteTensorFiles, WorkerPool
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, start_pool
 from torchtitan_diloco.listening import bind, url_of
+from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.tls import check_certificate
 
 logger = logging.getLogger(__name__)
@@ -29,6 +32,8 @@ class HubServer:
         self, host: str, port: int, run_id: str, rules: Timeouts, folder: Path | None = None, every: int = 1,
         access: Access | None = None, cert: str = "", key: str = "", spools: Sequence[Path] = (),
         spool_timeout_s: float = 86400.0, crewed: PoolConfig | None = None, tokens: str = "",
+        log_size: float = 1.0, script: Script | None = None,
+        relay: Inbox | None = None,
     ) -> None:  # fmt: skip
         """Bind the socket and load the stored state. Raises UserError.
 
@@ -39,6 +44,9 @@ class HubServer:
             spool_timeout_s: Heartbeat timeout of spool islands.
             crewed: Worker pool settings, if any.
             tokens: Token file for workers started by this process.
+            relay: Message store of a gossip run.
+            log_size: See ``ResultLog``.
+            script: The slots of a recorded run to replay.
         """
         access = access or Access()
         access.require_loopback(host)
@@ -59,14 +67,16 @@ class HubServer:
             self.store = FileStore(folder, every, parts) if folder else NoStore()
             if self._pool is not None:
                 self._pool.begin(self.store.epoch)
-            hub = self._hub = Hub(rules, self.store, ActiveClock(), self._pool)
+            # A replaying island may lag by any number of slots, and must apply each one.
+            log = ResultLog(folder and folder / "results", log_size if script is None else float("inf"))
+            hub = self._hub = Hub(rules, self.store, ActiveClock(), self._pool, log, script)
         except BaseException:
             if self._pool is not None:
                 self._pool.close()
             raise
         if hub.state is not None:
             logger.info("resuming from the state of slot %d", hub.state.slot)
-        service = Service(hub, run_id, self._broken, access)
+        service = Service(hub, run_id, self._broken, access, relay)
         service.beside = [
             SpoolReader(spool, service, run_id, spool_timeout_s, self._broken).run for spool in spools
         ]
@@ -82,6 +92,7 @@ class HubServer:
                 self._hub.finish()
         finally:
             self._socket.close()
+            self._hub.log.close()
             try:
                 self.store.close()
             except UserError as error:

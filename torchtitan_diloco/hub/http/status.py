@@ -37,7 +37,8 @@ def status_of(hub: Hub) -> dict[str, Any]:
                 "phase": "headers" if slot.roll is None else "merge" if slot.merging else "payloads",
             }
             for _, slot in sorted(hub.open.items())
-        ],
+        ]
+        + _announced(hub),
         "last": [
             {
                 "slot": record.slot,
@@ -54,3 +55,18 @@ def status_of(hub: Hub) -> dict[str, Any]:
             for held in (state.states if state else ())
         ],
     }
+
+
+def _announced(hub: Hub) -> list[dict[str, Any]]:
+    if (rounds := hub.rounds) is None:
+        return []
+    return [
+        {
+            "slot": each.slot,
+            "fragment": hub.clock.fragment_of(each.slot),
+            "began_s": round(hub.now() - each.began, 1),
+            "heard": sorted(member.island for member in rounds.submissions(each.slot)),
+            "phase": "quorum" if each.quorum_at is None else "grace",
+        }
+        for each in rounds.announced
+    ]

@@ -1,0 +1,82 @@
+"""Bring an outer state up to date by replaying the hub's result log."""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Any
+
+import torch
+
+from torchtitan_diloco.exchange.transport import Merge, Outcome
+from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.outer.outcome import SlotResult
+from torchtitan_diloco.outer.state import OuterState
+
+
+@dataclass(frozen=True, slots=True)
+class Replayed:
+    """A replayed slot, with the outer state before and after it. It holds no tensors, so many can be queued."""
+
+    outcome: Outcome
+    takers: tuple[int, ...]
+    before: OuterState
+    after: OuterState
+
+
+class LogReader:
+    """Downloads and applies log entries. ``get`` fetches the missing ranges of a path; an interrupted download resumes."""
+
+    def __init__(self, merge: Merge, get: Callable[[str, Upload], None]) -> None:
+        self._merge, self._get = merge, get
+        self._partial: dict[str, Upload] = {}
+        self._progress: dict[str, tuple[OuterState, list[Replayed]]] = {}  # of an interrupted catch-up
+
+    def catch_up(
+        self, state: OuterState, target: str, request: Callable[[str], Sequence[Mapping[str, Any]] | None]
+    ) -> list[Replayed]:
+        """Bring ``state`` to the state named ``target``, or leave it unchanged. Return the replayed slots.
+
+        ``request`` fetches the entries after a state. If it or a download raises, the next call continues the replay.
+        """
+        start = state_key(state.describe())
+        if start == target:
+            return []
+        head, done = self._progress.get(start) or (state.copy(), [])
+        self._progress = {start: (head, done)}
+        for entry in request(state_key(head.describe())) or ():
+            if (replayed := self.apply(head, entry)) is None:
+                break
+            done.append(replayed)
+        self._progress = {}
+        if state_key(head.describe()) != target:
+            return []
+        state.states, state.slot = head.states, head.slot
+        state.positions, state.members = head.positions, head.members
+        return done
+
+    def apply(self, state: OuterState, entry: Mapping[str, Any]) -> Replayed | None:
+        """Advance ``state`` by one entry. Return None, changing nothing, if the result differs from the hub's."""
+        began, record = time.monotonic(), SlotRecord.from_json(entry["record"])
+        fragment, advance = record.slot % len(state.states), None
+        if record.status == "committed":
+            result = self._partial.get(record.digest) or Upload(record.nbytes)
+            self._partial = {record.digest: result}
+            self._get(entry["at"], result)
+            self._partial = {}
+            advance = state.outer_step(fragment, record.slot)(self._merge.decode(fragment, result.data))
+            if f"{advance.digest} {advance.merged}" != record.digest:
+                return None
+        common = {field.name: getattr(record, field.name) for field in fields(SlotResult)}
+        outcome = Outcome(**common, bytes_received=record.nbytes, exchange_s=time.monotonic() - began)
+        before = _without_tensors(state)
+        replace(outcome, advance=advance).apply(state, fragment)
+        return Replayed(outcome, record.takers, before, _without_tensors(state))
+
+
+def _without_tensors(state: OuterState) -> OuterState:
+    empty = torch.empty(0)
+    return replace(
+        state.copy(), states=[replace(s, anchor=empty, momentum=None, extra={}) for s in state.states]
+    )

@@ -1,0 +1,96 @@
+"""Follow a hub that owns the clock: receive its announcements and results in the background."""
+
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
+from torchtitan_diloco.exchange.transport import Heal
+from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.outer.state import OuterState
+
+if TYPE_CHECKING:
+    from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+
+
+@dataclass(frozen=True, slots=True)
+class HubView:
+    """The hub as an island last saw it.
+
+    Attributes:
+        state: The newest outer state.
+        updates: The results and state downloads that led there since the previous view, in order.
+        step: The run's progress.
+        open: The slots that accept deltas.
+    """
+
+    state: OuterState
+    updates: tuple[Replayed | Heal, ...] = ()
+    step: int = 0
+    open: Sequence[int] = ()
+
+
+class Follower:
+    """Two long polls, so that an announcement never queues behind a download.
+
+    Only the newest state is kept, however long the training loop pauses. With ``gated``, a result is applied only after
+    ``allow`` has named its slot.
+    """
+
+    def __init__(self, transport: "HubTransport", state: OuterState, gated: bool = False) -> None:
+        self._transport = transport
+        self._view = HubView(state.copy())
+        self._changed = threading.Condition()
+        self._allowed = -1 if gated else float("inf")
+        transport.repeat(self._poll_announcement)
+        transport.repeat(self._poll_results)
+
+    def take(self, wait_s: float = 0.0) -> HubView:
+        """Return the current view, waiting up to ``wait_s`` for a change. Raises the transport's fatal errors."""
+        self._transport.check()
+        with self._changed:
+            if wait_s and not self._view.updates:
+                self._changed.wait(wait_s)
+            view, self._view = self._view, replace(self._view, updates=())
+        return view
+
+    def allow(self, slot: int, wait_s: float) -> bool:
+        """Let a gated follower apply results up to ``slot``. Return whether it has done so within ``wait_s``."""
+        self._transport.check()
+        with self._changed:
+            self._allowed = max(self._allowed, slot)
+            self._changed.notify_all()
+            return self._changed.wait_for(lambda: self._view.state.slot > slot, wait_s)
+
+    def _update(self, change: Callable[[HubView], HubView]) -> None:
+        with self._changed:
+            self._view = change(self._view)
+            self._changed.notify_all()
+
+    def _poll_announcement(self) -> None:
+        reply = self._transport.long_poll("/rounds", {"open": list(self._view.open)})
+        self._update(
+            lambda view: replace(view, step=max(view.step, reply["step"]), open=tuple(reply["open"]))
+        )
+
+    def _poll_results(self) -> None:
+        transport, state = self._transport, self._view.state.copy()
+        entries = transport.long_poll("/log", {"from": state_key(state.describe())})["entries"]
+        for entry in entries or ():
+            if not self._is_allowed(entry["record"]["slot"]):
+                return
+            if (replayed := transport.log.apply(state, entry)) is None:
+                entries = None
+                break
+            self._publish(state, (replayed,))
+        if entries is None:
+            self._publish(state, transport.reload(state))
+
+    def _is_allowed(self, slot: int) -> bool:
+        with self._changed:
+            return self._changed.wait_for(lambda: slot <= self._allowed, timeout=1.0)
+
+    def _publish(self, state: OuterState, updates: tuple[Replayed | Heal, ...]) -> None:
+        self._transport.hold(state)
+        self._update(lambda view: replace(view, state=state.copy(), updates=view.updates + updates))

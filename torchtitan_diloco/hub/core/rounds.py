@@ -1,0 +1,272 @@
+"""The syncer of Decoupled DiLoCo (arXiv 2604.21428), free of I/O.
+
+The hub announces a slot when the run's progress makes it due, and merges it after a quorum and a grace window. An island has
+at most one submission per fragment. It waits at the hub for that fragment's next merge, so a late delta is stale, not lost.
+A submission is numbered by the first slot that could merge it. A slot's record lists the submissions it consumed as
+``takers``; those that are not also ``participants`` were dropped.
+"""
+
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
+from torchtitan_diloco.hub.core.grace import grace_s
+from torchtitan_diloco.hub.core.membership import MemberEntry
+from torchtitan_diloco.hub.core.slot import OpenSlot
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.lineage import MARK
+from torchtitan_diloco.outer.outcome import IDLE
+from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet
+from torchtitan_diloco.outer.state import OuterState
+
+if TYPE_CHECKING:
+    from torchtitan_diloco.hub.core.coordinator import Hub
+
+Script = Mapping[int, Collection[int]]
+"""Slot -> islands whose submissions it consumes, from an event tape."""
+
+FINAL_GRACE = 4.0  # multiple of the grace window for a fragment's last slot, after which a late delta is lost
+
+
+@dataclass(slots=True)
+class Submission:
+    """An island's delta for one fragment. ``upload`` is None if the header announces no payload."""
+
+    header: Header
+    received: float
+    upload: Upload | None
+
+    @property
+    def complete(self) -> bool:
+        return self.upload is None or self.upload.complete
+
+
+@dataclass(slots=True)
+class Round:
+    """An announced slot, with the times of its announcement and its quorum."""
+
+    slot: int
+    began: float
+    quorum_at: float | None = None
+
+
+class QuorumRounds:
+    """Schedules a hub's slots. Its request methods replace those of ``Hub`` with the same names."""
+
+    def __init__(self, hub: "Hub", settings: Mapping[str, Any], script: Script | None = None) -> None:
+        """Raises ValueError or TypeError for invalid settings."""
+        self._hub, self._script = hub, script
+        defaults = asdict(DecoupledConfig())
+        self._options = options = DecoupledConfig(
+            **{key: settings.get(f"semi_sync.decoupled.{key}", value) for key, value in defaults.items()}
+        )
+        self._overlap = int(settings.get("semi_sync.overlap", 0))
+        if min(options.quorum - 1, options.grace, options.staleness_discount, options.max_staleness) < 0:
+            raise ValueError(f"semi_sync.decoupled is out of range: {options}")
+        if bool(options.replay) != (script is not None):
+            raise ValueError("semi_sync.decoupled.replay must be set for the hub and the islands alike")
+        self.announced: list[Round] = []
+        self._inbox: dict[int, dict[Member, Submission]] = {}  # by fragment
+        self._receipts: dict[tuple[int, int], SlotRecord] = {}  # by island and fragment
+        self._started = hub.now()
+
+    # ---- requests --------------------------------------------------------------------------------------------------
+
+    def announcement(self) -> dict[str, Any]:
+        """Return the run's progress and the slots that accept deltas."""
+        return {"step": self._progress, "open": [each.slot for each in self.announced]}
+
+    def announce(self, member: Member, header: Header) -> dict[str, Any]:
+        """Accept a submission's header and return ``outcome``. Raises RequestError."""
+        hub = self._hub
+        hub.check_header(member, header)
+        if self.outcome(member, header.slot)["status"] == "unknown":
+            upload = None
+            if header.finite and header.steps > 0:
+                upload = hub.workshop.upload("payload", header.fragment, hub.nbytes(header.slot), member)
+            self.submissions(header.slot)[member] = Submission(header, hub.now(), upload)
+        return self.outcome(member, header.slot)
+
+    def upload(self, member: Member, number: int, nbytes: int | None = None) -> Upload:
+        """Return the buffer for a submission's payload. Raises RequestError."""
+        found = self._find(member, number)
+        if found is None or found.upload is None:
+            raise RequestError("gone", f"island {member.island} has no open submission for slot {number}")
+        if nbytes not in (None, found.upload.nbytes):
+            raise RequestError("malformed", f"the payload has {found.upload.nbytes} bytes, not {nbytes}")
+        return found.upload
+
+    def outcome(self, member: Member, number: int) -> dict[str, Any]:
+        """Report a submission as "unknown", "open", or "consumed" by a slot. Raises RequestError."""
+        if (found := self._find(member, number)) is not None:
+            missing = found.upload.missing() if found.upload else []
+            return {"status": "open", "phase": "quorum", "islands": [], "missing": missing}
+        fragment = number % len(self._state.states)
+        record = self._receipts.get((member.island, fragment))
+        if record is not None and number <= record.slot:
+            return {"status": "consumed", "slot": record.slot, "participants": record.participants}
+        if any(slot.fragment == fragment and member in slot.headers for slot in self._hub.open.values()):
+            return {"status": "open", "phase": "merge", "islands": [], "missing": []}
+        return {"status": "unknown"}
+
+    def withdraw(self, member: Member, number: int) -> dict[str, Any]:
+        """Remove a submission unless its merge has begun. Raises RequestError."""
+        if self._find(member, number) is None:
+            return self.outcome(member, number)
+        del self.submissions(number)[member]
+        return {"status": "withdrawn"}
+
+    def submissions(self, slot: int) -> dict[Member, Submission]:
+        """Return the waiting submissions for a slot's fragment."""
+        return self._inbox.setdefault(slot % len(self._state.states), {})
+
+    def _find(self, member: Member, number: int) -> Submission | None:
+        self._hub.admitted(member)
+        found = self.submissions(number).get(member)
+        return found if found is not None and found.header.slot == number else None
+
+    def drop(self, member: Member) -> None:
+        """Discard a departed member's submissions. It sends them again if it reconnects."""
+        for waiting in self._inbox.values():
+            waiting.pop(member, None)
+
+    def finalized(self, record: SlotRecord) -> None:
+        """Remember which submissions a slot consumed, so that a repeated request cannot count twice."""
+        for island in record.takers:
+            self._receipts[island, record.slot % len(self._state.states)] = record
+
+    def resume(self, records: Collection[SlotRecord]) -> None:
+        """Restart the schedule from a stored or adopted state whose recent slots are ``records``."""
+        self.announced, self._receipts = [], {}
+        for record in records:
+            self.finalized(record)
+
+    # ---- scheduling ------------------------------------------------------------------------------------------------
+
+    def advance(self) -> None:
+        """Announce the due slots, and pass the oldest to the hub once it is ready to merge."""
+        hub = self._hub
+        while hub.state is not None:
+            self._announce_due()
+            for each in self.announced:
+                if not self._has_quorum(each):
+                    each.quorum_at = None
+                elif each.quorum_at is None:
+                    each.quorum_at = hub.now()
+            deadline = self.deadline()
+            if deadline is None or deadline > hub.now():
+                return
+            self._close(self.announced.pop(0).slot)
+
+    def deadline(self) -> float | None:
+        """Return when the oldest slot closes if nothing else arrives; None while it awaits its quorum or another merge."""
+        hub = self._hub
+        if hub.open or not self.announced or (quorum_at := self.announced[0].quorum_at) is None:
+            return None
+        oldest = self.announced[0]
+        wait_s = 0.0
+        if self._expects_more(oldest.slot) and self._script is None:
+            times = [entry.step_s for entry in hub.seats.members.values() if entry.step_s]
+            window = grace_s(times, quorum_at - oldest.began, self._overlap, hub.clock.every(oldest.slot))
+            final = max(FINAL_GRACE * window, hub.rules.lease_s) if self._is_final(oldest.slot) else 0.0
+            wait_s = max(self._options.grace * window, final)
+        # After an outage every island holds a large delta. Merge them together, not in order of reconnection.
+        return max(quorum_at + wait_s, self._started + hub.rules.lease_s * hub.is_recovering)
+
+    @property
+    def _state(self) -> OuterState:
+        assert self._hub.state is not None
+        return self._hub.state
+
+    @property
+    def _progress(self) -> int:
+        return max((entry.step for entry in self._hub.seats.members.values()), default=0)
+
+    def _is_final(self, slot: int) -> bool:
+        return slot >= self._hub.clock.slots - len(self._state.states)
+
+    def _announce_due(self) -> None:
+        state, clock, progress = self._state, self._hub.clock, self._progress
+        self.announced = [each for each in self.announced if state.slot <= each.slot < clock.slots]
+        # Islands answer at their next step boundary, so announce one step ahead, except for the final slots.
+        due = clock.reached(progress + (progress + 1 < clock.steps))
+        while len(busy := [*self._hub.open, *(each.slot for each in self.announced)]) < clock.fragments:
+            slot = busy[-1] + 1 if busy else state.slot
+            if self._script is not None:
+                slot, due = min((s for s in self._script if s >= slot), default=clock.slots), clock.slots
+            elif slot < due:  # skip the sync intervals that an outage or a slow link has missed
+                latest = slot + (due - 1 - slot) // clock.fragments * clock.fragments
+                slot = max(slot, min(latest, clock.slots - clock.fragments))
+            if slot >= due or any((slot - other) % clock.fragments == 0 for other in busy):
+                return
+            self.announced.append(Round(slot, self._hub.now()))
+
+    def _complete(self, slot: int) -> dict[Member, Submission]:
+        return {
+            member: each
+            for member, each in sorted(self.submissions(slot).items())
+            if each.complete and (self._script is None or member.island in self._script[slot])
+        }
+
+    def _missing(self, slot: int) -> list[MemberEntry]:
+        """List the members without a complete submission. A joiner counts once it has reported a step time."""
+        complete, final = self._complete(slot), self._is_final(slot)
+        members = self._hub.seats.members.values()
+        return [entry for entry in members if (entry.step_s or final) and entry.member not in complete]
+
+    def _expects_more(self, slot: int) -> bool:
+        """Whether an island may answer soon. A spool round trip takes longer than any grace window."""
+        return any(entry.lease_s is None for entry in self._missing(slot))
+
+    def _has_quorum(self, round_: Round) -> bool:
+        complete = self._complete(round_.slot).values()
+        if self._script is not None:
+            return len(complete) == len(self._script[round_.slot])
+        if not self._missing(round_.slot) or self._hub.now() - round_.began >= self._hub.rules.wait_s:
+            return bool(complete)
+        counted = [each for each in complete if self._is_usable(each.header) or not each.header.steps]
+        # A delta left over from an earlier slot must not start the grace window on its own.
+        answered = any(each.received >= round_.began for each in counted)
+        return len(counted) >= self._options.quorum and (answered or not self._expects_more(round_.slot))
+
+    # ---- selecting participants ------------------------------------------------------------------------------------
+
+    def _staleness(self, header: Header) -> int:
+        return self._state.states[header.fragment].version - header.version
+
+    def _is_usable(self, header: Header) -> bool:
+        held = self._state.states[header.fragment]
+        same_history = header.version == 0 or header.lineage[:MARK] in held.trail
+        recent = 0 <= self._staleness(header) <= self._options.max_staleness
+        return header.finite and header.steps > 0 and header.tokens > 0 and same_history and recent
+
+    def _close(self, number: int) -> None:
+        """Consume the complete submissions and start their merge, or fail the slot if none is usable."""
+        hub = self._hub
+        slot = hub.open[number] = OpenSlot(number, hub.clock.fragment_of(number), hub.now())
+        for member, each in self._complete(number).items():
+            del self.submissions(number)[member]
+            slot.headers[member] = self._without_settled_samples(each.header)
+            if each.upload is not None and self._is_usable(each.header):
+                slot.uploads[member] = each.upload
+                discount = self._options.staleness_discount * self._staleness(each.header)
+                slot.factors[member.island] = 1 / (1 + discount)
+        headers = slot.by_island()
+        asked = {name: changes for header in headers.values() for name, changes in header.asked.items()}
+        dropped = tuple(island for island in headers if island not in slot.factors)
+        slot.roll = ParticipantSet(tuple(slot.factors), dropped, behind=(), asked=asked)
+        if not slot.factors:
+            worked = any(header.steps for header in headers.values())
+            reason = "every delta is too stale or not finite" if worked else IDLE
+            hub.fail(slot, dropped, reason)
+
+    def _without_settled_samples(self, header: Header) -> Header:
+        """Remove the read positions that slots of other fragments have passed since the header was written."""
+
+        def ahead(positions: Mapping[str, int]) -> dict[str, int]:
+            return {name: end for name, end in positions.items() if end > self._state.positions.get(name, 0)}
+
+        return replace(header, positions=ahead(header.positions), skipped=ahead(header.skipped))

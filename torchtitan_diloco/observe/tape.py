@@ -1,0 +1,78 @@
+"""The event tape of a decoupled run: ``island-<id>/tape.jsonl``, a record of every decision that depended on timing.
+
+Each line is a JSON object with a ``kind``:
+
+- ``start``: an incarnation joined the run at ``step``.
+- ``heal``: the island loaded the hub's state instead of replaying results.
+- ``apply``: after ``step``, it applied the result of ``slot``: takers, participants, weights and digest.
+- ``send``: after ``step``, it sent ``fragment``: base version, steps, tokens and proposed amendments.
+- ``jump``: after ``step``, it continued from the hub's step ``to``.
+- ``end``: it holds the final model.
+
+``turn`` numbers the island's exchanges: one after each inner step, and several at the end of the run.
+"""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.durable import Lines
+from torchtitan_diloco.errors import UserError
+
+TAPE = "tape.jsonl"
+FIELDS = {
+    "start": {"step"},
+    "heal": {"step"},
+    "apply": {"step", "slot", "takers", "digest"},
+    "send": {"step", "fragment", "asked"},
+    "jump": {"step", "to"},
+    "end": {"step"},
+}
+"""Kind -> the fields that a replay reads."""
+
+
+class TapeWriter:
+    """Appends to an island's tape. Without a folder it writes nothing."""
+
+    def __init__(self, folder: Path | None) -> None:
+        self._file = Lines(folder / TAPE) if folder else None
+        self.turn = 0
+
+    def write(self, kind: str, step: int, **fields: Any) -> None:
+        if self._file is not None:
+            self._file.write(json.dumps({"kind": kind, "turn": self.turn, "step": step, **fields}) + "\n")
+
+    def close(self) -> None:
+        if self._file is not None:
+            self._file.close()
+
+
+def read_tape(run: str, island: int) -> list[dict[str, Any]]:
+    """Read an island's tape from a run folder. Raises UserError unless it can be replayed."""
+    path = Path(run) / f"island-{island}" / TAPE
+    try:
+        lines = [json.loads(line) for line in path.read_bytes().splitlines()]
+        if not all(line.keys() >= {"turn", *FIELDS[line["kind"]]} for line in lines):
+            raise ValueError("a field is missing")
+    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        raise UserError(
+            f"--replay: cannot read {path} ({error}); give the folder of a finished decoupled run"
+        ) from None
+    if [line["kind"] for line in lines if line["kind"] in ("start", "heal", "end")] != ["start", "end"]:
+        raise UserError(
+            f"--replay: island {island} of {run} restarted, loaded the hub's state or did not finish; only an "
+            "uninterrupted run can be replayed"
+        )
+    return lines
+
+
+def read_script(run: str) -> dict[int, list[int]]:
+    """Return slot -> islands whose submissions it consumed. Raises UserError."""
+    first = min(recorded_islands(run), default=0)
+    return {line["slot"]: line["takers"] for line in read_tape(run, first) if line["kind"] == "apply"}
+
+
+def recorded_islands(run: str) -> list[int]:
+    """List the islands that have a tape in a run folder."""
+    names = (path.parent.name.removeprefix("island-") for path in Path(run).glob(f"island-*/{TAPE}"))
+    return sorted(int(name) for name in names if name.isdecimal())

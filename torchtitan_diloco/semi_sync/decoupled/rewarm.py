@@ -1,0 +1,24 @@
+"""Learning-rate warm-up for an island that has lost its inner optimizer state."""
+
+from collections.abc import Sequence
+
+from torch.optim import Optimizer
+
+
+class Rewarm:
+    """Without moments, Adam's first updates have full size in every coordinate and damage a trained model."""
+
+    def __init__(self, optimizers: Sequence[Optimizer], steps: int) -> None:
+        self._optimizers = optimizers
+        self._steps = self._done = steps
+
+    def start(self) -> None:
+        self._done = 0
+
+    def before_step(self) -> None:
+        """Scale the coming step's learning rate. The scheduler sets it again after the step."""
+        if self._done < self._steps:
+            self._done += 1
+            for optimizer in self._optimizers:
+                for group in optimizer.param_groups:
+                    group["lr"] *= self._done / self._steps
