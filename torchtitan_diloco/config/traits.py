@@ -57,7 +57,7 @@ METHODS = {
     "none": MethodTraits(standalone=True),
     "sync": MethodTraits(per_step=True),
     "local_sgd": MethodTraits(outer_loop=True, sends_moments=True, plain_average=True),
-    "decoupled": MethodTraits(outer_loop=True, hub_clock=True),
+    "decoupled": MethodTraits(outer_loop=True, hub_clock=True, sends_moments=True),
     "diloco": MethodTraits(outer_loop=True, sends_moments=True),
     "gossip": MethodTraits(outer_loop=True, gossip=True),
 }

@@ -9,11 +9,13 @@ from torchtitan_diloco.semi_sync.base import (
     method_class,
     register_semi_sync,
 )
+from torchtitan_diloco.semi_sync.decoupled.method import Decoupled
 from torchtitan_diloco.semi_sync.gossip.method import Gossip
 from torchtitan_diloco.semi_sync.methods import diloco, local_sgd, none
 from torchtitan_diloco.semi_sync.sync.method import GradientSync
 
 __all__ = [
+    "Decoupled",
     "Discarded",
     "Gossip",
     "GradientSync",
