@@ -146,6 +146,7 @@ class Ours(Island):
             CodecConfig,
             IslandConfig,
             LighthouseConfig,
+            MergeConfig,
             OuterConfig,
             SemiSyncConfig,
             TransportConfig,
@@ -159,6 +160,7 @@ class Ours(Island):
         from torchtitan_diloco.outer.kernels.jit import want
         from torchtitan_diloco.semi_sync import Setup, make_method
 
+        wire, _, rule = job.kind.partition("+")  # such as "fp32+rda"
         before = memory("VmRSS")
         want("step_sgd").result()
         self.resident = memory("VmRSS")
@@ -172,7 +174,8 @@ class Ours(Island):
                     fragments=job.fragments,
                     num_islands=ISLANDS,
                     outer=OuterConfig(**OUTER),  # type: ignore[arg-type]
-                    codec=CodecConfig(wire=job.kind),
+                    codec=CodecConfig(wire=wire),
+                    merge=MergeConfig(method=rule or "mean"),
                 ),
                 steps=1_000_000,
                 island=job.island,
@@ -193,7 +196,7 @@ class Ours(Island):
             )
         )
         watch(clock)
-        self._codec = make_codec(job.kind)
+        self._codec = make_codec(wire)
         self.step = 0
 
     def enter(self) -> None:
