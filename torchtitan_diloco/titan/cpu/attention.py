@@ -8,8 +8,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+import spmd_types as spmd
 import torch
 import torch.nn.functional as F
+from torch.distributed.tensor import DTensor
 from torch.nn.attention.flex_attention import create_mask
 from torchtitan.models.common.attention import FlexAttention
 
@@ -83,6 +85,11 @@ class DocSDPA(FlexAttention):
             )
         if score_mod is not None:
             raise NotImplementedError("attention with a score_mod is not available on the CPU")
+        # TorchTitan's SPMD backends leave a BlockMask alone, but this mask is a tensor.
+        if isinstance(attention_masks, DTensor):
+            attention_masks = attention_masks.to_local()
+        elif not torch.compiler.is_compiling() and spmd.is_type_checking():
+            spmd.assert_type(attention_masks, spmd.get_local_type(q_BLNH))
         q_BNLH, k_BNLH, v_BNLH = (x.transpose(1, 2) for x in (q_BLNH, k_BLNH, v_BLNH))
         if out_transform is not None:
             out_BNLH, lse_BNL = dense_attention_with_lse(q_BNLH, k_BNLH, v_BNLH, attention_masks, scale)
