@@ -54,6 +54,7 @@ def train(folder: Path, overrides: Sequence[str], seed: int, steps: int) -> floa
         *(sys.executable, "-m", "torchtitan_diloco", "run", str(CONFIG), "--fresh", *overrides),
         *("--debug.seed", str(seed), "--data.seed", str(seed), "--metrics.log_freq", "1"),
         *("--checkpoint.enable=false", "--metrics.enable_tensorboard=false"),
+        *("--data.held_out=0", "--validation.enable=false"),
     ]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
@@ -91,6 +92,8 @@ def main(argv: Sequence[str]) -> int:
     require_counts(parser, arguments, "seeds")
 
     config = tomllib.loads(CONFIG.read_text())
+    config.pop("validation", None)  # both are overridden in every run
+    config["data"].pop("held_out", None)
     results: dict[str, Any] = {"machine": machine(), "config": config, "losses": {}}
     if arguments.output.exists():
         results = json.loads(arguments.output.read_text())

@@ -49,6 +49,14 @@ def test_the_command_ends_with_a_table_of_both_islands_and_the_run_folder(run: L
     assert run.errors == ""
 
 
+def test_both_islands_report_the_held_out_loss_of_the_global_model(run: LocalRun) -> None:
+    losses, other = ({e["step"]: e["loss"] for e in run.events(island, "validation")} for island in (0, 1))
+    assert losses == other and losses[STEPS] < losses[1]
+    assert f"\nheld-out loss at step {STEPS}: {losses[STEPS]:.4f} (perplexity" in run.output
+    curve = EventAccumulator(str(run.island(0) / "tb")).Reload().Scalars("validation_metrics/loss")
+    assert {point.step: point.value for point in curve} == pytest.approx(losses)
+
+
 def test_events_and_states_are_exactly_as_in_the_contract(run: LocalRun) -> None:
     for island in (0, 1):
         events = run.events(island)

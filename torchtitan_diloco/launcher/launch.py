@@ -58,6 +58,7 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
         UserError: A source is invalid, or the corpora do not fill a batch.
     """
     from torchtitan_diloco.data.corpus_size import require_vocabulary
+    from torchtitan_diloco.data.held_out import HeldOutSet
     from torchtitan_diloco.data.samples import open_samples
 
     tokenizer = tokenizer_digest(config.model.hf_assets_path)
@@ -77,6 +78,8 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
         if samples:
             paths = ", ".join(source.path for source in view.data.sources)
             require_full_batches(view, [ranks[number]], sum(map(len, samples)), paths)
+        if view.validation.enable and (held_out := HeldOutSet.of(view)):
+            held_out.open(view.model.hf_assets_path, view.training.seq_len)
     return DataIdentity(manifests=list(manifests.values()), tokenizer=tokenizer)
 
 

@@ -78,6 +78,11 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             f"{' and '.join(written)}: not used, because [[data.sources]] is given; its loader reads in the trainer's own "
             "process"
         )
+    if c.data.sources and c.validation.enable and not (c.data.held_out or c.validation.dataset_path):
+        found.append(
+            f'validation.dataset = "{c.validation.dataset}" is read by TorchTitan\'s own loader, which may download it; '
+            "to validate on your own data, set data.held_out or validation.dataset_path"
+        )
     if not c.data.sources:
         found.append(
             f'training.dataset = "{c.training.dataset}" is read by TorchTitan\'s own loader, which keeps no ledger of what '
