@@ -1,0 +1,169 @@
+"""Failures, joins and restarts."""
+
+import json
+import math
+import threading
+import time
+
+import numpy as np
+import pytest
+
+from tests.helpers.gossip import H, Island, config_of, islands_of, run_all
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
+from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.semi_sync.gossip.turns import MIX2, turn_of
+from torchtitan_diloco.semi_sync.waiting import in_background
+
+
+def missed(island):
+    return {event["round"]: event["missed"] for event in island.events("round") if event["missed"]}
+
+
+def agree(islands):
+    return all(one.method.complete() and one.flat.equal(islands[0].flat) for one in islands)
+
+
+def until(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+def restore(new, old):
+    description, tensors = old.method.state()
+    new.method.restore(json.loads(json.dumps(description)), tensors)
+    new.step = old.step
+    new.flat.copy_(old.flat)
+
+
+def damaging(turn, damage):
+    """Return a mailbox class that applies ``damage`` to island 0's values for island 1 in one turn."""
+
+    class Damaging(MemoryMailbox):
+        def put(self, peer, at, topic, data):
+            hit = (self.status.island, peer.island, at) == (0, 1, turn) and topic != "header"
+            super().put(peer, at, topic, damage(data) if hit else data)
+
+    return Damaging
+
+
+def cut(data):
+    raise Unreachable("cut")
+
+
+@pytest.mark.parametrize("damage", [cut, lambda data: b"\xff" * 4 + data[4:], lambda data: data[4:]])
+def test_an_island_uses_its_own_delta_if_the_partners_is_lost_or_invalid(damage):
+    islands = run_all(islands_of(config_of(2), 3 * H, mailbox=damaging(turn_of(0, MIX2), damage)))
+    alone = run_all(islands_of(config_of(2, mix2="none"), 3 * H))
+    assert np.array_equal(islands[1].after[H], alone[1].after[H])
+    assert missed(islands[1]) == {0: [0]} and agree(islands)
+
+
+@pytest.mark.parametrize("round_", [1, 3], ids=["mix1", "final"])
+def test_a_global_average_survives_a_broken_link(round_):
+    islands = run_all(islands_of(config_of(4), 3 * H, mailbox=damaging(turn_of(round_), cut)))
+    assert [missed(one) for one in islands] == [{round_: [1]}, {round_: [0]}, {}, {}] and agree(islands)
+
+
+def test_non_finite_parameters_do_not_spread():
+    islands = islands_of(config_of(2, js_probe_every=1), 3 * H)
+    islands[0].hooks[H + 1] = lambda: islands[0].flat.fill_(math.nan)
+    run_all(islands)
+    assert islands[1].events("round")[1]["weights"] == [0.0, 1.0]
+    assert [event["round"] for event in islands[1].events("consensus")] == [0, 2]
+    assert agree(islands) and islands[0].flat.isfinite().all()
+
+
+def test_an_island_that_keeps_diverging_exits():
+    (island,) = islands_of(config_of(1), 3 * H)
+    island.setup.config.max_failed_slots, island.curvature = 2, math.nan
+    with pytest.raises(UserError, match="max_failed_slots"):
+        island.run()
+
+
+def test_a_late_island_is_skipped_and_catches_up():
+    config, woken = config_of(2), threading.Event()
+    fast, slow = islands_of(config, 6 * H)
+    slow.hooks[1] = woken.wait
+    fast.hooks[1] = lambda: setattr(config.gossip, "wait_s", 0.0)
+
+    def wake():
+        config.gossip.wait_s = 60.0
+        woken.set()
+        until(lambda: len(slow.events("heal")) == 2)
+
+    fast.hooks[2 * H + 1] = wake
+    run_all([fast, slow])
+    assert missed(fast)[0] == [1] and missed(slow) == {0: [0]}
+    assert [event["round"] for event in slow.events("round")] == [0, 3, 4, 5, 6] and agree([fast, slow])
+
+
+@pytest.mark.parametrize("round_", [2, 4])
+def test_a_joiner_takes_a_partners_state(round_):
+    *others, leaver = islands_of(config_of(3), 5 * H)
+    joiner = Island(2, leaver.setup.config, leaver.setup.make_mailbox, 5 * H, name="b")
+    step = round_ * H + 1
+    for island in others:
+        island.hooks[step] = lambda: until(lambda: joiner.events("join"))
+    running = in_background(run_all, others)
+    leaver.run(until=1)
+    until(lambda: all(island.step == step for island in others))
+    joiner.run()
+    running.result(60)
+    assert joiner.events("heal")[0]["version"] == round_ and joiner.events("join")[0]["slot"] == round_ + 1
+    assert not missed(joiner) and agree([*others, joiner])
+
+
+def test_a_finished_island_serves_the_final_state():
+    finished, (server, late) = run_all(islands_of(config_of(2), H)), islands_of(config_of(2), H)
+    restore(server, finished[0])
+    assert agree([finished[0], *run_all([server, late])]) and not late.before
+
+
+@pytest.mark.parametrize("stop", [1, 2 * H, 2 * H + 1])
+def test_a_resumed_run_is_bit_exact(stop):
+    config = config_of(3, mix2_subset="auto", mix2_fraction=0.5, js_probe_every=3)
+    config.codec.wire = "int8"
+    whole, first, second = (islands_of(config, 4 * H) for _ in range(3))
+    barrier = threading.Barrier(3)
+    for island in first:
+        island.hooks[stop] = barrier.wait
+    for new, old in zip(second, run_all(first, until=stop), strict=True):
+        restore(new, old)
+    assert agree([*run_all(whole), *run_all(second)])
+
+
+def test_a_drain_during_a_mix_leaves_the_round_open():
+    whole, (waiting, slow), resumed = (islands_of(config_of(2), 2 * H) for _ in range(3))
+
+    def drain():
+        until(lambda: waiting.method.gateway.mailbox.status.turn == turn_of(0, MIX2))
+        waiting.setup.drain.request("SIGTERM")
+        until(lambda: waiting.events("leave"))
+
+    slow.hooks[1] = drain
+    running = in_background(slow.run, 1)
+    with pytest.raises(Resumable):
+        waiting.run()
+    running.result(60)
+    restore(resumed[0], waiting)
+    restore(resumed[1], slow)
+    assert agree([*run_all(whole), *run_all(resumed)])
+
+
+def test_a_finished_run_can_be_extended():
+    longer = islands_of(config_of(2), 3 * H)
+    for new, old in zip(longer, run_all(islands_of(config_of(2), H + 1)), strict=True):
+        restore(new, old)
+    assert agree(run_all(longer)) and [event["round"] for event in longer[0].events("round")] == [1, 2, 3]
+
+
+def test_a_joiner_with_other_settings_is_refused():
+    member, joiner = islands_of(config_of(2), H)
+    member.method.gateway.connect(member.method.outer, 1, trained=False)
+    joiner.setup.settings = {"semi_sync.gossip.mix1": "pair"}
+    with pytest.raises(UserError, match="mix1: pair here, default there"):
+        joiner.run()
+    member.method.leave("drain")
