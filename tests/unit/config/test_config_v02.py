@@ -61,6 +61,7 @@ def test_there_are_files_of_every_kind() -> None:
         "data",
         "island",
         "lighthouse",
+        "loss",
         "transport",
         "syncer",
         "slurm",
