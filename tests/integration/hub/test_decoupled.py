@@ -1,0 +1,147 @@
+"""Decoupled islands in threads, over a real hub."""
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from benchmarks.harness.events import events
+from benchmarks.harness.hub_islands import together
+from benchmarks.harness.spool_mirror import Mirror
+from benchmarks.harness.threaded_run import ThreadIsland, serving
+from tests.helpers.decoupled import Toy, config_of
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig, TransportConfig
+from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OuterConfig
+from torchtitan_diloco.data.ledger import Ledger
+from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.workers.process import PoolConfig
+from torchtitan_diloco.observe.tape import read_script, read_tape
+from torchtitan_diloco.semi_sync import live_config
+
+ENDLESS = 100_000
+
+
+class Island(ThreadIsland):
+    def __init__(
+        self, config: SemiSyncConfig, steps: int, i: int, at: str | Path, folder: Path, **more: Any
+    ) -> None:
+        self.toy, self.folder = Toy(i, config.fragments), folder / f"island-{i}"
+        spool = isinstance(at, Path)
+        link = TransportConfig(kind="spool", dir=str(at)) if spool else TransportConfig(kind="hub", urls=[at])
+        more = {"pace_s": 0.03 * (1 + i), "feed": self.toy, "ledger": Ledger(self.folder, i), **more}
+        super().__init__(config, steps, i, self.toy.replica, self.toy.train, link, folder, **more)
+
+    def merges_with(self, island: int) -> int:
+        return sum(island in event["participants"] for event in events(self.folder, "round"))
+
+
+Start = Callable[..., list[Island]]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Start]:
+    """Join one island per hub address or spool folder."""
+    started: list[Island] = []
+
+    def join(
+        config: SemiSyncConfig, steps: int, *places: Any, folder: Path = tmp_path, **more: Any
+    ) -> list[Island]:
+        islands = [Island(config, steps, i, at, folder, **more) for i, at in enumerate(places)]
+        started.extend(islands)
+        together([island.join for island in islands])
+        return islands
+
+    yield join
+    for island in started:
+        island.close()
+
+
+def train(islands: list[Island], until: Callable[[], object] = lambda: False) -> None:
+    together([lambda island=island: island.run(until) for island in islands])
+
+
+def finish(islands: list[Island]) -> torch.Tensor:
+    """Skip to the last step of an endless run, and check that the islands end with one model and a clean audit."""
+    if islands[0].setup.steps == ENDLESS:
+        islands[0].step = ENDLESS - 1
+    train(islands)
+    assert all(torch.equal(island.toy.values(), islands[0].toy.values()) for island in islands)
+    assert len({island.method.outer.lineage for island in islands}) == 1
+    assert audit_run([islands[0].folder.parent]).problems == []
+    return islands[0].toy.values()
+
+
+def test_a_replay_with_other_timing_gives_the_same_bits(
+    start: Start, tmp_path: Path, monkeypatch: Any
+) -> None:
+    settings = {"codec": CodecConfig(wire="int8", error_feedback=True, rounding="stochastic")}
+    amendment = {"1": {"semi_sync.sync_every": 4, "semi_sync.outer.lr": 0.5}}
+    with serving(None, log_size=1000) as hub, monkeypatch.context() as patch:
+        patch.setattr(live_config, "asked", lambda folder: amendment)
+        islands = start(config_of(3, **settings), 60, *[hub.url] * 3)
+        recorded = finish(islands)
+    assert all(len(events(island.folder, "amend")) == 1 for island in islands)
+    config, script = config_of(3, {"replay": str(tmp_path)}, **settings), read_script(str(tmp_path))
+    with serving(None, script=script) as hub:
+        assert torch.equal(
+            finish(start(config, 60, *[hub.url] * 3, folder=tmp_path / "again", pace_s=0)), recorded
+        )
+    assert read_tape(str(tmp_path / "again"), 2) == read_tape(str(tmp_path), 2)
+    config.outer = OuterConfig(lr=0.1)
+    with serving(None, script=script) as hub, pytest.raises(UserError, match="differs from the tape"):
+        train(start(config, 60, *[hub.url] * 3, folder=tmp_path / "other"))
+
+
+@pytest.mark.parametrize("restarted_on", ["hub", "empty"])
+def test_islands_train_through_a_hub_outage(start: Start, tmp_path: Path, restarted_on: str) -> None:
+    with serving(tmp_path / "hub") as hub:
+        islands = start(config_of(2), ENDLESS, hub.url, hub.url)
+        train(islands, lambda: islands[0].merges_with(1) >= 2)
+    before = islands[1].toy.trained
+    train(islands, lambda: islands[1].toy.trained >= before + 16)
+    with serving(tmp_path / restarted_on, hub.port):
+        merges = islands[0].merges_with(1)
+        train(islands, lambda: islands[0].merges_with(1) >= merges + 4)
+        finish(islands)
+    trained = sum(10 * (i + 1) * island.toy.trained for i, island in enumerate(islands))
+    assert all(state.tokens <= trained for state in islands[0].method.outer.states)  # nothing counted twice
+
+
+def test_an_island_beyond_the_log_loads_the_state_while_training(start: Start, tmp_path: Path) -> None:
+    with serving(tmp_path / "hub") as hub:
+        islands = fast, cut_off = start(config_of(2), ENDLESS, hub.url, hub.url)
+        cut_off.method.gateway.follower._allowed = -1
+        train(islands, lambda: fast.merges_with(0) >= 8 and events(cut_off.folder, "heal"))
+        cut_off.method.gateway.follower.allow(ENDLESS, 0)
+        merges = fast.merges_with(1)
+        train(islands, lambda: fast.merges_with(1) >= merges + 3)
+        finish(islands)
+
+
+def test_workers_merge_and_a_new_incarnation_rewarms(start: Start, tmp_path: Path) -> None:
+    config = config_of(2, {"rewarm_steps": 4}, merge=MergeConfig(method="rda"))
+    with serving(tmp_path / "hub", crewed=PoolConfig(1)) as hub:
+        islands = first, second = start(config, ENDLESS, hub.url, hub.url)
+        train(islands, lambda: second.merges_with(0) >= 2)
+        first.close()
+        (first,) = start(config, ENDLESS, hub.url, incarnation="second")
+        optimizer = torch.optim.SGD(first.toy.model.parameters(), lr=1.0)
+        first.toy.replica.optimizers.append(optimizer)
+        first.run(lambda: first.toy.trained)
+        assert optimizer.param_groups[0]["lr"] == 0.25
+        merges = second.merges_with(0)
+        train([first, second], lambda: second.merges_with(0) >= merges + 2)
+        finish([first, second])
+
+
+@pytest.mark.parametrize("log_size", [1000, 0.1])
+def test_a_spool_island_contributes_stale_deltas(start: Start, tmp_path: Path, log_size: float) -> None:
+    mirror = Mirror(tmp_path / "near", tmp_path / "far", 0.1)
+    with mirror, serving(tmp_path / "hub", spools=[mirror.hub], log_size=log_size) as hub:
+        islands = start(config_of(2, {"max_staleness": 500}), ENDLESS, hub.url, mirror.island)
+        train(islands, lambda: islands[0].merges_with(1) >= 4)
+        assert islands[0].merges_with(0) > islands[0].merges_with(1)
+        finish(islands)
