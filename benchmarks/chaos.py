@@ -8,6 +8,7 @@ moments, kinds and islands are drawn from the seed: an island is killed, frozen,
 Lighthouse is killed; the wire to a hub is cut. Each lasts 2 to 15 s.
 
     hub, gloo    ours over a hub, or from island to island; deltas travel for 3 steps
+    decoupled    Decoupled DiLoCo over a hub (only with --arms)
     sync         ours with gradients averaged in every step, for comparison
     torchft      TorchTitan's own experiments/torchft DiLoCo, for comparison (see torchft_island.py)
 
@@ -63,12 +64,13 @@ SETTINGS = (
 )
 ARMS: dict[str, tuple[str, ...]] = {
     "hub": ("--transport.kind", "hub", "--semi_sync.overlap", "3"),
+    "decoupled": ("--transport.kind", "hub", "--semi_sync.overlap", "3", "--semi_sync.method", "decoupled"),
     "gloo": ("--semi_sync.overlap", "3"),
     "sync": ("--semi_sync.method", "sync"),
     # Upstream's default, and what its guides give a Lighthouse.
     "torchft": ("--transport.exchange_timeout_s", "10", "--lighthouse.join_timeout_s", "10"),
 }
-TARGETED = ("hub", "gloo")
+TARGETED = ("hub", "gloo", "decoupled")
 PLAN = """
 duration_s = {seconds}
 seed = {seed}
@@ -86,7 +88,7 @@ def run(arm: str, count: int, minutes: float, seed: int, folder: Path) -> dict[s
     run has left none."""
     name = f"{arm}-{count}"
     plan, log = folder / f"{name}.toml", folder / f"{name}.log"
-    kinds = ["kill", "freeze", "walltime", "meeting", *(["cut"] if arm == "hub" else [])]
+    kinds = ["kill", "freeze", "walltime", "meeting", *(["cut"] if "hub" in ARMS[arm] else [])]
     plan.write_text(PLAN.format(seconds=60 * minutes, seed=seed, count=count, kinds=json.dumps(kinds)))
     program = [__file__, "torchft"] if arm == "torchft" else ["-m", "torchtitan_diloco", "chaos"]
     words = [str(CONFIG), "--plan", str(plan), "--job.name", name, *SETTINGS, *ARMS[arm]]

@@ -26,6 +26,7 @@ REPO = Path(__file__).parents[1]
 
 ARMS: dict[str, list[str]] = {
     "fp32": [],
+    "decoupled": ["--semi_sync.method", "decoupled", "--transport.kind", "hub"],
     "bf16": ["--semi_sync.codec.wire", "bf16"],
     "int8": ["--semi_sync.codec.wire", "int8"],
     "int4": ["--semi_sync.codec.wire", "int4"],
@@ -111,6 +112,8 @@ def train(folder: Path, arm: str, seed: int, arguments: argparse.Namespace) -> f
         for event in EventTail(folder / "outputs" / name / f"island-{island}" / "events.jsonl").read()
         if event["event"] == "inner" and event["step"] > arguments.steps - arguments.last
     ]
+    if arm == "decoupled":  # the slower island skips step numbers
+        return statistics.fmean(losses)
     return final_loss(losses, islands=2, steps=arguments.last)
 
 

@@ -9,6 +9,7 @@ is one process in a network namespace of its own; a Lighthouse stands at the fir
     torchft      TorchTitan's own experiments/torchft DiLoCo, fp32
     plain        ours, fp32, everything at once, training waits for it
     streaming    ours, 4 fragments in turn, fp4, applied some steps later while training goes on
+    decoupled    the same with Decoupled DiLoCo, through a hub at the first island (only with --arms)
 
 Every inner step is stretched to the same wall time by sleeping (``debug.pace_step_seconds``), so that islands which share
 cores do not measure one another: what all processes of a run use together is printed, and should stay below 60 %.
@@ -18,6 +19,7 @@ import argparse
 import contextlib
 import json
 import os
+import secrets
 import shlex
 import statistics
 import subprocess
@@ -51,11 +53,13 @@ ARMS: dict[str, Words] = {
     "plain": {"semi_sync.codec.wire": "fp32"},
     "streaming": {"semi_sync.codec.wire": "fp4_e3m0", "semi_sync.fragments": "4"},
 }
+DEFAULT_ARMS = list(ARMS)
+ARMS["decoupled"] = ARMS["streaming"] | {"semi_sync.method": "decoupled", "transport.kind": "hub"}
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--arms", nargs="+", choices=list(ARMS), default=list(ARMS))
+    parser.add_argument("--arms", nargs="+", choices=list(ARMS), default=DEFAULT_ARMS)
     parser.add_argument("--rates", nargs="+", type=float, default=[100.0, 20.0], help="Mbit/s")
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--steps", type=int, default=100, help="inner steps, a multiple of 20")
@@ -161,11 +165,36 @@ def words_of(run: Run, island: int, lighthouse: str) -> list[str]:
         "island.id": str(island),
         "lighthouse.address": lighthouse,
     }
-    if run.arm == "streaming":
+    if run.arm == "decoupled":
+        settings["transport.urls"] = settings.pop("lighthouse.address")
+        settings["transport.token_file"] = f"island-{island}.token"
+    if run.arm in ("streaming", "decoupled"):
         settings["semi_sync.overlap"] = str(run.overlap)
     if run.arm != "torchft":
         settings["transport.streams"] = str(run.streams)
     return ["--job.config_file", str(CONFIG), *(w for k, v in settings.items() for w in (f"--{k}", v))]
+
+
+def server_words(run: Run, folder: Path, bind: str) -> list[str]:
+    """Return the command of the Lighthouse, or of the hub after writing its tokens."""
+    if run.arm != "decoupled":
+        return ["lighthouse", "--bind", bind]
+    tokens = {f"island-{i}": secrets.token_hex(32) for i in range(ISLANDS)}
+    files = {f"{name}.token": token for name, token in tokens.items()}
+    files["tokens.toml"] = "".join(f'{name} = "{token}"\n' for name, token in tokens.items())
+    for name, text in files.items():
+        (folder / name).touch(0o600)
+        (folder / name).write_text(text)
+    return [
+        "syncer",
+        str(CONFIG),
+        "--job.name",
+        "wan",
+        "--syncer.bind",
+        bind,
+        "--syncer.tokens",
+        "tokens.toml",
+    ]
 
 
 def island_environment(address: str) -> dict[str, str]:
@@ -242,7 +271,7 @@ def execute(run: Run, folder: Path) -> Result:
                 started(
                     folder,
                     "lighthouse",
-                    wan.command(0, [*python, "lighthouse", "--bind", f"{wan.address(0)}:29510"]),
+                    wan.command(0, [*python, *server_words(run, folder, f"{wan.address(0)}:29510")]),
                     island_environment(wan.address(0)),
                 )
             ),
@@ -397,7 +426,7 @@ def figures(arm: str, rate: float, results: dict[Run, Result]) -> Iterator[tuple
     yield "utilisation, %", [100 * r.utilisation for r in mine.values()]
     if arm != "torchft":
         yield "s from offer to outcome", [r.exchange_s for r in mine.values()]
-    if arm != "streaming":
+    if arm not in ("streaming", "decoupled"):
         yield "s without training, over the wire limit", [r.stall_s / limit for r in mine.values()]
     if arm == "plain":
         yield "s from offer to outcome, over the wire limit", [r.exchange_s / limit for r in mine.values()]

@@ -101,9 +101,9 @@ def _report(
     events = {i: list(EventTail(folder / f"island-{i}" / "events.jsonl").read()) for i in islands}
     every = {i: for_island(config, i).island.own_sync_every or config.semi_sync.sync_every for i in islands}
     semi_sync = config.semi_sync
-    found = measure(
-        events, chaos.done, chaos.began, chaos.ended, semi_sync.fragments, every, semi_sync.overlap
-    )
+    keeps_overlap = semi_sync.traits.hub_clock and semi_sync.decoupled.apply == "rebase"
+    lost_steps = 0 if keeps_overlap else semi_sync.overlap
+    found = measure(events, chaos.done, chaos.began, chaos.ended, semi_sync.fragments, every, lost_steps)
     found.problems += [f"ledger: {problem}" for problem in audit_run([folder]).problems]
     (folder / "chaos.json").write_text(json.dumps(found.to_json() | {"seed": plan.seed}, indent=1) + "\n")
     _print(console, found, chaos, plan)
