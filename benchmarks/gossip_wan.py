@@ -5,6 +5,7 @@ sleeping replaces the inner steps. C is a round's compute time, A the time of a 
 """
 
 import argparse
+import gc
 import itertools
 import multiprocessing
 import random
@@ -121,6 +122,7 @@ def run_island(case: Case, address: str, island: int) -> tuple[float, float, int
     """Return the utilization after the first round, the peak memory added in model sizes, and the failed transfers."""
     size, gossip, failed = int(case.megabytes * 1e6), ARMS[case.arm][0], inject_failures(case, island)
     serialize_uplink()
+    gc.disable()  # as TorchTitan does
     layers = nn.ModuleList(nn.ParameterList([torch.ones(size // 4 // LAYERS)]) for _ in range(LAYERS))
     config = SemiSyncConfig(num_islands=ISLANDS, sync_every=1)
     if gossip is not None:

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import math
 from typing import Any
 
 from torchtitan_diloco.data.ledger import LEDGER, ranges, read_ledger
@@ -40,11 +41,11 @@ class FixedShards:
         return self._recorded()[0] == self.lineage
 
     def enter(self, round_: int, restored: bool, healed: bool) -> None:
-        """Position the loader. A peer's state includes this island's recorded rounds, so those are not read again."""
+        """Position the loader. A peer's state includes this island's earlier rounds, so those are not read again."""
         if self._feed is None:
             return
         if healed or (restored and not self._feed.placed):
-            self.lineage, self.positions = self._setup.group.broadcast(self._recorded())
+            self.lineage, self.positions = self._setup.group.broadcast(self._recorded(before=round_))
         if not (restored or self.lineage):  # a warm start may bring positions
             self.positions = {s: at for s, at in self._feed.positions().items() if at and s in self._streams}
             self.lineage = _hash(self.positions) if self.positions else ""
@@ -76,13 +77,13 @@ class FixedShards:
                 members={island: self._feed.holds()},
             )
 
-    def _recorded(self) -> tuple[str, dict[str, int]]:
-        """Return the lineage and the positions at the end of the ledger."""
+    def _recorded(self, before: float = math.inf) -> tuple[str, dict[str, int]]:
+        """Return the lineage and the positions that the ledger last recorded before the given round."""
         lineage, positions, folder = self.lineage, dict(self.positions), self._setup.trace.folder
         for entry in read_ledger(folder / LEDGER)[0] if self._ledger and folder else ():
-            if entry["kind"] == "head":
+            if entry["kind"] == "head" and entry["slot"] <= before:
                 lineage, positions = entry["lineage"], entry["positions"]
-            elif entry["kind"] == "commit":
+            elif entry["kind"] == "commit" and entry["slot"] < before:
                 lineage = entry["lineage"]
                 for streams in (*entry["consumed"].values(), *entry["skipped"].values()):
                     positions |= {name: end for name, (_, end) in streams.items()}
