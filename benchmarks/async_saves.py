@@ -1,11 +1,11 @@
-"""What saving in the background costs training: inner-step time with a checkpoint every few steps over that without.
+"""Measure the cost of asynchronous checkpoints: inner-step time with frequent saves relative to none.
 
     python benchmarks/async_saves.py            # about 2 minutes, 1 rank
 
-One island of the debug model, whose steps are stretched to the length that they have on a real machine
-(``debug.pace_step_seconds``). It saves for a block of steps, does not for the next, and so on; each pair of blocks gives two
-ratios: of inner steps, as ``inner`` events have them, and of wall time, with what the training thread does for a save
-between two steps. It copies the state, and waits if the save before is not done.
+One island trains the debug model, with steps paced to a realistic duration (``debug.pace_step_seconds``). Blocks of steps
+with and without saves alternate. Each pair of blocks gives two ratios: inner-step time from the ``inner`` events, and
+wall time. Wall time includes the training thread's work between steps: copying the state and waiting for the previous
+save.
 """
 
 import argparse
@@ -35,23 +35,23 @@ RANK = {
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--every", type=int, default=2, help="steps from checkpoint to checkpoint")
-    parser.add_argument("--pace", type=float, default=1.0, help="seconds of an inner step")
-    parser.add_argument("--block", type=int, default=10, help="steps of a block")
-    parser.add_argument("--pairs", type=int, default=6, help="blocks with saves, and as many without")
+    parser.add_argument("--every", type=int, default=2, help="steps between checkpoints")
+    parser.add_argument("--pace", type=float, default=1.0, help="seconds per inner step")
+    parser.add_argument("--block", type=int, default=10, help="steps per block")
+    parser.add_argument("--pairs", type=int, default=6, help="pairs of blocks with and without saves")
     arguments = parser.parse_args(argv)
     require_counts(parser, arguments, "every", "block", "pairs")
     return arguments
 
 
 Block = tuple[float, float]
-"""Seconds of a step: of its training alone, and of wall time."""
+"""Seconds per step: (training only, wall time)."""
 
 
 def measure(
     arguments: argparse.Namespace, folder: str
 ) -> tuple[list[Block], list[Block], list[int], list[int]]:
-    """Blocks without and with saves; bytes in memory, and files on the disk, after each of the latter."""
+    """Time blocks without and with saves. Record memory (bytes) and the file count after each block with saves."""
     from torchtitan_diloco.config.load import load_config
     from torchtitan_diloco.configure import trainer_config
     from torchtitan_diloco.titan import cpu
@@ -89,7 +89,7 @@ def measure(
             trainer.checkpointer.save(trainer.step, last_step=False)
         return training / arguments.block, (time.perf_counter() - began) / arguments.block
 
-    block(arguments.every)  # the first slot, and the first save
+    block(arguments.every)  # warm up with the first slot and the first save
     without, saving, resident, files = [], [], [], []
     for _ in range(arguments.pairs):
         without.append(block(1_000_000))

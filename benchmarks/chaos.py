@@ -1,29 +1,30 @@
-"""What faults cost a run of three islands beyond what they take by themselves, and whether the run stays sound.
+"""Inject faults into a three-island run, measure the avoidable loss of goodput, and check correctness.
 
     python benchmarks/chaos.py                              # all arms, about 100 minutes
     python benchmarks/chaos.py --arms hub:10 --minutes 3    # one of them, shorter
 
-Islands of the debug model with two layers, inner steps of 1 s, H = 10. An arm is a way to train and a number of faults, whose
-moments, kinds and islands are drawn from the seed: an island is killed, frozen, or sent home by its walltime; the hub or
-Lighthouse is killed; the wire to a hub is cut. Each lasts 2 to 15 s.
+Islands train a two-layer debug model with inner steps of 1 s and H = 10. An arm is a training method and a fault count.
+The seed determines the time, kind and target of each fault: an island is killed, frozen or drained at its walltime limit;
+the hub or Lighthouse is killed; or the link to the hub is cut. Each fault lasts 2 to 15 s.
 
-    hub, gloo    ours over a hub, or from island to island; deltas travel for 3 steps
-    decoupled    Decoupled DiLoCo over a hub (only with --arms)
-    sync         ours with gradients averaged in every step, for comparison
-    torchft      TorchTitan's own experiments/torchft DiLoCo, for comparison (see torchft_island.py)
+    hub, gloo    DiLoCo through a hub or peer to peer, with an overlap of 3 steps
+    decoupled    Decoupled DiLoCo through a hub (only with --arms)
+    sync         per-step gradient averaging, for comparison
+    torchft      TorchTitan's experiments/torchft DiLoCo, for comparison (see torchft_island.py)
 
-Goodput is tokens in committed slots over those of a run without faults. Set against it is what the faults left by themselves:
-1 less the downtime (from each fault to its island's next inner step) and the inner steps that they undid. Measured too: the
-longest gap between inner steps of islands that nothing had befallen; and digests, losses, the data ledger.
+Goodput is the number of tokens in committed slots, relative to a fault-free run. It is compared with the attainable
+goodput: 1 minus the downtime (from each fault to its island's next inner step) and the inner steps that the faults rolled
+back. The benchmark also measures the longest gap between inner steps of unaffected islands, and checks digests, losses
+and the data ledger.
 
-torchft has neither our events nor a ledger. Counted there are the steps of every window after which its manager has said
-"commit", but not those of an island that took another's state at that moment: they are gone, and its delta is a copy of the
-other's. Its islands restart as ours do, but from no checkpoint, so when all are gone at once what they had committed is lost,
-and does not count. That they read their data from the beginning is not held against it. What the faults left is the downtime
-alone there, so compare the goodput.
+torchft has neither our events nor a ledger, so the steps of every window that its manager committed are counted. Steps of
+an island that healed at that commit are excluded: they are lost, and its delta is a copy of the donor's. Its islands
+restart like ours but have no checkpoints, so if all are down at once, earlier commits are lost and do not count.
+Rereading the data from the beginning is not penalized. Its attainable goodput accounts for downtime only, so compare the
+goodput itself.
 
-Where the processors have something to do for more than 60 % of the time, what is measured is the wait for one; then a miss is
-said to be unresolved. Exit code 1: hub or gloo has missed a target, or a run of ours is unsound.
+Above 60 % CPU utilization, contention dominates the timings and a missed target is reported as unresolved. The exit code
+is 1 if hub or gloo misses a target, or if one of our runs fails a correctness check.
 """
 
 import argparse
@@ -56,7 +57,7 @@ REPO = Path(__file__).resolve().parents[1]
 CONFIG = REPO / "benchmarks" / "debugmodel.toml"
 ISLANDS, PACE_S, SYNC_EVERY = 3, 1.0, 10
 POINTS, GAP_S = 5.0, 6.0
-"""Targets: goodput below what the faults left; a gap, the heartbeat window of 5 s and 1 s more."""
+"""Targets: the shortfall from attainable goodput, and the longest gap (the 5 s heartbeat timeout plus 1 s)."""
 SETTINGS = (
     *("--semi_sync.num_islands", str(ISLANDS), "--semi_sync.sync_every", str(SYNC_EVERY)),
     *("--model.n_layers", "2", "--training.local_batch_size", "1", "--training.steps", "100000"),
@@ -67,7 +68,7 @@ ARMS: dict[str, tuple[str, ...]] = {
     "decoupled": ("--transport.kind", "hub", "--semi_sync.overlap", "3", "--semi_sync.method", "decoupled"),
     "gloo": ("--semi_sync.overlap", "3"),
     "sync": ("--semi_sync.method", "sync"),
-    # Upstream's default, and what its guides give a Lighthouse.
+    # Upstream's default, and the Lighthouse setting from its guides.
     "torchft": ("--transport.exchange_timeout_s", "10", "--lighthouse.join_timeout_s", "10"),
 }
 TARGETED = ("hub", "gloo", "decoupled")
@@ -84,8 +85,10 @@ kinds = {kinds}
 
 
 def run(arm: str, count: int, minutes: float, seed: int, folder: Path) -> dict[str, Any]:
-    """The figures of its chaos.json (see ``observe.goodput.Goodput``), and ``busy``, see there. Raises RuntimeError where the
-    run has left none."""
+    """Return the run's chaos.json (see ``observe.goodput.Goodput``) and CPU utilization (see ``busy``).
+
+    Raises RuntimeError if the run wrote no results.
+    """
     name = f"{arm}-{count}"
     plan, log = folder / f"{name}.toml", folder / f"{name}.log"
     kinds = ["kill", "freeze", "walltime", "meeting", *(["cut"] if "hub" in ARMS[arm] else [])]
@@ -111,13 +114,13 @@ def run(arm: str, count: int, minutes: float, seed: int, folder: Path) -> dict[s
 
 
 def busy(before: Any, now: Any) -> float:
-    """The share of the processors' time that processes used; but for those with a low priority, which make way."""
+    """Return the CPU utilization, excluding low-priority processes, which yield to others."""
     spent = {kind: getattr(now, kind) - getattr(before, kind) for kind in ("user", "system", "nice", "idle")}
     return (spent["user"] + spent["system"]) / sum(spent.values())
 
 
 def torchft(file: str, plan_file: str, overrides: Sequence[str]) -> None:
-    """What `torchtitan-diloco chaos` does, with upstream's trainer in place of ours."""
+    """Run the equivalent of `torchtitan-diloco chaos` with upstream's trainer."""
     request = request_of(
         Path(file), [*overrides, "--metrics.log_freq", "1"],
         islands=None, ranks=None, max_restarts=WITHOUT_END, fresh=True,
@@ -143,13 +146,13 @@ def upstream_command(start: Launch) -> list[str]:
 
 
 def count_shares(events: Mapping[int, Sequence[Event]]) -> float:
-    """Upstream's `round` events hold an island's own tokens, where one of ours holds those of all: give each its own number.
+    """Number upstream's `round` events uniquely: each holds one island's tokens, whereas ours hold the total.
 
-    Slots begin at 0 again when all islands were gone at once; what was committed before is taken back. Returns when the run
-    has begun for the last time.
+    If all islands were down at once, slots restart at 0 and earlier commits are discarded. Returns the time at which the
+    run last started from scratch.
     """
     for own in events.values():
-        # Each start counts from 1 on, and makes no step again from a checkpoint.
+        # Each incarnation counts from 1 and repeats no steps from a checkpoint.
         for step, event in enumerate((e for e in own if e["event"] == "inner"), 1):
             event["step"] = step
     rounds = [event for own in events.values() for event in own if event["event"] == "round"]
@@ -157,7 +160,7 @@ def count_shares(events: Mapping[int, Sequence[Event]]) -> float:
         max((e["t"] for e in own if e["event"] == "round" and e["round"] == 0), default=0.0)
         for own in events.values()
     ]
-    # Together; one that begins again alone has lost the others, which go on.
+    # Only a joint restart counts. An island that restarts alone has lost contact with the others, which continue.
     anew = max(t for t in first if t <= min(first) + PACE_S)
     for event in rounds:
         event["round"] = event["round"] * len(events) + event["island"]
@@ -165,11 +168,11 @@ def count_shares(events: Mapping[int, Sequence[Event]]) -> float:
     return float(anew)
 
 
-# ---- all of them -------------------------------------------------------------------------------------------------------
+# ---- all runs ----------------------------------------------------------------------------------------------------------
 
 
 def judge(arm: str, figures: Mapping[str, Any]) -> str:
-    """ "" where nothing is asked of an arm."""
+    """Return the verdict, or an empty string if the arm has no target."""
     if figures["problems"] and arm != "torchft":
         return "MISSED"
     if arm not in TARGETED:
@@ -179,7 +182,7 @@ def judge(arm: str, figures: Mapping[str, Any]) -> str:
 
 
 def cells(arm: str, count: int, figures: Mapping[str, Any]) -> dict[str, str]:
-    """Of the table, by column."""
+    """Return the table cells by column."""
     brought, problems = sum(figures["faults"].values()), figures["problems"]
     return {
         "arm": arm,
@@ -209,9 +212,11 @@ def main(argv: Sequence[str]) -> int:
         "--arms", nargs="+", type=parse_arm, metavar="ARM:FAULTS",
         default=[("hub", 10), ("hub", 20), ("hub", 30), ("gloo", 30), ("sync", 30), ("torchft", 30)],
     )  # fmt: skip
-    parser.add_argument("--minutes", type=float, default=15.0, help="of each run, once all islands train")
-    parser.add_argument("--seed", type=int, default=1, help="of the faults")
-    parser.add_argument("--folder", type=Path, help="where the runs are to stay; else they are removed")
+    parser.add_argument(
+        "--minutes", type=float, default=15.0, help="duration of each run once all islands train"
+    )
+    parser.add_argument("--seed", type=int, default=1, help="seed of the fault schedule")
+    parser.add_argument("--folder", type=Path, help="keep the runs in this folder (default: delete them)")
     options = parser.parse_args(argv)
     print(f"command: {shlex.join(['python', 'benchmarks/chaos.py', *argv])}")
     print(f"machine: {machine()}; {options.minutes:g} minutes, seed {options.seed}", flush=True)

@@ -1,14 +1,14 @@
-"""What the wire codecs cost on one core: seconds to encode and decode, bytes, and the error they make.
+"""Measure the wire codecs on one core: encode and decode time, payload size and error.
 
     python benchmarks/codecs.py                        # 50 million values, best of 7; about 2 minutes, 1.2 GB
     python benchmarks/codecs.py --values 5000000 --repeats 3
 
-Every buffer is allocated beforehand. "pass" is one copy of the values (float32 to float32), "cast" a conversion to bfloat16
-and back by torch alone. Times are wall time, best of the repeats, which take turns over the codecs so that a busy spell of
-the machine does not hit one of them alone; CPU time of the best repeat is beside it,
-since other processes may share the core.
-The error is that of one encoding, root mean square of (decoded - value) over root mean square of the values, for Gaussian
-values and for heavy-tailed ones (Gaussian times log-normal with sigma 1.5). Exit code 1 when a target is missed.
+All buffers are preallocated. "pass" is one float32 copy of the values; "cast" is a torch conversion to bfloat16 and back.
+Times are the best wall time of the repeats, which are interleaved so that a load spike does not affect only one codec.
+The CPU time of the best repeat is also shown, since other processes may share the core.
+
+The error is RMS(decoded - value) / RMS(value) for one encoding, for Gaussian and for heavy-tailed values (Gaussian times
+log-normal with sigma 1.5). The exit code is 1 if a target is missed.
 """
 
 import argparse
@@ -60,8 +60,8 @@ class Row:
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--values", type=int, default=TARGET_VALUES, help="values of the tensor")
-    parser.add_argument("--repeats", type=int, default=7, help="the best of so many counts")
+    parser.add_argument("--values", type=int, default=TARGET_VALUES, help="number of tensor elements")
+    parser.add_argument("--repeats", type=int, default=7, help="number of repeats; the best is reported")
     arguments = parser.parse_args(argv)
     require_counts(parser, arguments, "values", "repeats")
     return arguments
@@ -98,7 +98,7 @@ def error(plan: Plan, values: torch.Tensor, buffer: torch.Tensor, out: torch.Ten
 
 
 def report(arguments: argparse.Namespace, argv: Sequence[str]) -> bool:
-    """Measure and print; whether all targets that apply were met."""
+    """Measure and print the results. Return whether all applicable targets were met."""
     numel = arguments.values
     values, out = torch.empty(2, numel)
     half, bytes_ = torch.empty(numel, dtype=torch.bfloat16), torch.empty(4 * numel, dtype=torch.uint8)

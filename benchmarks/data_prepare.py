@@ -1,12 +1,12 @@
-"""Throughput of ``data prepare`` against the tokenizers library's own parallel tokenising, and memory at two sizes.
+"""Compare the throughput of ``data prepare`` with the tokenizers library, and measure memory at two input sizes.
 
     python benchmarks/data_prepare.py --megabytes 1000
 
-Text is the bundled one, over and over, each chapter with other numbers in it so that nothing is cached. The library encodes
-the same documents from memory with all its threads (reading not timed, ids left where they are), before and after each
-preparation: of a quarter, ``--rounds`` times, and of the whole. These count from the command to the finished corpus, and are
-compared with the library just before and after. On a machine that others use as well, the ratio of processor seconds per
-megabyte says more than that of wall time, and ``cores_used`` how much of it each got. Prints one JSON object.
+The input repeats the bundled text, with different numbers in each chapter to defeat caching. A quarter of it is prepared
+``--rounds`` times and all of it once, timed from the command's start to the finished corpus. As the baseline, the library
+encodes the same documents from memory with all its threads immediately before and after each preparation (reading is not
+timed and ids are not copied). On a shared machine, the ratio of CPU seconds per megabyte is more reliable than the ratio
+of wall times, and ``cores_used`` shows how many cores each side got. Prints one JSON object.
 """
 
 import argparse
@@ -43,13 +43,13 @@ def make_text(path: Path, megabytes: float) -> None:
 
 
 def cpu_seconds() -> float:
-    """Of this process and the children it has waited for."""
+    """Return the CPU time of this process and its reaped children."""
     used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     return sum(usage.ru_utime + usage.ru_stime for usage in used)
 
 
 def library(path: Path, megabytes: float) -> dict[str, float]:
-    """The library alone over the first ``megabytes``."""
+    """Time the tokenizers library on the first ``megabytes``."""
     os.environ["TOKENIZERS_PARALLELISM"] = "true"
     from tokenizers import Tokenizer
 
@@ -86,7 +86,7 @@ def preparation(path: Path, output: Path) -> dict[str, float]:
 
 
 def apart(call: Callable[..., Any], *arguments: Any) -> Any:
-    """The result of a call in a process of its own, so that memory and threads are its own."""
+    """Call a function in a separate process, to isolate its memory and threads, and return the result."""
     context = multiprocessing.get_context("spawn")
     receiver, sender = context.Pipe(duplex=False)
     child = context.Process(target=_send, args=(sender, call, *arguments))
@@ -108,8 +108,13 @@ def rounded(figures: dict[str, float]) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--megabytes", type=float, default=1000)
-    parser.add_argument("--library-megabytes", type=float, default=100, help="sample for each of its runs")
-    parser.add_argument("--rounds", type=int, default=1, help="preparations of a quarter")
+    parser.add_argument(
+        "--library-megabytes",
+        type=float,
+        default=100,
+        help="input size for each run of the tokenizers library",
+    )
+    parser.add_argument("--rounds", type=int, default=1, help="how often to prepare a quarter of the input")
     options = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="data-prepare-"))
     try:

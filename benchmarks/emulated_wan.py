@@ -4,9 +4,9 @@
         server = subprocess.Popen(wan.command(0, ["my-server", "--bind", wan.address(0)]))
         client = subprocess.Popen(wan.command(1, ["my-client", wan.address(0)]))
 
-Kernels often lack netem, so a process of its own carries the packets from one TUN device a site to the others. Nothing is
-left behind, not even after kill -9: the namespaces have no names and go with that process, which ends when its standard
-input closes, and with the programs inside.
+Kernels often lack netem, so a separate process forwards packets between TUN devices, one per site. Nothing leaks, even
+after kill -9: the namespaces are anonymous and disappear with the programs inside them and the forwarder, which exits
+when its standard input closes.
 """
 
 import contextlib
@@ -28,10 +28,10 @@ from typing import Any
 
 DEVICE = "wan0"
 QUEUE_S = 0.05
-"""What a link holds back, in time at its rate, before it drops: the bandwidth-delay product of a 50 ms round trip."""
+"""Queue capacity of a link, in seconds at its rate: the bandwidth-delay product of a 50 ms round trip."""
 
 SMALL = 200
-"""Bytes: below it a packet carries no bulk, and is not lost by chance, as acknowledgements matter little."""
+"""Packets below this size in bytes carry no payload and are exempt from random loss, as lost ACKs matter little."""
 
 _CLONE_NEWNET = 0x40000000
 _TUNSETIFF, _TUNSETOFFLOAD, _TUNSETVNETHDRSZ = 0x400454CA, 0x400454D0, 0x400454D8
@@ -48,12 +48,17 @@ def address(site: int) -> str:
 
 
 class Wan:
-    """Namespaces that see one another, and nothing else.
+    """Network namespaces that can reach only one another.
 
-    rate: of each direction of each link, in bit/s of IP packets; 0 = unlimited. delay_s: one way. congestion: TCP's
-    congestion control inside, for instance "cubic" (which must be in the machine's net.ipv4.tcp_allowed_congestion_control);
-    None = the machine's own. loss: share of the packets with data that a link drops by chance, full or not. Raises
-    RuntimeError where the kernel or the rights do not allow it.
+    Args:
+        rate: Bit/s of IP packets per link and direction; 0 means unlimited.
+        delay_s: One-way delay.
+        congestion: TCP congestion control, such as "cubic", which must be listed in
+            net.ipv4.tcp_allowed_congestion_control. None uses the system default.
+        loss: Fraction of data packets dropped at random, regardless of the queue length.
+
+    Raises:
+        RuntimeError: If kernel support or privileges are missing.
     """
 
     def __init__(
@@ -87,22 +92,22 @@ class Wan:
 
     @property
     def pid(self) -> int:
-        """The process that carries the packets."""
+        """Process id of the packet forwarder."""
         return self._process.pid
 
     def address(self, site: int) -> str:
         return address(site)
 
     def command(self, site: int, words: Sequence[str]) -> list[str]:
-        """The command line that runs ``words`` inside a site; it replaces itself by them, so its pid is theirs."""
+        """Return a command line that runs ``words`` inside a site. It uses exec, so the pid is the program's."""
         return ["nsenter", f"--net=/proc/{self.pid}/fd/{self._namespaces[site]}", "--", *words]
 
     def set(self, rate: float, delay_s: float, up: bool = True) -> None:
-        """Change all links. A link that is not ``up`` swallows everything in silence, as a cut fibre does."""
+        """Reconfigure all links. A link that is not ``up`` silently drops all packets, like a cut fibre."""
         self._ask({"rate": rate, "delay_s": delay_s, "up": up, "loss": self._loss})
 
     def carried(self) -> dict[str, dict[str, int]]:
-        """By direction ("0>1"): the ``bytes`` (of IP packets) that went over the link, and ``dropped`` packets."""
+        """Return the forwarded ``bytes`` (of IP packets) and the ``dropped`` packets by direction ("0>1")."""
         return dict(self._ask({}))
 
     def close(self) -> None:
@@ -130,7 +135,7 @@ class Wan:
         return json.loads(line)
 
 
-# ---- the process that carries the packets ----------------------------------------------------------------------------
+# ---- packet forwarder ------------------------------------------------------------------------------------------------
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -147,14 +152,14 @@ class Site:
 
 
 def make_site(number: int, congestion: str) -> Site:
-    """A namespace with its loopback and one TUN device up. The calling thread is inside it afterwards."""
+    """Create a namespace with loopback and one TUN device up, and move the calling thread into it."""
     _checked(_libc.unshare(_CLONE_NEWNET), "a new network namespace")
     namespace = os.open("/proc/self/ns/net", os.O_RDONLY)
     tun = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
     flags = _IFF_TUN | _IFF_NO_PI | _IFF_VNET_HDR
     fcntl.ioctl(tun, _TUNSETIFF, struct.pack("16sH22x", DEVICE.encode(), flags))
     fcntl.ioctl(tun, _TUNSETVNETHDRSZ, struct.pack("i", _VNET))
-    # Segmentation is left to whoever is behind us, so the kernel hands over up to 64 kB at once; see on_wire.
+    # With segmentation offload, the kernel delivers up to 64 kB at once; see on_wire.
     fcntl.ioctl(tun, _TUNSETOFFLOAD, _TUN_F_CSUM | _TUN_F_TSO4)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as control:
 
@@ -176,10 +181,10 @@ def make_site(number: int, congestion: str) -> Site:
 
 
 def on_wire(packet: bytes) -> tuple[int, int]:
-    """What ``packet`` (as read from the device) is on a wire: bytes, and IP packets, each with headers of its own."""
+    """Return the bytes and the number of IP packets after segmenting a ``packet`` read from the device, headers included."""
     size = len(packet) - _VNET
     segment = struct.unpack_from("=H", packet, 4)[0]
-    if packet[1] == 0 or segment == 0:  # no segmentation was put off
+    if packet[1] == 0 or segment == 0:  # no segmentation offload
         return size, 1
     internet = 4 * (packet[_VNET] & 0xF)
     headers = internet + (4 * (packet[_VNET + internet + 12] >> 4) if packet[_VNET + 9] == _TCP else 8)
@@ -189,7 +194,7 @@ def on_wire(packet: bytes) -> tuple[int, int]:
 
 @dataclass(slots=True)
 class Link:
-    """One direction between two sites: a queue that drops what does not fit, a line of fixed rate, a fixed delay."""
+    """One direction between two sites: a tail-drop queue, a fixed rate and a fixed delay."""
 
     rate: float = 0.0
     delay_s: float = 0.0
@@ -204,7 +209,7 @@ class Link:
     def put(self, packet: bytes, now: float) -> None:
         begins = max(now, self._free_at)
         size, count = on_wire(packet)
-        # What the kernel has handed over at once is lost at once: to TCP one loss, whatever its length.
+        # An offloaded packet is dropped whole, which TCP treats as one loss event regardless of its length.
         lost = self.loss and size > SMALL and self._chance.random() < 1 - (1 - self.loss) ** count
         if not self.up or begins - now > QUEUE_S or lost:
             self.dropped += 1
@@ -223,19 +228,17 @@ class Link:
 
     def set(self, rate: float, delay_s: float, up: bool, loss: float) -> None:
         self.rate, self.delay_s, self.up, self.loss = rate, delay_s, up, loss
-        if not up:  # what is under way is lost as well
+        if not up:  # packets in flight are lost too
             self._line.clear()
             self._free_at = 0.0
 
 
 def serve(count: int, congestion: str) -> None:
-    """Carry packets until standard input ends. One JSON line in, one out; the first says where the namespaces are."""
+    """Forward packets until stdin closes. Print the namespace locations, then answer each JSON line with one line."""
     home = os.open("/proc/self/ns/net", os.O_RDONLY)
     sites = [make_site(number, congestion) for number in range(count)]
     _checked(_libc.setns(home, _CLONE_NEWNET), "back to our own network namespace")
-    with contextlib.suppress(
-        OSError
-    ):  # on time, however busy the machine is; without the right to it, as good as can be
+    with contextlib.suppress(OSError):  # keeps timing accurate under load; best effort without the privilege
         os.sched_setscheduler(0, os.SCHED_RR, os.sched_param(1))
     links = {(a, b): Link() for a in range(count) for b in range(count) if a != b}
     say([site.namespace for site in sites])
@@ -243,7 +246,7 @@ def serve(count: int, congestion: str) -> None:
         now = time.monotonic()
         for (_, to), link in links.items():
             for packet in link.arrived(now):
-                with contextlib.suppress(OSError):  # the device is full: lost, as at any receiver
+                with contextlib.suppress(OSError):  # the device queue is full: drop the packet
                     os.write(sites[to].tun, packet)
         wait = min(link.next_at for link in links.values()) - time.monotonic()
         waiting = [sys.stdin.fileno(), *(site.tun for site in sites)]
@@ -262,7 +265,7 @@ def serve(count: int, congestion: str) -> None:
 
 
 def take_in(number: int, site: Site, links: dict[tuple[int, int], Link]) -> None:
-    """Put what the site's kernel has sent onto its links; IPv4 only."""
+    """Enqueue the site's outgoing packets on its links (IPv4 only)."""
     for _ in range(64):
         try:
             packet = os.read(site.tun, 1 << 17)

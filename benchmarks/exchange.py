@@ -1,16 +1,16 @@
-"""What one slot costs: two islands on loopback, ours over TorchFT's stock ``DiLoCo`` on the same tensors.
+"""Compare the duration of one slot with TorchFT's stock ``DiLoCo``: two islands on loopback, identical tensors.
 
     python benchmarks/exchange.py                       # fp32 and int8 against stock: about 3 minutes, 10 GB
     python benchmarks/exchange.py --cost                # CPU seconds per exchanged MB of every codec: about 2 minutes
 
-A Llama-like model of 50 million parameters in 199 tensors, one fragment, no overlap: training stands still for the slot.
-Ours is the production path (method, gloo transport, a Lighthouse; snapshot to scatter, all digests); stock is
-``prepare_sync`` and ``perform_sync`` of ``torchft.local_sgd.DiLoCo`` under a ``Manager``. Its quorum is shown beside and
-not counted. Every island is a process of its own with one torch thread.
+The model is Llama-like, with 50 million parameters in 199 tensors. There is one fragment and no overlap, so training
+blocks during the slot. Our side is the production path (method, gloo transport and Lighthouse, from snapshot to scatter,
+with all digests). The stock side is ``prepare_sync`` and ``perform_sync`` of ``torchft.local_sgd.DiLoCo`` under a
+``Manager``; its quorum time is shown but not counted. Each island is a separate process with one torch thread.
 
-Paired, because a machine's speed drifts: the sides take turns, one slot each, A B B A B A A B ... A slot takes as long as
-on the slower of its two islands. Reported: the median ratio of neighbouring slots, with a 95 % bootstrap interval.
-The physical limits beside it (plain gloo, one pass over memory, SHA-256) are measured on both islands at once, too.
+To cancel drift in machine speed, the sides alternate slot by slot (A B B A B A A B ...). A slot's duration is that of the
+slower island. The result is the median ratio of adjacent slots, with a 95 % bootstrap interval. The lower bounds (plain
+gloo, one memory pass, SHA-256) are also measured on both islands concurrently.
 """
 
 import argparse
@@ -32,15 +32,15 @@ from exchange_sides import ISLANDS, Job, Shape, serve
 from paired import interval, machine, order_of_turns, require_counts
 
 TARGETS = {"fp32": 0.7, "int8": 0.5}
-"""Seconds of our slot over stock's, by wire format."""
+"""Target ratio of our slot time to stock's, by wire format."""
 
 WIRES = ("fp32", "bf16", "int8", "int4", "fp4_e3m0", "topk")
-WARM_UP_SLOTS = 3  # momentum is there, and every buffer has been used
+WARM_UP_SLOTS = 3  # allocates momentum and touches every buffer
 MB = 1e6
 
 
 class Slot(NamedTuple):
-    """One slot: wall seconds of the slower island; CPU seconds of an island; bytes it sent; its seconds by part."""
+    """Measurements of one slot: the slower island's wall time, and one island's CPU time, bytes sent and time by phase."""
 
     wall: float
     cpu: float
@@ -51,9 +51,11 @@ class Slot(NamedTuple):
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--wire", default="fp32,int8", help="wire formats to compare with stock")
-    parser.add_argument("--pairs", type=int, default=24, help="pairs of slots for each")
-    parser.add_argument("--cost", action="store_true", help="CPU seconds per MB instead, of every codec")
-    parser.add_argument("--layers", type=int, default=Shape().layers, help="of the model")
+    parser.add_argument("--pairs", type=int, default=24, help="pairs of slots per wire format")
+    parser.add_argument(
+        "--cost", action="store_true", help="measure CPU seconds per MB for every codec instead"
+    )
+    parser.add_argument("--layers", type=int, default=Shape().layers, help="number of model layers")
     arguments = parser.parse_args(argv)
     require_counts(parser, arguments, "pairs", "layers")
     arguments.wire = arguments.wire.split(",")
@@ -88,7 +90,7 @@ class Side:
             self.turn()
 
     def ask(self, order: str) -> list[Any]:
-        """The islands' answers. They work at the same time."""
+        """Send a request to both islands, which run it concurrently, and return their replies."""
         for orders in self._orders:
             orders.send(order)
         return self._collect()
@@ -103,14 +105,14 @@ class Side:
         return Slot(max(walls), statistics.mean(cpus), sent[0], mean)
 
     def peak(self) -> tuple[int, int]:
-        """Bytes of the larger island above its parameters during a slot, and those of numba, which are not among them."""
+        """Return the larger peak in a slot, excluding parameters and numba, and the memory of numba, in bytes."""
         self.ask("forget peak")
         self.turn()
         above, compiler = max(self.ask("peak"))
         return above, compiler
 
     def close(self) -> None:
-        """End the islands; all at once if one of them does not answer any more."""
+        """Stop the islands, immediately if one of them is unresponsive."""
         with contextlib.suppress(EOFError, OSError):
             self.ask("end")
         for process in self._processes:
@@ -131,13 +133,13 @@ def sides(kinds: Sequence[str], shape: Shape) -> Iterator[list[Side]]:
 
 
 def median_parts(slots: Sequence[Slot]) -> dict[str, float]:
-    """Median seconds of each part, and under "everything else" what is left of the median slot."""
+    """Return the median seconds per phase, with the remainder of the median slot under "everything else"."""
     parts = {name: statistics.median(s.parts.get(name, 0.0) for s in slots) for name in slots[0].parts}
     return {**parts, "everything else": statistics.median(s.wall for s in slots) - sum(parts.values())}
 
 
 def judge(low: float, high: float, limit: float) -> str:
-    """What the interval of a ratio that should be small says about its limit."""
+    """Compare the confidence interval of a ratio with its upper limit."""
     if high <= limit:
         return "met"
     return "MISSED" if low > limit else "not resolved: the interval holds it"
@@ -152,7 +154,7 @@ def cost(slots: Sequence[Slot]) -> float:
 
 
 def compare(wire: str, arguments: argparse.Namespace, shape: Shape) -> None:
-    """Print ours, with one wire format, over stock."""
+    """Print the comparison with stock for one wire format."""
     with sides(["stock", wire, "gloo"], shape) as (stock, ours, gloo):
         slots: tuple[list[Slot], list[Slot]] = ([], [])
         for turns in order_of_turns(arguments.pairs):

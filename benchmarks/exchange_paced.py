@@ -1,14 +1,14 @@
-"""What exchanging slows training down: wall time of a whole window of paced inner steps, with exchange and without.
+"""Measure the slowdown from synchronization: wall time of a window of paced inner steps, with and without exchange.
 
     python benchmarks/exchange_paced.py                                   # int8, no overlap: about 8 minutes, 10 GB
     python benchmarks/exchange_paced.py --fragments 4 --overlap 2
 
-Two islands of one rank train a Llama 3 of 50 million parameters with our trainer, over the gloo transport on loopback; two
-more train the same model alone (``semi_sync.method = "none"``). Each inner step is stretched to ``--pace`` seconds
-(``debug.pace_step_seconds``), so that islands that share cores here do not take them from one another; what is left is
-the time in which training stands still. The two pairs take turns, one window of H inner steps each, A B B A ...
+Two single-rank islands train a 50-million-parameter Llama 3 with our trainer, using the gloo transport on loopback. Two
+more train the same model independently (``semi_sync.method = "none"``). Inner steps are padded to ``--pace`` seconds
+(``debug.pace_step_seconds``) so that the islands do not compete for cores; the remaining difference is the time for which
+training blocks. The two pairs alternate windows of H inner steps (A B B A ...).
 
-Pacing hides what exchanging costs in CPU time: ``python benchmarks/exchange.py --cost`` says that.
+Pacing hides the CPU cost of the exchange. Measure it with ``python benchmarks/exchange.py --cost``.
 """
 
 import argparse
@@ -36,20 +36,20 @@ from paired import interval, machine, order_of_turns, require_counts
 from benchmarks.harness.ports import free_port
 
 REPO = Path(__file__).parents[1]
-HEAD = 32  # values of an attention head
+HEAD = 32  # attention head dimension
 TARGET = 0.05
-LATE = 1.02  # of the paced time: beyond it, something else than the pace rules
-BUSY = 0.6  # share of the cores above which paced islands disturb one another
+LATE = 1.02  # above this multiple of the paced time, pacing is no longer the bottleneck
+BUSY = 0.6  # CPU utilization above which paced islands interfere
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--wire", default="int8", help="wire format")
-    parser.add_argument("--window", type=int, default=20, help="inner steps of a window (H)")
-    parser.add_argument("--pairs", type=int, default=4, help="windows of each side")
-    parser.add_argument("--pace", type=float, default=2.0, help="seconds of an inner step")
+    parser.add_argument("--window", type=int, default=20, help="inner steps per window (H)")
+    parser.add_argument("--pairs", type=int, default=4, help="windows per side")
+    parser.add_argument("--pace", type=float, default=2.0, help="seconds per inner step")
     parser.add_argument("--fragments", type=int, default=1)
-    parser.add_argument("--overlap", type=int, default=0, help="inner steps")
+    parser.add_argument("--overlap", type=int, default=0, help="overlap in inner steps")
     arguments = parser.parse_args(argv)
     require_counts(parser, arguments, "window", "pairs", "fragments")
     if arguments.pace <= 0:
@@ -59,7 +59,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What a process needs to be one island of one side."""
+    """Arguments of one island process."""
 
     exchanges: bool
     island: int
@@ -70,7 +70,7 @@ class Job:
 
 
 def set_model(shape: Shape) -> None:
-    """From now on TorchTitan's debug model is one of this shape."""
+    """Replace TorchTitan's debug model with a model of this shape."""
     from torchtitan.models import llama3
     from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
 
@@ -98,7 +98,7 @@ def set_model(shape: Shape) -> None:
             ),
         )
 
-    llama3.llama3_configs["debugmodel"] = flavor  # our settings know TorchTitan's own names only
+    llama3.llama3_configs["debugmodel"] = flavor  # the configuration accepts only TorchTitan's flavor names
 
 
 def build(job: Job) -> Any:
@@ -135,7 +135,7 @@ def build(job: Job) -> Any:
 
 
 def serve(job: Job, orders: Connection) -> None:
-    """Build the trainer, then run as many inner steps as each order says; answers (wall seconds, CPU seconds)."""
+    """Build the trainer. For each request, run that many inner steps and reply with (wall seconds, CPU seconds)."""
     from torchtitan_diloco.process import die_with_parent
 
     die_with_parent()
@@ -162,7 +162,7 @@ def serve(job: Job, orders: Connection) -> None:
 
 
 class Side:
-    """Two islands, with exchange between them or without. They wait between their turns."""
+    """Two islands, with or without exchange, that are idle between turns."""
 
     def __init__(self, exchanges: bool, folder: str, address: str, arguments: argparse.Namespace) -> None:
         context = multiprocessing.get_context("spawn")
@@ -185,7 +185,7 @@ class Side:
         return [orders.recv() for orders in self._orders]
 
     def turn(self, steps: int) -> tuple[float, float]:
-        """(wall seconds of the slower island, CPU seconds of both)."""
+        """Return (wall seconds of the slower island, CPU seconds of both)."""
         walls, cpus = zip(*self.ask(steps), strict=True)
         return max(walls), sum(cpus)
 
@@ -198,7 +198,7 @@ class Side:
 def report(
     walls: tuple[list[float], list[float]], cpus: tuple[list[float], list[float]], paced_s: float
 ) -> None:
-    """Print what exchanging slows a window down. paced_s: what one should take."""
+    """Print the slowdown per window. ``paced_s`` is the nominal duration of a window."""
     alone, exchanging = walls
     slower = [b / a - 1 for a, b in zip(alone, exchanging, strict=True)]
     low, high = interval(slower)
@@ -232,7 +232,7 @@ def main(argv: Sequence[str]) -> int:
             sides.append(Side(exchanges, folder, address, arguments))
             stack.callback(sides[-1].kill)
         for side in sides:
-            side.turn(arguments.window)  # momentum and buffers are there
+            side.turn(arguments.window)  # warm-up: allocates momentum and buffers
         for turns in order_of_turns(arguments.pairs):
             for number in turns:
                 wall, cpu = sides[number].turn(arguments.window)

@@ -1,14 +1,16 @@
-"""How soon an island that was killed contributes again, and whether the island it heals from notices.
+"""Measure how soon a killed island contributes again, and whether healing slows its donor.
 
     python benchmarks/heal.py                 # gloo and hub, 7 minutes
 
-Two islands of the debug model with 12.5 million parameters, so that anchor and momentum are 100 MB; inner steps of 1 s (of
-which they compute for a third, as all share two cores), H = 10, overlap 3. Island 1's trainer is killed and started again by
-`run`, four times, and held each time until the other island has come to another place in its window; the last time it is just
-too late for the slot at the end. Measured: seconds from the `start` event to the merge of the first slot in which its delta
-counts, against one window + 2 s; and the pauses between the other island's inner steps meanwhile, longest over median. The
-worst of the four counts. Where the processors have something to do for more than 60 % of the time, both measure the wait for
-one; then a miss is said to be unresolved.
+Two islands train the debug model with 12.5 million parameters (100 MB of anchor and momentum), H = 10 and overlap 3.
+Inner steps take 1 s, of which a third is computation, since all processes share two cores. Island 1's trainer is killed
+and restarted by `run` four times. Each restart is paused until the donor reaches a different point in its window; the
+last one just misses the slot that ends the window.
+
+Two figures are reported, each the worst of the four restarts: the time from the `start` event to the first merge that
+includes the island's delta (target: one window + 2 s), and the ratio of the longest to the median gap between the donor's
+inner steps in that period. Above 60 % CPU utilization, contention dominates both and a missed target is reported as
+unresolved.
 """
 
 import argparse
@@ -35,9 +37,9 @@ from torchtitan_diloco.data.prepare import prepare  # noqa: E402
 
 PACE_S, SYNC_EVERY, SLACK_S = 1.0, 10, 2.0
 BUILT = "Applied FSDP to the model"
-"""TorchTitan says so some tenths of a second before the `start` event."""
+"""TorchTitan logs this a few tenths of a second before the `start` event."""
 BUSY = 0.6
-"""Of the processors' time; with more to do, inner steps wait for one."""
+"""CPU utilization above which inner steps wait for a core."""
 SETTINGS = (
     *("--training.steps", "100000", "--debug.pace_step_seconds", str(PACE_S), "--metrics.log_freq", "1"),
     *("--semi_sync.sync_every", str(SYNC_EVERY), "--semi_sync.overlap", "3", "--model.vocab_size", "21200"),
@@ -47,11 +49,14 @@ SETTINGS = (
 
 @dataclass(frozen=True)
 class Heal:
-    """phase: inner steps of the window that the other had made at the `start` event.
+    """Measurements of one heal.
 
-    joined, merged, applied: seconds from the `start` event to `join`, to the first merge in which the island's delta
-    counts, and to its `round` event, which follows `overlap` steps later. longest, median: pause between the donor's inner
-    steps from the start until that merge.
+    Attributes:
+        phase: Inner steps that the donor had completed in its window at the `start` event.
+        joined: Seconds from `start` to `join`.
+        merged: Seconds from `start` to the first merge that includes the island's delta.
+        applied: Seconds from `start` to the `round` event, which follows `overlap` steps after the merge.
+        longest, median: Gap between the donor's inner steps, from `start` to that merge.
     """
 
     phase: float
@@ -72,7 +77,7 @@ class Heal:
 
 
 def contributions(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The slots in which the delta of this start of island 1 counted."""
+    """Return the slots that include a delta from this incarnation of island 1."""
     return [e for e in events if e["event"] == "round" and e["committed"] and 1 in e["participants"]]
 
 
@@ -83,9 +88,9 @@ def pause_of(times: Sequence[float]) -> tuple[float, float]:
 
 
 def heal_of(back: list[dict[str, Any]], donor: list[dict[str, Any]]) -> Heal:
-    """back: events of the start that came back. donor: `inner` events of the other."""
+    """Measure a heal from the restarted incarnation's events (``back``) and the donor's `inner` events."""
     slot, began = contributions(back)[0], back[0]["t"]
-    # After its first step it may go on from a later one.
+    # After its first step, the island may skip ahead to a later step.
     steps = itertools.pairwise(e for e in back if e["event"] == "inner")
     sent = next(step["t"] for step, then in steps if then["step"] > SYNC_EVERY * (slot["round"] + 1))
     merged = sent + slot["exchange_s"]
@@ -104,7 +109,7 @@ def heal_of(back: list[dict[str, Any]], donor: list[dict[str, Any]]) -> Heal:
 
 
 def hold(run: LocalRun, starts: int) -> psutil.Process:
-    """Island 1 comes back, for the ``starts``-th time: its trainer, stopped shortly before its `start` event."""
+    """Wait for start number ``starts`` of island 1. Return its trainer, suspended shortly before the `start` event."""
     logs = run.island(1) / "logs"
     newest = lambda: max(logs.glob("*.log"), key=lambda log: log.stat().st_mtime)
     run.until(lambda: len([*logs.glob("*.log")]) == starts and BUILT in newest().read_text(errors="replace"))
@@ -114,7 +119,7 @@ def hold(run: LocalRun, starts: int) -> psutil.Process:
 
 
 def wait_for_phase(run: LocalRun, steps: float) -> None:
-    """Until the other island is so many steps into a window."""
+    """Wait until the donor is the given number of steps into a window."""
     while True:
         last = run.events(0, "inner")[-1]
         if (wait := (steps - last["step"]) % SYNC_EVERY * PACE_S + last["t"] - time.time()) > 0:
@@ -126,10 +131,10 @@ def wait_for_phase(run: LocalRun, steps: float) -> None:
 def measure(
     kind: str, folder: Path, corpus: Path, phases: Sequence[float]
 ) -> tuple[list[Heal], float, float]:
-    """Island 1 is killed, and comes back, once for each of the ``phases``.
+    """Kill and restart island 1 once for each of the ``phases``.
 
-    Returns the heals; then, of the two windows after the last, in which nobody comes, the other's longest pause over the
-    median, and how much of the processors' time was used.
+    Returns the heals and two baselines from the two undisturbed windows that follow: the ratio of the donor's longest to
+    median gap, and the CPU utilization.
     """
     heals = []
     with local_run(folder, write_config(folder, corpus), "--transport.kind", kind, *SETTINGS) as run:
@@ -142,7 +147,7 @@ def measure(
             trainer.resume()
             while len(starts := run.incarnations(1)) <= number or not contributions(starts[-1]):
                 assert run.process.poll() is None, run.output
-                time.sleep(1)  # to look costs the time of a processor that they share
+                time.sleep(1)  # polling takes CPU time from the islands
             heals.append(heal_of(starts[-1], run.events(0, "inner")))
             print(f"{kind}: {heals[-1]}", flush=True)
         begin = run.step(0)
@@ -167,7 +172,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--transports", nargs="+", default=["gloo", "hub"])
     parser.add_argument(
         "--phases", nargs="+", type=float, default=[0.5, 3, 6, 9],
-        help="steps into the other's window at which the island goes on with its start, 0.4 s before the event",
+        help="steps into the donor's window at which startup resumes, 0.4 s before the start event",
     )  # fmt: skip
     arguments = parser.parse_args(argv)
     print(f"command: {shlex.join(['python', 'benchmarks/heal.py', *argv])}")

@@ -1,12 +1,13 @@
-"""What the hub adds to moving bytes: two islands put a fragment each, it merges, both get the result.
+"""Measure the hub's overhead over a plain transfer: two islands upload a fragment and download the merged result.
 
     python benchmarks/hub.py                      # about 2 minutes, 3 GB
     python benchmarks/hub.py --workers 2          # the same with its parts spread over two worker processes
 
-50 million float32 values in 4 fragments. The hub is a process of its own with one torch thread, as `torchtitan-diloco syncer`
-starts it, durable state included. Plain: the same bytes up and down over as many connections, through the same Starlette,
-uvicorn and client, with nothing in between but the checksums. Turns are taken A B B A; the ratio is plain over ours, so 1.0
-is as fast as copying. The peak of the hub's memory over its idle process stands beside, and the CPU time of each process.
+The model has 50 million float32 values in 4 fragments. The hub is a separate process with one torch thread and durable
+state, as started by `torchtitan-diloco syncer`. The plain baseline transfers the same bytes over the same number of
+connections, with the same Starlette, uvicorn and client, and computes only the checksums. The sides alternate (A B B A).
+The ratio is plain time over hub time, so 1.0 means as fast as copying. The hub's peak memory above idle and each
+process's CPU time are also reported.
 """
 
 import argparse
@@ -71,11 +72,11 @@ HUB = """
 import sys
 sys.path.insert(0, sys.argv[1])
 from pathlib import Path
-from torchtitan_diloco.hub.core.coordinator import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
-from torchtitan_diloco.hub.workers.process import Crewed
+from torchtitan_diloco.hub.workers.process import PoolConfig
 server = HubServer(
-    "127.0.0.1", 0, sys.argv[2], Rules(lease_s=60), Path(sys.argv[3]), crewed=Crewed(int(sys.argv[4]))
+    "127.0.0.1", 0, sys.argv[2], Timeouts(lease_s=60), Path(sys.argv[3]), crewed=PoolConfig(int(sys.argv[4]))
 )
 print(server.port, flush=True)
 server.run()
@@ -92,7 +93,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def started(code: str, *arguments: str) -> tuple[subprocess.Popen[str], str]:
-    """A server and its address."""
+    """Start a server and provide it together with its address."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     process = subprocess.Popen(
         [sys.executable, "-c", code, str(REPO), *arguments],
@@ -105,7 +106,7 @@ def started(code: str, *arguments: str) -> tuple[subprocess.Popen[str], str]:
 
 
 class Ours:
-    """One slot after another; an island does what it takes to have the encoded result, and no more."""
+    """Runs consecutive slots. Islands do only the work needed to receive the encoded result."""
 
     def __init__(self, url: str) -> None:
         sizes = tuple([VALUES // FRAGMENTS] * FRAGMENTS)
@@ -173,7 +174,7 @@ def timed(turn: Callable[[], None]) -> float:
 
 
 class Peak(threading.Thread):
-    """The largest resident memory of a process, watched 200 times a second, and its CPU time since ``count``."""
+    """Tracks a process's peak resident memory, sampled at 200 Hz, and its CPU time since ``count``."""
 
     def __init__(self, pid: int) -> None:
         super().__init__(daemon=True)
@@ -209,7 +210,7 @@ def main(argv: Sequence[str]) -> int:
                 peak.start()
             ours, plain = Ours(hub_url), Plain(plain_url, nbytes)
             for _ in range(FRAGMENTS):
-                ours.turn()  # momentum is there
+                ours.turn()  # warm-up: allocates momentum
             plain.turn()
             sides = [plain.turn, ours.turn]
             ratios, seconds = [], ([], [])  # type: ignore[var-annotated]

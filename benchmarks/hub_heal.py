@@ -1,8 +1,8 @@
-"""How long a joiner takes to be admitted by a hub on the loopback, from its first request on.
+"""Measure the time from a joining island's first request to its admission by a hub on loopback.
 
     python benchmarks/hub_heal.py --mb 100        # 20 seconds
 
-Nobody trains meanwhile: this is the way in alone. ``benchmarks/heal.py`` has it within a run.
+No island trains during the measurement. ``benchmarks/heal.py`` measures joining during a run.
 """
 
 import argparse

@@ -1,10 +1,11 @@
-"""The hub over a long link: do heartbeats get through beside the bulk, and do several connections add up?
+"""Measure the hub over a high-latency link: heartbeats during transfers, and scaling with parallel connections.
 
     python benchmarks/hub_wan.py              # as root, about 2 minutes; needs no hardware but two cores
 
-Hub (TLS, a token) and island are processes in network namespaces 25 ms apart each way. First at 20 Mbit/s: an island's
-heartbeats, while its bulk goes up and comes down over 8 connections. Then without a limit, where each connection is held to
-some 14 MiB/s by windows of 700 KiB, as between public supercomputers: 8 connections against one.
+The hub (with TLS and a token) and the island run in network namespaces with a one-way delay of 25 ms. The first part
+measures heartbeats at 20 Mbit/s while payloads are uploaded and downloaded over 8 connections. The second compares 8
+connections with one on an unlimited link, where 700 KiB TCP windows cap each connection at about 14 MiB/s, as between
+public supercomputers.
 """
 
 import argparse
@@ -22,7 +23,7 @@ from emulated_wan import Wan, address
 from paired import machine
 
 REPO = Path(__file__).parents[1]
-WINDOW = 700 << 10  # bytes; over a round trip of 50 ms these are 14 MB/s
+WINDOW = 700 << 10  # bytes; 14 MB/s at a round-trip time of 50 ms
 MIB = 1 << 20
 
 TOKEN = "a-token-of-island-0"
@@ -31,12 +32,12 @@ HUB = """
 import sys
 sys.path.insert(0, sys.argv[1])
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.core.timeouts import Rules
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
 cert, key, token = (sys.argv[3] + name for name in ("/cert.pem", "/key.pem", "/token"))
 access = Access({"island-0": digest(open(token).read())})
-server = HubServer(sys.argv[2], 29520, "run", Rules(), access=access, cert=cert, key=key)
+server = HubServer(sys.argv[2], 29520, "run", Timeouts(), access=access, cert=cert, key=key)
 print("ready", flush=True)
 server.run()
 """
@@ -110,7 +111,7 @@ def answer(process: subprocess.Popen[str]) -> dict[str, float | list[float]]:
 
 
 def credentials(folder: Path, address: str) -> None:
-    """A certificate for the hub, which is its own authority, and a token for the island."""
+    """Create a self-signed certificate for the hub and a token for the island."""
     name = ["-subj", "/CN=hub", "-addext", f"subjectAltName=IP:{address}"]
     files = ["-keyout", str(folder / "key.pem"), "-out", str(folder / "cert.pem")]
     request = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", *name, *files]
@@ -121,7 +122,7 @@ def credentials(folder: Path, address: str) -> None:
 
 
 def with_hub(wan: Wan, code: str, *arguments: str) -> dict[str, float | list[float]]:
-    """arguments: of the island, the first is the folder with the credentials."""
+    """Run an island program against a hub. The first of its ``arguments`` is the credentials folder."""
     hub = child(wan, 0, HUB, wan.address(0), arguments[0])
     try:
         assert hub.stdout is not None
@@ -133,7 +134,7 @@ def with_hub(wan: Wan, code: str, *arguments: str) -> dict[str, float | list[flo
 
 
 def narrow(wan: Wan) -> None:
-    """Hold each TCP connection in both sites to ``WINDOW``."""
+    """Limit the window of every TCP connection at both sites to ``WINDOW``."""
     # A receiver offers half of its buffer as the window.
     for setting, size in (("tcp_rmem", 2 * WINDOW), ("tcp_wmem", 2 * WINDOW)):
         for site in (0, 1):

@@ -1,13 +1,13 @@
-"""What our trainer costs between exchanges: its tokens/s over plain TorchTitan's, on the same model, data and ranks.
+"""Compare our trainer's tokens/s between exchanges with plain TorchTitan's, on the same model, data and ranks.
 
     python benchmarks/inner_overhead.py                        # about 2.5 minutes, 1 rank, memory transport
     python benchmarks/inner_overhead.py --transport gloo --ranks 2
 
-Paired, because a machine's speed drifts by more than the difference: both trainers are built once, each in processes of
-its own, and take turns in blocks of a few steps, A B B A B A A B ...; the side whose turn it is not is stopped (SIGSTOP).
-Each pair of neighbouring blocks gives one ratio of times. Reported: the median ratio, with a 95 % bootstrap interval.
-On a busy machine that interval is wide; the time our trainer spends outside TorchTitan's own train_step is measured
-directly, too. DiLoCo never exchanges here: H is larger than the run.
+Machine speed drifts by more than the difference, so measurements are paired. Both trainers are built once, in separate
+processes, and alternate blocks of a few steps (A B B A B A A B ...). The idle side is suspended with SIGSTOP. The result
+is the median time ratio of adjacent blocks, with a 95 % bootstrap interval. That interval is wide on a busy machine, so
+the time that our trainer spends outside TorchTitan's train_step is also measured directly. H exceeds the run length, so
+DiLoCo never exchanges.
 """
 
 import argparse
@@ -42,11 +42,15 @@ TARGET = 0.98
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--config", default=str(REPO / "benchmarks" / "debugmodel.toml"), help="TOML file")
-    parser.add_argument("--transport", choices=("memory", "gloo"), default="memory", help="of our trainer")
-    parser.add_argument("--ranks", type=int, default=1, help="processes of each trainer")
-    parser.add_argument("--control", action="store_true", help="TorchTitan on both sides: what the noise is")
-    parser.add_argument("--threads", type=int, default=1, help="torch threads of a process")
-    parser.add_argument("--block-steps", type=int, default=2, help="inner steps of a turn")
+    parser.add_argument(
+        "--transport", choices=("memory", "gloo"), default="memory", help="transport of the DiLoCo trainer"
+    )
+    parser.add_argument("--ranks", type=int, default=1, help="processes per trainer")
+    parser.add_argument(
+        "--control", action="store_true", help="run TorchTitan on both sides to measure noise"
+    )
+    parser.add_argument("--threads", type=int, default=1, help="torch threads per process")
+    parser.add_argument("--block-steps", type=int, default=2, help="inner steps per block")
     parser.add_argument("--seconds", type=float, default=120.0, help="how long to measure")
     parser.add_argument("--batch", type=int, default=1, help="rows per rank and step")
     arguments = parser.parse_args(argv)
@@ -54,12 +58,12 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     return arguments
 
 
-# ---- one rank of one side, in a process of its own -------------------------------------------------------------------
+# ---- rank process ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Rank:
-    """What a process needs to be one rank of one of the two trainers."""
+    """Arguments of one rank process of either trainer."""
 
     ours: bool
     rank: int
@@ -71,7 +75,7 @@ class Rank:
 
 
 def build(rank: Rank) -> Any:
-    """The trainer: ours, or TorchTitan's own with the same settings."""
+    """Build our trainer, or TorchTitan's with the same settings."""
     from torchtitan.components.checkpointer import CheckpointManager
     from torchtitan.components.metrics import MetricsProcessor
     from torchtitan.trainer import Trainer
@@ -111,7 +115,7 @@ def same_fields(target: Any, source: Any) -> Any:
 
 
 def serve(rank: Rank, orders: Connection) -> None:
-    """Build the trainer, then run as many steps as each order says and answer with the seconds they took."""
+    """Build the trainer. For each request, run that many steps and reply with the elapsed seconds."""
     from torchtitan_diloco.process import die_with_parent
 
     die_with_parent()  # a stopped process would otherwise outlive an interrupted benchmark
@@ -142,7 +146,7 @@ def serve(rank: Rank, orders: Connection) -> None:
 
 
 def watch_upstream() -> list[float]:
-    """One number: the seconds spent in TorchTitan's own train_step, from now on."""
+    """Return a one-element accumulator of the seconds spent in TorchTitan's train_step."""
     from torchtitan.trainer import Trainer
 
     seconds, original = [0.0], Trainer.train_step
@@ -174,7 +178,7 @@ class Side:
             self.orders.append(here)
 
     def turn(self, steps: int) -> tuple[float, float, float]:
-        """Run the steps; (wall seconds of the slowest rank, CPU seconds of all, most seconds outside upstream's step)."""
+        """Run the steps. Return (slowest rank's wall seconds, total CPU seconds, maximum seconds outside upstream's step)."""
         self._signal(signal.SIGCONT)
         for order in self.orders:
             order.send(steps)
@@ -184,7 +188,7 @@ class Side:
         return max(walls), sum(used), max(outside)
 
     def end(self) -> int:
-        """Tokens of a row."""
+        """Stop the processes and return the sequence length."""
         self._signal(signal.SIGCONT)
         for order in self.orders:
             order.send(0)
@@ -289,7 +293,7 @@ def main(argv: Sequence[str]) -> int:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         stack.enter_context(
             contextlib.chdir(folder)
-        )  # relative paths begin here: it prepares a corpus of its own
+        )  # base of relative paths: the benchmark prepares its own corpus
         result = measure(arguments, folder, stack.enter_context(lighthouse(arguments.transport)))
     report(arguments, argv, result)
     return 0

@@ -1,4 +1,4 @@
-"""Comparing two programs on a machine whose speed drifts: the order of turns, and what paired ratios say."""
+"""Paired comparison of two programs on a machine whose speed drifts: run order and statistics."""
 
 import argparse
 import os
@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 
 WIDEST = 0.05
-"""An interval wider than this decides nothing: disturbances come in bursts, which the bootstrap takes for chance."""
+"""A wider interval is inconclusive: noise comes in bursts, which the bootstrap treats as independent."""
 
 
 def machine() -> str:
-    """The hardware, and how busy it is."""
+    """Describe the hardware and its load."""
     names = [w for w in Path("/proc/cpuinfo").read_text().splitlines() if w.startswith("model name")]
     model = names[0].split(":")[1].strip() if names else "CPU"
     load = ", ".join(f"{x:.1f}" for x in os.getloadavg())
@@ -33,7 +33,7 @@ def interval(ratios: Sequence[float], samples: int = 4000) -> tuple[float, float
 
 
 def verdict(low: float, high: float, target: float) -> str:
-    """What the interval says about the target."""
+    """Compare the confidence interval with the target."""
     if high - low > WIDEST:
         return f"not resolved (the interval is wider than {WIDEST}): the machine is too busy"
     if low >= target:
@@ -42,7 +42,7 @@ def verdict(low: float, high: float, target: float) -> str:
 
 
 def require_counts(parser: argparse.ArgumentParser, arguments: argparse.Namespace, *names: str) -> None:
-    """End with a usage error where one of these options is below 1."""
+    """Exit with a usage error if any of these options is below 1."""
     for name in names:
         if getattr(arguments, name) < 1:
             parser.error(f"--{name.replace('_', '-')} must be at least 1")

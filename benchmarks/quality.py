@@ -1,10 +1,10 @@
-"""What wire codecs do to the loss: the debug model on two islands, every codec with the same seeds and the same batches.
+"""Measure the effect of wire codecs on the loss: the debug model on two islands, with identical seeds and batches.
 
     python benchmarks/quality.py                              # about 15 minutes on two quiet cores
     python benchmarks/quality.py --arms fp32 int4 --seeds 1
 
-Real runs (`torchtitan-diloco run`), one after the other. The figure of a run is the mean loss of both islands over its last
-steps; since an arm trains on the very batches that fp32 trained on with that seed, their ratio has little noise.
+Runs use `torchtitan-diloco run` and are sequential. A run's result is the mean loss of both islands over the last steps.
+Each arm trains on the same batches as fp32 with the same seed, so their ratio has little noise.
 """
 
 import argparse
@@ -50,7 +50,7 @@ ARMS: dict[str, list[str]] = {
     ],
 }
 
-OFTEN = [  # an exchange every second step, without outer momentum: what top-k's feedback is made for
+OFTEN = [  # sync every second step without outer momentum: the intended regime of top-k error feedback
     *("--semi_sync.sync_every", "2", "--semi_sync.outer.lr", "1.0", "--semi_sync.outer.momentum", "0"),
     "--semi_sync.outer.nesterov=false",
 ]
@@ -59,7 +59,7 @@ ARMS |= {
     for name in ("fp32", "topk 4 %", "topk 4 %, feedback", "topk 1 %", "topk 1 %, feedback")
 }
 
-# As often, with a quarter of the inner learning rate: what waits in the residual has then grown less when it is sent.
+# The same interval with a quarter of the inner learning rate, so the residual grows less before it is sent.
 GENTLY = [*OFTEN, "--optimizer.lr", "1e-3"]
 TENTH = ["--semi_sync.codec.wire", "topk", "--semi_sync.codec.density", "0.1"]
 ARMS |= {
@@ -77,12 +77,18 @@ def base_of(arm: str) -> str:
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS), help="their fp32 is added")
-    parser.add_argument("--seeds", type=int, default=3, help="how many")
+    parser.add_argument(
+        "--arms",
+        nargs="+",
+        choices=ARMS,
+        default=list(ARMS),
+        help="arms to run; their fp32 baselines are added",
+    )
+    parser.add_argument("--seeds", type=int, default=3, help="number of seeds")
     parser.add_argument("--steps", type=int, default=120, help="inner steps of each island")
     parser.add_argument("--batch", type=int, default=4, help="rows of 128 tokens per island and step")
-    parser.add_argument("--layers", type=int, default=6, help="of the model")
-    parser.add_argument("--last", type=int, default=20, help="steps that count")
+    parser.add_argument("--layers", type=int, default=6, help="number of model layers")
+    parser.add_argument("--last", type=int, default=20, help="number of final steps to average")
     arguments = parser.parse_args(argv)
     require_counts(parser, arguments, "seeds", "steps", "batch", "layers", "last")
     if arguments.last > arguments.steps:
@@ -91,7 +97,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 
 def train(folder: Path, arm: str, seed: int, arguments: argparse.Namespace) -> float:
-    """The loss that an arm ends with."""
+    """Train one arm and return its final loss."""
     name = f"{list(ARMS).index(arm)}-{seed}"
     command = [
         *(sys.executable, "-m", "torchtitan_diloco", "run", str(REPO / "benchmarks" / "debugmodel.toml")),
@@ -118,14 +124,14 @@ def train(folder: Path, arm: str, seed: int, arguments: argparse.Namespace) -> f
 
 
 def final_loss(losses: Sequence[float], islands: int, steps: int) -> float:
-    """The mean. Raises ValueError unless there is one loss for every island and step."""
+    """Return the mean loss. Raise ValueError unless there is one loss per island and step."""
     if len(losses) != islands * steps:
         raise ValueError(f"{len(losses)} losses of {islands} islands in {steps} steps")
     return statistics.fmean(losses)
 
 
 def table(results: dict[str, list[float]]) -> str:
-    """A Markdown table: each arm's losses by seed, and how far its mean ratio to fp32 is from 1 (often's to often's fp32)."""
+    """Return a Markdown table of each arm's losses by seed and its mean relative difference from its own fp32 baseline."""
     seeds = len(next(iter(results.values())))
     lines = [
         "| Codec | "

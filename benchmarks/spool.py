@@ -1,12 +1,12 @@
-"""An island behind a spool beside two over HTTP: how many of its contributions are merged, and what the others wait.
+"""Run one spool island with two HTTP islands; measure its merged contributions and the stall of the other two.
 
     python benchmarks/spool.py                                    # some 8 minutes
     python benchmarks/spool.py --slots 4 --latency 2 --step 0.3   # half a minute
 
-The islands do nothing but exchange with a real hub, by the production transports; inner steps are slept. The mirror is one
-of this program's own, which brings every file, and every deletion, to the other side so many seconds after it has come. A
-slot is sent every H steps and applied tau steps later, as with [semi_sync] sync_every and overlap. Stall: the time that an
-island waits at that point, as a share of the time from its first slot on.
+The islands exchange with a real hub through the production transports, and sleep in place of inner steps. A built-in
+mirror propagates every file and deletion after a fixed latency. A slot is sent every H steps and applied tau steps later,
+as with [semi_sync] sync_every and overlap. Stall is the time that an island waits to apply slots, as a fraction of the
+time since its first slot.
 """
 
 import argparse
@@ -33,7 +33,7 @@ from torchtitan_diloco.hub.http.server import HubServer
 
 
 class LateMirror(Mirror):
-    """Whatever comes or goes on one side does so on the other ``latency`` seconds later."""
+    """Propagates new and deleted files to the other side after ``latency`` seconds."""
 
     def __init__(self, hub: Path, island: Path, latency: float) -> None:
         super().__init__(hub, island, seconds=0.1)
@@ -62,7 +62,7 @@ class LateMirror(Mirror):
 
 
 def train(island: HubIsland, slots: int, every: int, tau: int, step_s: float) -> float:
-    """Returns the share of the time that the island waited for outcomes."""
+    """Return the fraction of time that the island waited for slot results."""
     island.join()
     began, stall, step, open_slot, due = time.monotonic(), 0.0, 0, -1, -1
     while island.state.slot < slots:
@@ -81,11 +81,11 @@ def train(island: HubIsland, slots: int, every: int, tau: int, step_s: float) ->
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--slots", type=int, default=10)
-    parser.add_argument("--latency", type=float, default=10.0, help="seconds, each way")
-    parser.add_argument("--step", type=float, default=1.0, help="seconds of an inner step")
-    parser.add_argument("--every", type=int, default=40, help="H")
+    parser.add_argument("--latency", type=float, default=10.0, help="one-way mirror latency in seconds")
+    parser.add_argument("--step", type=float, default=1.0, help="seconds per inner step")
+    parser.add_argument("--every", type=int, default=40, help="sync interval H in inner steps")
     parser.add_argument("--tau", type=int, default=32)
-    parser.add_argument("--values", type=int, default=1_000_000, help="parameters")
+    parser.add_argument("--values", type=int, default=1_000_000, help="number of parameters")
     parser.add_argument("--json", type=Path)
     return parser.parse_args(argv)
 

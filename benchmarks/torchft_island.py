@@ -1,19 +1,20 @@
-"""One island of TorchTitan's own DiLoCo (torchtitan.experiments.torchft), for wan.py and chaos.py to set beside ours.
+"""Run one island of TorchTitan's DiLoCo (torchtitan.experiments.torchft), the baseline for wan.py and chaos.py.
 
     python benchmarks/torchft_island.py --job.config_file FILE.toml --island.id N [--section.key value ...]
 
-It reads our TOML, so that model, data, batch, inner optimizer, H and pace are the same. Trainer, exchange and outer
-optimizer (SGD, lr 0.7, Nesterov momentum 0.9) are upstream's, unchanged. What had to be put around them:
+The script reads our TOML, so that model, data, batch, inner optimizer, H and step time match. The trainer, exchange and
+outer optimizer (SGD, lr 0.7, Nesterov momentum 0.9) are upstream's, unchanged, with these additions:
 
-- the CPU instead of a GPU, with the same adaptations as our trainer's (``torchtitan_diloco.titan.cpu``)
-- the host name that it advertises is MASTER_ADDR, since the machine's own name leads nowhere in a network namespace
-- a hook before DiLoCo's own stretches each inner step to ``debug.pace_step_seconds``, as our trainer does
+- It runs on the CPU, with the same adaptations as our trainer (``torchtitan_diloco.titan.cpu``).
+- It advertises MASTER_ADDR, since the machine's host name is unreachable from a network namespace.
+- A hook before DiLoCo's pads each inner step to ``debug.pace_step_seconds``, as our trainer does.
 
-With ``checkpoint.enable`` islands may come and go: those that are there commit without the others, and who comes back takes
-model and optimizer from one of them, as nothing is written to the disk. Then there are ``round`` events too, of what was
-committed, whose ``tokens`` are this island's own.
+With ``checkpoint.enable``, islands may leave and rejoin. The remaining islands commit without them, and a returning
+island copies the model and optimizer from a peer, since nothing is written to disk. In this mode commits also produce
+``round`` events, whose ``tokens`` count only this island.
 
-``inner`` events go where ours would write them. Environment: that of one rank, MASTER_ADDR being this island's address.
+``inner`` events are written to the same place as ours. The environment must be that of a single rank, with MASTER_ADDR
+set to this island's address.
 """
 
 import logging
@@ -50,7 +51,7 @@ NEVER = 1 << 40
 
 
 class PacedTrainer(FaultTolerantTrainer):
-    """Upstream's trainer with a pace and a trace."""
+    """Upstream's trainer with step pacing and an event log."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(FaultTolerantTrainer.Config):
@@ -75,7 +76,7 @@ class PacedTrainer(FaultTolerantTrainer):
         self.optimizers.register_step_post_hook(self._rest)
         self._slot: int | None = None  # committed in this step
         if config.checkpoint.enable:
-            # The only place where torchft tells how a slot has ended.
+            # The only place where torchft reports a slot's outcome.
             commits = logging.getLogger("torchft_commits")
             commits.setLevel(logging.INFO)
             commits.addFilter(self._note_commit)
@@ -96,10 +97,10 @@ class PacedTrainer(FaultTolerantTrainer):
 
     def _note_commit(self, record: Any) -> bool:
         self._slot = record.step if record.commit_result else None
-        return False  # it has no words for people
+        return False  # no human-readable message
 
     def _trace_round(self, slot: int, healed: bool) -> None:
-        """healed: what it had trained is gone, and its delta is a copy of the island's from which it took its state."""
+        """Log a round. If ``healed``, the island's own progress is lost and its delta is a copy of the donor's."""
         config, seconds = self.config, time.monotonic() - self._rested
         tokens = 0 if healed else config.fault_tolerance.sync_steps * self.metrics_processor.tokens_per_step
         self.trace.event(
@@ -125,9 +126,9 @@ def upstream_config(words: Sequence[str]) -> PacedTrainer.Config:
     islands, exchange_s = ours.semi_sync.num_islands, ours.transport.exchange_timeout_s
     config = PacedTrainer.Config(**same_fields(Trainer.Config, ours))
     cpu.adapt_config(config, ours.written)
-    # One island to the loader: upstream divides batches by data-parallel rank, over all islands.
+    # The loader sees a single island: upstream splits batches by data-parallel rank across all islands.
     config.dataloader.num_islands, config.dataloader.island_id = 1, 0
-    # Upstream's fault-tolerant trainer never tells the chunked loss (the same, piece by piece) of the output layer.
+    # Upstream's fault-tolerant trainer never passes the output layer to the (equivalent) chunked loss.
     config.loss = CrossEntropyLoss.Config(global_vocab_size=decoder_vocab_size(config.model_spec))
     config.optimizer = TorchFTOptimizersContainer.Config(
         **same_fields(TorchFTOptimizersContainer.Config, ours.optimizer)
@@ -148,7 +149,7 @@ def upstream_config(words: Sequence[str]) -> PacedTrainer.Config:
     )
     config.island, config.pace_step_seconds = ours.island.id, ours.pace_step_seconds
     os.environ["TORCHFT_LIGHTHOUSE"] = ours.lighthouse.address
-    # Without it a trainer ends at once when the Lighthouse does not answer.
+    # Without this, a trainer exits immediately when the Lighthouse does not respond.
     os.environ["TORCHFT_QUORUM_RETRIES"] = "10"
     return config
 

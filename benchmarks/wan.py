@@ -1,18 +1,19 @@
-"""Two islands over an emulated wide-area link: seconds an exchange, utilisation, and what a slow link costs a run.
+"""Measure exchange time, utilization and slowdown for two islands on an emulated wide-area link.
 
     python benchmarks/wan.py                                           # as root, Linux; about an hour
     python benchmarks/wan.py --arms plain --rates 100 --repeats 1      # two minutes
 
-TorchTitan's llama3 debug model (6.16 M parameters) on the bundled text, float32, 4 x 128 tokens a step, H = 20. Each island
-is one process in a network namespace of its own; a Lighthouse stands at the first. Arms, all with the same steps:
+The islands train TorchTitan's llama3 debug model (6.16 M parameters) on the bundled text in float32, with 4 x 128 tokens
+per step and H = 20. Each is one process in its own network namespace, and a Lighthouse runs in the first. All arms run
+the same steps:
 
-    torchft      TorchTitan's own experiments/torchft DiLoCo, fp32
-    plain        ours, fp32, everything at once, training waits for it
-    streaming    ours, 4 fragments in turn, fp4, applied some steps later while training goes on
+    torchft      TorchTitan's experiments/torchft DiLoCo, fp32
+    plain        ours: fp32, one fragment, blocking
+    streaming    ours: 4 fragments in turn, fp4, overlapped with a few steps of training
     decoupled    the same with Decoupled DiLoCo, through a hub at the first island (only with --arms)
 
-Every inner step is stretched to the same wall time by sleeping (``debug.pace_step_seconds``), so that islands which share
-cores do not measure one another: what all processes of a run use together is printed, and should stay below 60 %.
+Every inner step is padded to the same wall time (``debug.pace_step_seconds``), so that islands sharing cores do not
+affect each other's timings. The run's total CPU utilization is printed and should stay below 60 %.
 """
 
 import argparse
@@ -40,7 +41,7 @@ from torchtitan_diloco.observe.reading import EventTail, read_state
 
 REPO = Path(__file__).parents[1]
 CONFIG = REPO / "benchmarks" / "debugmodel.toml"
-CORPUS = Path("outputs/data/kjv-bpe2048-128")  # as that file says
+CORPUS = Path("outputs/data/kjv-bpe2048-128")  # as set in the configuration file
 PARAMETERS = 6_163_712
 SYNC_EVERY = 20
 ISLANDS = 2
@@ -60,16 +61,16 @@ ARMS["decoupled"] = ARMS["streaming"] | {"semi_sync.method": "decoupled", "trans
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--arms", nargs="+", choices=list(ARMS), default=DEFAULT_ARMS)
-    parser.add_argument("--rates", nargs="+", type=float, default=[100.0, 20.0], help="Mbit/s")
+    parser.add_argument("--rates", nargs="+", type=float, default=[100.0, 20.0], help="link rates in Mbit/s")
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--steps", type=int, default=100, help="inner steps, a multiple of 20")
-    parser.add_argument("--pace", type=float, default=0.9, help="seconds of an inner step")
-    parser.add_argument("--delay-ms", type=float, default=25.0, help="of the link, one way")
+    parser.add_argument("--pace", type=float, default=0.9, help="seconds per inner step")
+    parser.add_argument("--delay-ms", type=float, default=25.0, help="one-way link delay")
     parser.add_argument("--overlap", type=int, default=2, help="tau of the streaming arm, in steps")
-    parser.add_argument("--congestion", help="TCP congestion control; the machine's own if not given")
-    parser.add_argument("--loss", type=float, default=0.0, help="share of packets lost by chance")
+    parser.add_argument("--congestion", help="TCP congestion control (default: the system's)")
+    parser.add_argument("--loss", type=float, default=0.0, help="fraction of packets dropped at random")
     parser.add_argument("--streams", type=int, default=1, help="transport.streams of our arms")
-    parser.add_argument("--results", type=Path, help="file of finished runs; those in it are not run again")
+    parser.add_argument("--results", type=Path, help="file of finished runs, which are not repeated")
     arguments = parser.parse_args(argv)
     if arguments.steps % SYNC_EVERY or arguments.steps < 3 * SYNC_EVERY:
         parser.error(f"--steps: a multiple of {SYNC_EVERY}, at least {3 * SYNC_EVERY}")
@@ -83,7 +84,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """Which run: everything that its figures depend on."""
+    """All parameters that a run's results depend on."""
 
     arm: str
     rate_mbit: float  # 0 = unlimited, and without delay
@@ -99,10 +100,12 @@ class Run:
 
 @dataclass(slots=True)
 class Result:
-    """What a run showed. Lists are by island, then by step or slot.
+    """Measurements of a run. Lists are indexed by island, then by step or slot.
 
-    cpu: share of all cores that the run's own processes used while it trained; machine_cpu: that all processes used; stolen:
-    that other virtual machines had of them. Figures of a run with more than a few per cent of the last are those others'.
+    Attributes:
+        cpu: Fraction of all cores used by the run's processes during training.
+        machine_cpu: Fraction used by all processes.
+        stolen: Fraction taken by other virtual machines. More than a few percent invalidates the results.
     """
 
     seconds: list[list[float]]
@@ -114,7 +117,7 @@ class Result:
     stolen: float
 
     def steady(self) -> Iterator[tuple[list[float], list[float]]]:
-        """By island: the seconds of steps without and with an exchange, without the first window, in which all is cold."""
+        """Return each island's step times without and with an exchange, excluding the first (warm-up) window."""
         for steps in self.seconds:
             yield (
                 [s for i, s in enumerate(steps, 1) if i > SYNC_EVERY and i % SYNC_EVERY],
@@ -123,23 +126,23 @@ class Result:
 
     @property
     def step_s(self) -> float:
-        """An inner step by itself."""
+        """Duration of an inner step without an exchange."""
         return statistics.median(s for without, _ in self.steady() for s in without)
 
     @property
     def stall_s(self) -> float:
-        """What an exchange adds to its step: time in which nothing is trained."""
+        """Time for which an exchange blocks training."""
         return statistics.mean(s for _, exchanged in self.steady() for s in exchanged) - self.step_s
 
     @property
     def utilisation(self) -> float:
-        """Share of the time that is inner steps."""
+        """Fraction of time spent in inner steps."""
         every = [s for without, exchanged in self.steady() for s in (*without, *exchanged)]
         return self.step_s * len(every) / sum(every)
 
     @property
     def exchange_s(self) -> float:
-        """From the later island's offer of a slot to its outcome, without the slots of the first window; ours only."""
+        """Time from the later island's offer to the slot's outcome, excluding the first window (our arms only)."""
         slots: dict[int, list[float]] = {}
         for event in (e for mine in self.rounds for e in mine if e["step"] > SYNC_EVERY and e["committed"]):
             slots.setdefault(event["round"], []).append(event["exchange_s"])
@@ -198,7 +201,7 @@ def server_words(run: Run, folder: Path, bind: str) -> list[str]:
 
 
 def island_environment(address: str) -> dict[str, str]:
-    """That of one rank; each island has a loopback, and with it all ports, to itself."""
+    """Return the environment of a single rank. Each island has its own loopback, so ports cannot collide."""
     return {
         **os.environ,
         "PYTHONPATH": str(REPO),
@@ -240,18 +243,18 @@ class CpuMeter:
         return time.monotonic(), own, sum(times) - times.idle - times.iowait - times.steal, times.steal
 
     def look(self) -> None:
-        with contextlib.suppress(psutil.Error):  # one has ended meanwhile: the reading before is the last
+        with contextlib.suppress(psutil.Error):  # a process has exited: keep the previous reading
             self._latest = self._read()
 
     def shares(self) -> dict[str, float]:
-        """As ``Result`` names them."""
+        """Return the CPU fractions under their ``Result`` field names."""
         seconds, *used = (b - a for a, b in zip(self._first, self._latest, strict=True))
         names = ("cpu", "machine_cpu", "stolen")
         return {name: u / seconds / os.cpu_count() for name, u in zip(names, used, strict=True)}
 
 
 def execute(run: Run, folder: Path) -> Result:
-    """Start everything, wait for its end and read what it wrote. Raises RuntimeError when an island fails."""
+    """Start all processes, wait for them and read their results. Raise RuntimeError if an island fails."""
     limited = run.rate_mbit > 0
     with contextlib.ExitStack() as stack:
         wan = stack.enter_context(
@@ -328,17 +331,17 @@ def summary(events: list[list[dict[str, Any]]], cpu: dict[str, float]) -> Result
     )
 
 
-# ---- all of them -----------------------------------------------------------------------------------------------------
+# ---- all runs --------------------------------------------------------------------------------------------------------
 
 
 def plan(arguments: argparse.Namespace) -> list[Run]:
-    """Runs that are compared stand beside one another, and each repeat turns their order round."""
+    """Order the runs so that compared runs are adjacent, and reverse their order in each repeat."""
     runs = []
     for repeat in range(arguments.repeats):
         rates = [0.0, *arguments.rates]
         for rate in reversed(rates) if repeat % 2 else rates:
             for arm in arguments.arms:
-                if rate or arm == "streaming":  # the others are set against the wire's limit
+                if rate or arm == "streaming":  # the other arms are compared with the link's limit
                     runs.append(
                         Run(
                             arm, rate, repeat, arguments.steps, arguments.pace, arguments.delay_ms,
@@ -416,7 +419,7 @@ def report(arguments: argparse.Namespace, argv: Sequence[str], results: dict[Run
 
 
 def figures(arm: str, rate: float, results: dict[Run, Result]) -> Iterator[tuple[str, list[float]]]:
-    """What an arm showed at a rate: names, each with its values by repeat."""
+    """Return an arm's metrics at one rate, each with one value per repeat."""
 
     def repeats(arm: str, rate: float) -> dict[int, Result]:
         return {run.repeat: r for run, r in results.items() if (run.arm, run.rate_mbit) == (arm, rate)}

@@ -7,6 +7,6 @@ from torchtitan_diloco.observe.reading import EventTail
 
 
 def events(folder: Path, *kinds: str) -> list[dict[str, Any]]:
-    """In order; kinds: none for all. folder: the island's."""
+    """Return the events in an island's ``folder`` in order, filtered by ``kinds`` if given."""
     written = EventTail(folder / "events.jsonl").read()
     return [event for event in written if not kinds or event["event"] in kinds]

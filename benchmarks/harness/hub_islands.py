@@ -1,4 +1,4 @@
-"""Islands that do nothing but exchange over a real hub: each in a thread, with the production transport."""
+"""Exchange-only islands that run in threads and use a real hub through the production transport."""
 
 import threading
 from dataclasses import dataclass, field
@@ -31,7 +31,7 @@ def fragments_of(sizes: tuple[int, ...]) -> tuple[Fragment, ...]:
 
 
 def settings_of(islands: int, codec: CodecConfig, steps: int) -> dict[str, Any]:
-    """What islands agree on, as far as a hub looks at it."""
+    """Return the shared island settings that the hub reads."""
     return {
         "semi_sync.num_islands": islands,
         "semi_sync.method": "diloco",
@@ -53,14 +53,14 @@ def settings_of(islands: int, codec: CodecConfig, steps: int) -> dict[str, Any]:
 
 
 def delta_of(island: int, slot: int, size: int) -> torch.Tensor:
-    """What an island sends in a slot: always the same, so that a run with faults must end where one without does."""
+    """Return an island's deterministic delta for a slot, so that runs with and without faults must give the same result."""
     generator = torch.Generator().manual_seed(1000 * island + slot)
     return torch.randn(size, generator=generator)
 
 
 @dataclass
 class HubIsland:
-    """steps and tokens of its windows; statuses: of its slots, in order."""
+    """An island with ``steps`` and ``tokens`` per window. ``statuses`` lists its slot outcomes in order."""
 
     island: int
     urls: list[str]
@@ -116,7 +116,7 @@ class HubIsland:
         self.transport.offer(header, payload, self.state.outer_step(fragment, slot))
 
     def settle(self, slot: int, seconds: float = 60.0) -> Outcome:
-        """Wait for a slot and act on it."""
+        """Wait for a slot and apply its outcome."""
         fragment = slot % len(self.sizes)
         version = self.state.states[fragment].version
         outcome = self.transport.result(slot, seconds)
@@ -139,7 +139,7 @@ class HubIsland:
         return outcome
 
     def run(self, slots: int) -> None:
-        """All slots from where its state stands, each until it is over."""
+        """Run each remaining slot to completion."""
         while self.state.slot < slots:
             slot = self.state.slot
             self.offer(slot)
@@ -147,7 +147,7 @@ class HubIsland:
 
 
 def together(calls: list[Any], seconds: float = 120.0) -> None:
-    """Run the calls in threads of their own, to their end. Raises what one of them raises."""
+    """Run the calls in separate threads, wait for them and propagate any exception."""
     errors: list[BaseException] = []
 
     def guarded(call: Any) -> None:

@@ -1,23 +1,23 @@
-"""TCP ports for programs that are told one before they listen."""
+"""Reserve TCP ports for programs that must be given a port before they listen."""
 
 import secrets
 import socket
 from pathlib import Path
 
-_LOWEST = 20_000  # below are those of jobs under Slurm, which take them by their numbers
+_LOWEST = 20_000  # Slurm jobs derive lower ports from their job ids
 _RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _held: list[socket.socket] = []
 
 
 def free_port() -> int:
-    """A port that is free, and that no other process of tests is given until this one has ended.
+    """Return a free port, reserved against other test processes until this process exits.
 
-    The kernel gives ports of a range of its own to connections and to whoever binds port 0, so these lie below it. They are
-    held by a name in the abstract namespace of Unix sockets, which leaves no files and is gone with its process.
+    Ports lie below the ephemeral range, which the kernel uses for outgoing connections and port 0. A reservation is an
+    abstract Unix socket, which leaves no file and is released when its process exits.
     """
     highest = int(_RANGE.read_text().split()[0])
     if highest < _LOWEST + 5_000:
-        highest = 60_000  # a kernel that gives away nearly all of them
+        highest = 60_000  # the ephemeral range covers nearly all ports
     for _ in range(1000):
         port = _LOWEST + secrets.randbelow(highest - _LOWEST)
         holder = socket.socket(socket.AF_UNIX)

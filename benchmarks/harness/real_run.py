@@ -1,4 +1,4 @@
-"""Real runs for integration tests: `torchtitan-diloco run`, or single islands under torchrun, started, watched, killed."""
+"""Start, monitor and kill real runs: `torchtitan-diloco run`, or single islands under torchrun."""
 
 import contextlib
 import json
@@ -19,7 +19,7 @@ from benchmarks.harness.events import events
 REPO = Path(__file__).parents[2]
 QUICKSTART = REPO / "train_configs" / "quickstart.toml"
 CLOSED = "http://127.0.0.1:9"
-"""Nothing listens there: whoever tries to reach the network through this proxy fails at once."""
+"""A closed port, so that any network access through this proxy fails immediately."""
 
 CONFIG = """
 [job]
@@ -74,15 +74,15 @@ def write_config(folder: Path, corpus: Path, name: str = "trial.toml") -> Path:
 
 
 def traces_of_ours(text: str) -> list[str]:
-    """Lines of stack traces that run through this package, in what was logged or printed."""
+    """Return the stack trace lines in the output that refer to this package."""
     return re.findall(rf'File "{re.escape(str(REPO))}/torchtitan_diloco/.*\.py".*', text)
 
 
 class RunFolder:
-    """What a run writes, read while it is live."""
+    """Reads the output files of a live run."""
 
     process: "subprocess.Popen[bytes]"
-    """Started here; the run, or an island of it, ends with it."""
+    """The process started here. The run, or one of its islands, ends when it exits."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -96,7 +96,7 @@ class RunFolder:
         return ""
 
     def until(self, holds: Callable[[], object], within_s: float = 150) -> None:
-        """Wait until `holds` is true; fail when the command ends before, or time is up."""
+        """Wait until `holds` is true. Fail on timeout or if the command exits first."""
         deadline = time.monotonic() + within_s
         while not holds():
             said = f"{self.output[-4000:]}\n{self.errors[-4000:]}"
@@ -111,7 +111,7 @@ class RunFolder:
         return events(self.island(island), *kinds)
 
     def incarnations(self, island: int) -> list[list[dict[str, Any]]]:
-        """Events of each start of the island, in order."""
+        """Return the events of each incarnation of the island, in order."""
         found: dict[str, list[dict[str, Any]]] = {}
         for event in self.events(island):
             found.setdefault(event["incarnation"], []).append(event)
@@ -125,7 +125,7 @@ class RunFolder:
         return max((event["step"] for event in self.events(island, "inner")), default=0)
 
     def digests(self, island: int, since: float = 0.0, until: float = float("inf")) -> dict[int, str]:
-        """Committed slot -> anchor digest; fails where the island holds two for one slot. Times: epoch seconds."""
+        """Return committed slot -> anchor digest, and fail if a slot has two digests. Times are epoch seconds."""
         found: dict[int, str] = {}
         for event in self.events(island, "round"):
             if event["committed"] and since <= event["t"] <= until:
@@ -133,7 +133,7 @@ class RunFolder:
         return found
 
     def common_digests(self, since: float = 0.0, until: float = float("inf")) -> dict[int, str]:
-        """Of all slots that both islands committed; fails where they differ."""
+        """Return the digests of the slots that both islands committed, and fail if they differ."""
         first, second = (self.digests(island, since, until) for island in (0, 1))
         common = sorted(first.keys() & second.keys())
         assert [first[slot] for slot in common] == [second[slot] for slot in common]
@@ -146,7 +146,7 @@ class RunFolder:
         return "\n".join(path.read_text(errors="replace") for path in self.log_files())
 
     def processes(self) -> list[psutil.Process]:
-        """Living processes of this run. Its paths are relative: the working directory tells it from other runs."""
+        """Return the run's live processes, identified by working directory because its paths are relative."""
         return [p for p in psutil.process_iter() if p.pid != os.getpid() and self._belongs(p)]
 
     def trainers(self, island: int) -> list[psutil.Process]:
@@ -221,7 +221,7 @@ class LocalRun(RunFolder):
         self.until(lambda: all(self.step(i) >= step for i in islands), within_s)
 
     def stop(self) -> None:
-        """The end of a test, however it went: nothing is left running."""
+        """Stop all remaining processes at the end of a test, regardless of its outcome."""
         if self.process.poll() is None:
             self.process.kill()
             self.process.wait()
@@ -242,7 +242,7 @@ def local_run(
 
 
 class HandStarted(RunFolder):
-    """One island as on a cluster: torchrun by hand, no launcher around it."""
+    """One island started directly with torchrun, without the launcher, as on a cluster."""
 
     def __init__(self, cwd: Path, config: Path, *arguments: str, ranks: int = 1, name: str = "trial") -> None:
         cwd.mkdir(parents=True, exist_ok=True)

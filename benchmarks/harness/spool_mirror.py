@@ -1,4 +1,4 @@
-"""The mirror of a spool, as a thread: copies both ways in rounds, late and in any order, as rsync with --delete does."""
+"""A spool mirror thread that periodically copies both ways, delayed and unordered, like rsync --delete."""
 
 import os
 import random
@@ -8,11 +8,11 @@ from pathlib import Path
 
 
 class Mirror:
-    """hub, island: the two copies. seconds: from one round to the next. hurt: may damage a copy (source, target)."""
+    """Mirrors the ``hub`` and ``island`` folders every ``seconds``. ``hurt(source, target)`` may corrupt a copy."""
 
     def __init__(self, hub: Path, island: Path, seconds: float = 0.5, seed: int = 0) -> None:
         self.hub, self.island, self.seconds = hub, island, seconds
-        self.down = False  # the site is out of reach
+        self.down = False  # simulates an unreachable site
         self._random = random.Random(seed)
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True, name="mirror")
@@ -52,6 +52,6 @@ class Mirror:
 
 
 def files(folder: Path) -> set[str]:
-    """Relative names of all files but those in the making."""
+    """Return the relative names of all files except those still being written."""
     found = {str(path.relative_to(folder)) for path in folder.rglob("*") if not path.is_dir()}
     return {name for name in found if not Path(name).name.startswith(".")}

@@ -1,1 +1,1 @@
-"""Things that several tests share."""
+"""Shared test helpers."""

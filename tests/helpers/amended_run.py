@@ -1,4 +1,4 @@
-"""Islands of one run in lock step of a virtual clock, each in a folder of its own, that are asked to change its settings."""
+"""Islands that run in lockstep on a virtual clock, each in its own folder, for tests of amendments."""
 
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,7 @@ STEPS = 60
 
 
 class AmendedRun:
-    """``semi_sync.num_islands`` islands that have joined. own: inner steps between two slots, where not the run's."""
+    """``semi_sync.num_islands`` joined islands. ``own`` holds per-island overrides of the sync interval."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class AmendedRun:
         self.turns.net.run(1.0)
 
     def train(self, until: int) -> None:
-        """All of them; one that crashes comes back with nothing."""
+        """Train all islands. An island that crashes restarts without state."""
         self.turns.run([partial(self._train, i, until) for i in range(len(self.islands))])
 
     def _train(self, number: int, until: int) -> None:
@@ -67,7 +67,7 @@ class AmendedRun:
         ]
 
     def agree(self) -> None:
-        """All of them hold the same, and all have committed every slot (but perhaps those of the last step)."""
+        """Check that all islands hold the same state and committed every slot, except possibly those of the last step."""
         first = self.islands[0].method.outer
         assert first is not None
         for island in self.islands:

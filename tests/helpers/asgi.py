@@ -1,4 +1,4 @@
-"""Requests to an ASGI application as raw as they come: any header, any length, a body in pieces or cut off."""
+"""Raw ASGI requests with arbitrary headers and lengths, and chunked or truncated bodies."""
 
 import asyncio
 from collections.abc import Sequence
@@ -22,7 +22,7 @@ async def ask(
     pieces: Sequence[bytes] = (),
     cut_off: bool = False,
 ) -> Answer:
-    """cut_off: the connection ends after those pieces of the body."""
+    """Send a request. With ``cut_off``, disconnect after the given body chunks."""
     scope = {
         "type": "http", "asgi": {"version": "3.0"}, "http_version": "1.1", "method": method, "path": path,
         "raw_path": b"", "query_string": query, "root_path": "", "scheme": "http", "headers": list(headers),

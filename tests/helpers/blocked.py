@@ -1,4 +1,4 @@
-"""Ports as firewalls make them: one that answers nothing at all, one that takes connections and says nothing."""
+"""Ports that simulate firewalls by dropping packets, or by accepting connections without responding."""
 
 import contextlib
 import socket
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def dropping(host: str = "127.0.0.1") -> Iterator[int]:
-    """A port whose packets are dropped in silence: the kernel does so where the queue of a listener is full."""
+    """A port that silently drops packets, as the kernel does when the listen backlog is full."""
     with contextlib.ExitStack() as stack:
         listener = stack.enter_context(socket.socket())
         listener.bind((host, 0))
@@ -23,7 +23,7 @@ def dropping(host: str = "127.0.0.1") -> Iterator[int]:
 
 @contextlib.contextmanager
 def silent(host: str = "127.0.0.1") -> Iterator[int]:
-    """A port at which connections are taken, by the kernel, and nothing is ever said."""
+    """A port where the kernel accepts connections but nothing responds."""
     with socket.create_server((host, 0), backlog=50) as listener:
         yield listener.getsockname()[1]
 

@@ -1,4 +1,4 @@
-"""An authority of one's own and a hub's certificate, made by the very commands of docs/hub.md."""
+"""A private certificate authority and a hub certificate, created with the commands in docs/hub.md."""
 
 import shutil
 import subprocess
@@ -20,7 +20,7 @@ def commands(first_line: str) -> str:
 
 
 def make_certificates(folder: Path, host: str = HOST) -> tuple[str, str, str]:
-    """(authority, certificate, key), PEM files. host: the name, or where it is one the IP address, in the certificate."""
+    """Return the (CA, certificate, key) PEM files for ``host``, a host name or IP address."""
     if shutil.which("openssl") is None:
         pytest.skip("openssl is not installed")
     folder.mkdir(parents=True, exist_ok=True)

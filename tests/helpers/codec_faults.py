@@ -1,6 +1,6 @@
 """Codec mutations, each with the name of the check that detects it.
 
-Those of the compiled loops are apart, since they are compiled for it.
+Mutations of the compiled kernels are listed separately, since they require recompilation.
 """
 
 from tests.helpers.faults import Fault
@@ -60,7 +60,7 @@ UNIT_FAULTS = [
         "sums",
     ),
 ]
-"""Golden runs are too small to see them, or see them by chance: memory that is new holds zeros."""
+"""Golden runs are too small to detect these reliably, because freshly allocated memory holds zeros."""
 
 LOOP_FAULTS = [
     Fault("integers cut instead of rounded", numba_ops, "np.rint(mine[i] * inverse)", "mine[i] * inverse", "int8"),

@@ -23,7 +23,7 @@ def _give(made_loops: Mapping[str, Loop | None], monkeypatch: pytest.MonkeyPatch
 
 
 def by_torch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Plans made from now on have no loops."""
+    """Make new plans use the torch kernels."""
     _give(dict.fromkeys(LOOPS), monkeypatch)
 
 
@@ -33,12 +33,12 @@ def made(name: str) -> Loop:
 
 
 def by_loops(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Plans made from now on use the loops, from the first value on."""
+    """Make new plans use the compiled kernels from the first value."""
     _give({name: made(name) for name in LOOPS}, monkeypatch)
 
 
 def plant_in_loops(fault: Fault[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    """Plans made from now on use loops with the fault."""
+    """Make new plans use compiled kernels that contain the mutation."""
     source = inspect.getsource(numba_ops)
     assert source.count(fault.place) == 1, f"the loops have {fault.place!r} {source.count(fault.place)} times"
     changed = types.ModuleType("planted")

@@ -30,7 +30,7 @@ WIRES = (
 STOCHASTIC = tuple(replace(wire, stochastic=True) for wire in WIRES if wire.name != "fp32")
 
 SMALL = 8192
-"""Values a plan works on at a time in tests, so that short tensors have full and partial pieces."""
+"""Tile size in tests, small enough that short tensors have both full and partial tiles."""
 
 
 def name_of(wire: Wire) -> str:
@@ -39,7 +39,7 @@ def name_of(wire: Wire) -> str:
 
 
 def gaussian(numel: int, seed: int = 0) -> torch.Tensor:
-    """Of size 1e-3. NumPy's numbers, since torch's own depend on the CPU capability."""
+    """Return values of scale 1e-3. Uses NumPy, since torch's random numbers depend on the CPU capability."""
     return torch.from_numpy(np.random.default_rng(seed).standard_normal(numel) * 1e-3).float()
 
 
@@ -77,14 +77,14 @@ def awkward(numel: int, seed: int = 0) -> torch.Tensor:
 
 @functools.cache
 def expected_of(wire: Wire, values: bytes, seed: int) -> tuple[np.ndarray, np.ndarray]:
-    """The reference's bytes and decoded bits. Kept, as it is slow and asked about the same values again and again."""
+    """Return the reference's bytes and decoded bits. Cached, since the reference is slow and inputs repeat."""
     numbers = np.frombuffer(values, np.float32)
     encoded = reference.encode(wire, numbers, seed)
     return encoded, reference.decode(wire, encoded, len(numbers)).view(np.uint32)
 
 
 def check_wire(wire: Wire, values: torch.Tensor, seed: int = 0) -> None:
-    """Raises AssertionError unless the codec's bytes and decoded bits are the reference's. seed: of the noise."""
+    """Assert that the codec's bytes and decoded bits match the reference. ``seed`` seeds the rounding noise."""
     rounding: Rounding = "stochastic" if wire.stochastic else "nearest"
     coder = make_codec(wire.name, block=wire.block, density=wire.density, rounding=rounding)
     plan = coder.prepare(len(values), cached_values=SMALL)

@@ -12,7 +12,7 @@ TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)
 
 
 def values(kind: Kind) -> st.SearchStrategy[Any]:
-    """Any value the kind of a key allows, None included where it may be absent."""
+    """Return a strategy for any value of a key's type, including None if the key is optional."""
     simple: dict[str, st.SearchStrategy[Any]] = {
         "bool": st.booleans(),
         "int": st.integers(1, 9) | st.integers(-(1 << 63), (1 << 63) - 1),
@@ -23,7 +23,7 @@ def values(kind: Kind) -> st.SearchStrategy[Any]:
         found: st.SearchStrategy[Any] = st.sampled_from(kind.choices)
     elif kind.base == "list":
         assert kind.item is not None
-        # An empty list that may be absent is absent.
+        # An empty optional list counts as absent.
         found = st.lists(values(kind.item), min_size=int(kind.optional), max_size=3)
     elif kind.base == "table":
         assert kind.table is not None
@@ -34,7 +34,7 @@ def values(kind: Kind) -> st.SearchStrategy[Any]:
 
 
 NAMES = {"job.base", "model.name", "model.flavor", *SHIPPED}
-"""Keys whose value must be something that TorchTitan or a registry has."""
+"""Keys whose value must be known to TorchTitan or a registry."""
 
 
 @st.composite

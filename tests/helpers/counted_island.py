@@ -1,10 +1,10 @@
-"""One island in a network namespace, in a process of its own, which reads the interface's counters around every slot.
+"""An island process in a network namespace that reads the interface counters before and after every slot.
 
 Run as: python -m tests.helpers.counted_island ISLAND LIGHTHOUSE FOLDER SIZE SLOTS WIRE...
 
-Its model is one parameter of SIZE values, which a step moves at random. For each codec (WIRE) there is a run of its own, of
-SLOTS slots. Writes FOLDER/counted-<wire>-<island>.json: for each slot a dict with the ``round`` event's figures, what the
-interface ``sent`` and ``received`` meanwhile (bytes), and the control ``messages`` that came and went.
+The model is one parameter of SIZE values, perturbed at random in each step. Each codec (WIRE) gets a separate run of
+SLOTS slots. FOLDER/counted-<wire>-<island>.json holds one dict per slot: the ``round`` event's figures, the bytes that
+the interface ``sent`` and ``received``, and the control ``messages`` in both directions.
 """
 
 import json
@@ -31,7 +31,7 @@ DEVICE = "wan0"
 
 
 def counters() -> tuple[int, int]:
-    """Bytes (sent, received) by the interface so far. /sys would show that of the namespace it was mounted in."""
+    """Return the interface's (sent, received) bytes. Avoids /sys, which shows the namespace that mounted it."""
     for line in Path("/proc/self/net/dev").read_text().splitlines():
         name, _, figures = line.partition(":")
         if name.strip() == DEVICE:

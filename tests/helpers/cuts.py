@@ -1,4 +1,4 @@
-"""Links between islands of one process that a test can cut: gloo's sockets, and a proxy before the control path."""
+"""Cut links between in-process islands: gloo's sockets, and a proxy in front of the control plane."""
 
 import contextlib
 import math
@@ -9,9 +9,9 @@ from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
 
 
 def cut_gloo(bulk: GlooDataPlane, at_most: float = math.inf) -> int:
-    """Shut down the connections of the attempts that a thread is in, with the other members' if they are of this process.
+    """Shut down the connections of running attempts, including those of other members in this process.
 
-    at_most: end after so many. Returns how many.
+    Stops after ``at_most`` and returns the number shut down.
     """
     count = 0
 
@@ -28,7 +28,7 @@ def cut_gloo(bulk: GlooDataPlane, at_most: float = math.inf) -> int:
 
 
 class Proxy:
-    """Forwards TCP connections to a local port, until it is cut; connections then close, and new ones at once."""
+    """Forwards TCP connections to a local port. Once cut, it closes existing and new connections."""
 
     def __init__(self, target: int) -> None:
         self._target = target

@@ -1,4 +1,4 @@
-"""Small file systems that can be filled and made read-only; folders that go while others write into them."""
+"""Small file systems that can be filled or made read-only, and deletion of folders that are in use."""
 
 import os
 import shutil
@@ -11,13 +11,13 @@ import pytest
 
 
 def delete(folder: Path) -> None:
-    """All of it at once, whoever writes to it."""
+    """Delete a folder atomically, even with concurrent writers."""
     shutil.rmtree(folder.rename(folder.with_name(f"{folder.name}-deleted")))
 
 
 @contextmanager
 def small_disk(path: Path, size: int) -> Iterator[Path]:
-    """A file system of ``size`` bytes at ``path``, which is made. Skips the test where only root could have one."""
+    """Create ``path`` and mount a file system of ``size`` bytes there. Skip the test without the privilege to mount."""
     if os.geteuid() != 0 or shutil.which("mount") is None:
         pytest.skip("a full disk is made with a small tmpfs, which takes root and mount")
     path.mkdir(parents=True)
@@ -34,12 +34,12 @@ def small_disk(path: Path, size: int) -> Iterator[Path]:
 
 
 def fill(path: Path) -> None:
-    """Leave no room: ``path`` becomes a file that takes all there is."""
+    """Write a file at ``path`` that uses all free space."""
     with open(path, "wb", buffering=0) as file, suppress(OSError):
         while True:
             file.write(bytes(4096))
 
 
 def make(path: Path, mode: str) -> None:
-    """mode: "ro" or "rw"."""
+    """Remount with ``mode``, either "ro" or "rw"."""
     subprocess.run(["mount", "-o", f"remount,{mode}", str(path)], check=True)

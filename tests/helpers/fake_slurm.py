@@ -1,7 +1,8 @@
-"""Slurm's commands and Python replaced at the edge, for ``slurm/island.sbatch`` and what is rendered from it.
+"""Fake Slurm commands and a fake Python, for testing ``slurm/island.sbatch`` and the scripts rendered from it.
 
-Each call is a line in ``calls``. srun starts its task on every node, here; the task's torchrun starts one rank, which does
-what RANK says (a piece of bash, in which ``state WORD [REASON [INCARNATION [PHASE]]]`` writes the island's state.json).
+Each call is logged as a line in ``calls``. srun starts its task locally, once per node. The task's torchrun starts one
+rank, which runs the bash snippet in RANK. In that snippet, ``state WORD [REASON [INCARNATION [PHASE]]]`` writes the
+island's state.json.
 """
 
 import json
@@ -68,11 +69,11 @@ signal.signal(signal.SIGUSR1, leave)
 while True:
     signal.pause()
 """
-"""A rank in Python, since bash cannot listen to what it was started deaf to."""
+"""A rank written in Python, since bash cannot trap signals that were ignored at startup."""
 
 
 class FakeSlurm:
-    """A job of island 0. settings: of the environment, as the commands above take them."""
+    """A job of island 0. ``settings`` are environment variables for the fake commands above."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -93,7 +94,7 @@ class FakeSlurm:
         script: str = str(REPO / "slurm" / "island.sbatch"),
         **settings: str,
     ) -> "subprocess.Popen[str]":
-        """The script, as Slurm starts it."""
+        """Start the script as Slurm does."""
         (self.folder / "calls").write_text("")
         return subprocess.Popen(
             ["bash", script, *(arguments or ("trial.toml", "0"))],
@@ -112,7 +113,7 @@ class FakeSlurm:
         )
 
     def run(self, *arguments: str, rank: str = "state done", **settings: str) -> tuple[int, str]:
-        """(exit code, what it said)"""
+        """Run the script and return (exit code, output)."""
         job = self.start(*arguments, rank=rank, **settings)
         said = job.communicate(timeout=50)[1]
         return job.returncode, said
@@ -128,5 +129,5 @@ class FakeSlurm:
 
 
 def options(words: Sequence[str]) -> dict[str, str]:
-    """--name value of a command line."""
+    """Parse the ``--name value`` pairs of a command line."""
     return {a: b for a, b in pairwise(words) if a.startswith("--")}

@@ -1,4 +1,4 @@
-"""One rank of islands that found runs, one after the other, from weights and histories that a test says.
+"""One rank of islands that bootstrap a sequence of runs from weights and histories chosen by the test.
 
 Run as: python -m tests.helpers.founding_worker RUNS_FILE PROCESS.
 """
@@ -25,7 +25,7 @@ from torchtitan_diloco.train import end
 
 @dataclass(frozen=True)
 class Founding(GlooRun):
-    """values: that fill each island's parameters. slots: that each has committed. delays: seconds before it joins."""
+    """Per-island initial state: parameter fill ``values``, committed ``slots``, and join ``delays`` in seconds."""
 
     values: tuple[float, ...] = field(kw_only=True)
     slots: tuple[int, ...] = field(kw_only=True)
@@ -33,7 +33,7 @@ class Founding(GlooRun):
 
 
 def found(run: dict[str, Any], number: int, rank: int, folder: Path) -> dict[str, Any]:
-    """What the rank holds once its island is in: the values of all parameters, and the step it goes on from."""
+    """Join the run and return this rank's parameter values and the step from which it resumes."""
     plan, slots = Plan(**run["plans"][number]), run["slots"][number]
     lighthouse = LighthouseConfig(address=run["lighthouse"], quorum_interval_s=0.05, patience_s=60.0)
     island = Island(

@@ -1,6 +1,7 @@
-"""An island reduced to its gateway, in a process that can be killed, frozen or cut off: the production method over gloo.
+"""A gateway-only island (the production method over gloo) in a process that can be killed, frozen or disconnected.
 
-Its model grows by a constant in each inner step. What it does is in ``island-<id>/events.jsonl``, as with a trainer.
+Each inner step adds a constant to the model. Events are written to ``island-<id>/events.jsonl``, as with a trainer.
+
 Run as: python -m tests.helpers.gateway_process JSON (see ``Order``).
 """
 
@@ -22,7 +23,7 @@ SAVED = "saved.json"
 
 @dataclass(kw_only=True)
 class Order:
-    """What one process is to be. rate: in Mbit/s. settings: of [lighthouse]."""
+    """Arguments of one process. ``rate`` is in Mbit/s, and ``settings`` holds [lighthouse] keys."""
 
     folder: str
     island: int
@@ -40,7 +41,7 @@ class Order:
 
 
 class GatewayProcess:
-    """The handle that a test has of it. prefix: words before the command, for instance to enter a network namespace."""
+    """Handle of a gateway process. ``prefix`` precedes the command, for example to enter a network namespace."""
 
     def __init__(self, order: Order, prefix: Sequence[str] = ()) -> None:
         self.order, self.prefix = order, list(prefix)
@@ -68,7 +69,7 @@ class GatewayProcess:
         self.process.send_signal(number)
 
     def kill(self) -> None:
-        """Also when it is frozen. Idempotent."""
+        """Kill the process, even if it is frozen. Idempotent."""
         if self.process is not None and self.process.poll() is None:
             self.process.kill()
             self.process.wait()
@@ -91,7 +92,7 @@ class GatewayProcess:
         return dict(json.loads((self.folder / "state.json").read_text()))
 
     def moving(self) -> tuple[int, int, int] | None:
-        """Slot, bytes sent and received so far of the exchange that it is in the middle of."""
+        """Return the slot and the bytes sent and received so far in the current exchange."""
         path = self.folder / "traffic.json"
         try:
             slot, sent, received = json.loads(path.read_text())
@@ -102,7 +103,7 @@ class GatewayProcess:
 
 @contextlib.contextmanager
 def gateways(processes: Sequence[GatewayProcess]) -> Iterator[Sequence[GatewayProcess]]:
-    """Started, and ended with the block whatever state they are in. What they said is shown where the block fails."""
+    """Start gateways and always kill them on exit. Show their output if the block fails."""
     try:
         for process in processes:
             process.start()
@@ -118,7 +119,7 @@ def gateways(processes: Sequence[GatewayProcess]) -> Iterator[Sequence[GatewayPr
 
 
 def until(what: str, condition: Callable[[], Any], seconds: float) -> Any:
-    """Its first value that is true; fails when there is none in time."""
+    """Poll a condition and return its first truthy value. Fail on timeout."""
     deadline = time.monotonic() + seconds
     while not (value := condition()):
         assert time.monotonic() < deadline, f"not within {seconds:g} s: {what}"
@@ -217,7 +218,7 @@ def main() -> None:
 
 
 def watch_traffic(method: Any, path: Path) -> None:
-    """Keep what the exchange under way has moved in a file."""
+    """Keep writing the current exchange's byte counts to a file."""
     import threading
 
     def watch() -> None:

@@ -1,4 +1,4 @@
-"""Islands whose states are made up: as restored from their own disks after so many slots, over the in-memory network."""
+"""Islands on the in-memory network with synthetic states, as if restored from checkpoints after some slots."""
 
 import itertools
 from collections.abc import Callable
@@ -24,7 +24,7 @@ BOTH = (0, 1)
 
 
 class Bare(nn.Module):
-    """Parameters and nothing else: ``w0``, ``w1`` and so on."""
+    """A model with only parameters, named ``w0``, ``w1`` and so on."""
 
     def __init__(self, value: float, fragments: int) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class Bare(nn.Module):
 def go_on(
     state: OuterState, slots: int, tokens: int, islands: tuple[int, ...] = BOTH, delta: float = 0.01
 ) -> None:
-    """Commit so many slots more."""
+    """Commit the given number of additional slots."""
     for slot in range(state.slot, state.slot + slots):
         fragment = slot % len(state.states)
         size = state.fragments[fragment].numel
@@ -45,7 +45,7 @@ def go_on(
 
 @dataclass
 class Learner:
-    """One start of an island with H = 1, whose inner steps add ``drift`` to all parameters and have ``tokens`` tokens."""
+    """An island incarnation with H = 1. Each inner step adds ``drift`` to all parameters and counts ``tokens`` tokens."""
 
     island: int
     folder: Path
@@ -77,7 +77,7 @@ class Learner:
         return self.method._found([torch.full((f.numel,), self.value) for f in fragments])
 
     def restore(self, state: OuterState) -> None:
-        """Come back with this state, and weights that are its anchors."""
+        """Restore this state and set the weights to its anchors."""
         self.method.outer = state.copy()
         for fragment, held in zip(self.method.fragments, state.states, strict=True):
             self.method.parameters.scatter(fragment, held.anchor)
@@ -89,7 +89,7 @@ class Learner:
 
     @torch.no_grad()
     def train(self, until: int) -> None:
-        """Inner steps, until the island is at step ``until``."""
+        """Run inner steps up to step ``until``."""
         while self.step < until:
             for parameter in self.model.parameters():
                 parameter.add_(self.drift)
@@ -111,11 +111,11 @@ class Learner:
         return [event for event in written if event["incarnation"] == self.incarnation]
 
     def forks(self) -> list[Path]:
-        """Histories put aside."""
+        """Return the archived divergent histories."""
         return sorted((self.folder / f"island-{self.island}").glob("forks/*"))
 
     def move(self, turns: Turns) -> None:
-        """To another network: from now on it reaches only who is there."""
+        """Move to another network, where only that network's islands are reachable."""
         node = self.transport
         node.net.nodes.pop(self.island, None)
         node.net.renew()
@@ -128,7 +128,7 @@ class Learner:
 
 
 def sides_of_a_fork(folder: Path, turns: Turns) -> list[Learner]:
-    """Islands of a run in two fragments: 1 and 2 have more tokens in all, island 0 has in the fragment that is sent next."""
+    """Build diverged islands with two fragments: 1 and 2 lead in total tokens, but 0 leads in the fragment sent next."""
     config = SemiSyncConfig(sync_every=2, fragments=2, num_islands=3, found="any")
     learners = [Learner(i, folder, turns, config=config) for i in range(3)]
     common = learners[0].fresh()
@@ -142,7 +142,7 @@ def sides_of_a_fork(folder: Path, turns: Turns) -> list[Learner]:
 
 
 def network() -> Turns:
-    """Epochs of no two networks have one name."""
+    """Create a network whose epoch names are unique across networks."""
     turns = Turns(MemoryNet())
     turns.net._epochs = itertools.count(1000 * next(_NETWORKS))
     return turns

@@ -1,4 +1,4 @@
-"""A hub as users start it, in a process of its own that can be killed and started again on the same port and folder."""
+"""A hub started from the command line, which can be killed and restarted with the same port and folder."""
 
 import os
 import signal
@@ -17,7 +17,11 @@ REPO = Path(__file__).parents[2]
 
 
 class HubProcess:
-    """settings: of [syncer]. more: words of the command. prefix: words before it, such as enter a namespace."""
+    """A hub subprocess.
+
+    ``settings`` holds [syncer] keys and ``more`` extra arguments. ``prefix`` precedes the command, for example to enter a
+    namespace.
+    """
 
     def __init__(
         self, folder: Path, *more: str, host: str = "127.0.0.1", prefix: Sequence[str] = (), **settings: Any
@@ -36,7 +40,7 @@ class HubProcess:
         return f"http://{self._host}:{self.port}"
 
     def start(self, seconds: float = 60.0) -> None:
-        """It listens when this returns."""
+        """Start the hub and wait until it listens."""
         port_file = self._folder / "port"
         port_file.unlink(missing_ok=True)
         command = [
@@ -68,14 +72,14 @@ class HubProcess:
         return psutil.Process(self._process.pid).children()
 
     def freeze(self, seconds: float) -> None:
-        """It stands still for so long."""
+        """Suspend the hub for the given time."""
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)
         time.sleep(seconds)
         self._process.send_signal(signal.SIGCONT)
 
     def ended(self, seconds: float = 30.0) -> int:
-        """The exit code, once it has ended by itself."""
+        """Wait for the hub to exit and return its exit code."""
         assert self._process is not None
         code = self._process.wait(seconds)
         self._process = None
@@ -88,7 +92,7 @@ class HubProcess:
             self._process = None
 
     def terminate(self, seconds: float = 30.0, number: int = signal.SIGTERM) -> int:
-        """Ask it to end in good order; its exit code."""
+        """Request a graceful shutdown and return the exit code."""
         assert self._process is not None
         self._process.send_signal(number)
         code = self._process.wait(seconds)

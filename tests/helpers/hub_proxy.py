@@ -1,4 +1,4 @@
-"""A network between islands and their hub that does to single requests what bad networks do."""
+"""A proxy between islands and their hub that injects network faults into individual requests."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ from random import Random
 
 FAULTS = ("drop before", "drop after", "cut request", "cut answer", "duplicate", "delay", "late copy")
 REFUSED = "refused"
-"""By the proxy itself, as some do with bulk."""
+"""The proxy itself rejects the request, as some do with large payloads."""
 
 
 @dataclass(frozen=True)
@@ -26,7 +26,7 @@ Decide = Callable[[Request], str]
 
 
 def at_random(seed: int, share: float) -> Decide:
-    """Each fault for that share of the requests."""
+    """Inject each fault into the given fraction of requests."""
     random = Random(seed)
 
     def decide(request: Request) -> str:
@@ -37,7 +37,7 @@ def at_random(seed: int, share: float) -> Decide:
 
 
 class HubProxy:
-    """Listens on a port of its own. target: of the hub; may be changed while it runs. done: faults so far, by name."""
+    """A proxy on its own port. ``target`` locates the hub and may change at run time; ``done`` counts faults by name."""
 
     def __init__(self, target: int, decide: Decide, seed: int = 0) -> None:
         self.target, self._decide, self._random = target, decide, Random(seed)
@@ -97,7 +97,7 @@ class HubProxy:
             writer.close()
 
     async def _answer(self, request: Request) -> tuple[bytes, bool] | None:
-        """The answer, and whether it is cut off after that; None: there is none."""
+        """Return the response and whether to disconnect after it, or None for no response."""
         fault = self._decide(request)
         self.done[fault or "none"] += 1
         whole = request.head + request.body
@@ -127,7 +127,7 @@ class HubProxy:
     def _over(self, copy: "asyncio.Task[bytes]") -> None:
         self._later.discard(copy)
         if not copy.cancelled():
-            copy.exception()  # nobody waits for what came of it
+            copy.exception()  # the result is discarded
 
     async def _pass_on(self, whole: bytes, after_s: float = 0.0, cut: bool = False) -> bytes:
         await asyncio.sleep(after_s)
@@ -143,7 +143,7 @@ class HubProxy:
 
 
 def length_of(message: bytes) -> int:
-    """Of the body, as the head says."""
+    """Return the body length declared in the headers."""
     for line in message.partition(b"\r\n\r\n")[0].lower().split(b"\r\n"):
         if line.startswith(b"content-length:"):
             return int(line.partition(b":")[2])

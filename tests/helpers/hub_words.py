@@ -1,4 +1,4 @@
-"""What islands say to a hub, as values for tests that call it without HTTP."""
+"""Island-to-hub messages, for tests that call the hub without HTTP."""
 
 from collections.abc import Callable
 from typing import Any
@@ -28,7 +28,7 @@ class Clock:
 
 
 def write(upload: Upload, offset: int, chunk: bytes | memoryview) -> None:
-    """A whole chunk arrives, undamaged. Raises ValueError when it lies outside."""
+    """Deliver a complete, intact chunk. Raise ValueError if it is out of range."""
     if chunk:
         upload.put(offset, chunk)
         upload.add(offset, offset + len(chunk))
@@ -45,7 +45,7 @@ def fresh_state(islands: int = 2, sizes: tuple[int, ...] = SIZES) -> OuterState:
 
 
 class Talker:
-    """An island that speaks to a hub directly. It applies nothing, unless told to take the hub's state."""
+    """An island that calls a hub directly. It applies nothing unless instructed to fetch the hub's state."""
 
     def __init__(self, hub: Hub, island: int, incarnation: str = "a") -> None:
         self.hub, self.member = hub, Member(island, incarnation)
@@ -58,7 +58,7 @@ class Talker:
         return self.hub.join(Hello(self.member, terms or terms_of(), 0, state, overdue, amend))
 
     def join(self, amend: bool = False, **changed: Any) -> dict[str, Any]:
-        """Until it is told to wait or to take; it brings what it is asked for. changed: settings."""
+        """Join, uploading any requested state, until instructed to wait or fetch. ``changed`` overrides settings."""
         while (reply := self.hello(terms_of(**changed), amend=amend))["status"] == "upload":
             for name, ranges in reply["missing"].items():
                 values = self.state.tensors()[name].view(torch.uint8).numpy().data
@@ -109,7 +109,7 @@ def a_hub(clock: Callable[[], float] | None = None, store: Store | None = None, 
 
 
 def a_run(hub: Hub, islands: int = 2, **changed: Any) -> list[Talker]:
-    """Founded, everybody admitted. changed: settings."""
+    """Bootstrap a run and admit all islands. ``changed`` overrides settings."""
     talkers = [Talker(hub, island) for island in range(islands)]
     for talker in talkers:
         talker.join(**changed)
@@ -119,7 +119,7 @@ def a_run(hub: Hub, islands: int = 2, **changed: Any) -> list[Talker]:
 
 
 def merge(hub: Hub) -> bool:
-    """Do the merge that is ready, if one is."""
+    """Run the pending merge, if any."""
     job = hub.take_job()
     if job is not None:
         job.run()
@@ -128,7 +128,7 @@ def merge(hub: Hub) -> bool:
 
 
 def commit(hub: Hub, talkers: list[Talker], slot: int) -> None:
-    """All of them contribute to a slot and take its result."""
+    """Have all islands contribute to a slot and fetch its result."""
     for talker in talkers:
         talker.say(slot)
     for talker in talkers:

@@ -18,7 +18,7 @@ OPTIONS: dict[str, Any] = {"steps": STEPS, "vocab": 64, "batch": 2, "lr": 3e-3, 
 
 
 class SplitLoader(tiny.SyntheticDataLoader):
-    """What the same number of ranks would read as one island: island i has the rows of the i-th part of them."""
+    """Gives island i the i-th part of the rows that all ranks would read as a single island."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(tiny.SyntheticDataLoader.Config):
@@ -49,7 +49,7 @@ def config_of(lighthouse: str, folder: Path, island: int, **options: Any) -> Any
 
 
 def become(island: int, rank: int, ranks: int, port: int) -> None:
-    """The world of this process is that of its island."""
+    """Restrict this process's distributed world to its island."""
     os.environ.update(tiny.rank_environment(rank, ranks, port))
 
 
@@ -75,7 +75,7 @@ def train(
 def lose_one(
     *, lighthouse: str, folder: str, ports: list[int], ranks: int, options: dict[str, Any]
 ) -> dict[str, Any]:
-    """Of three sets of ranks the second is an island that dies in its fourth step, and the third comes back in its place."""
+    """Use three sets of ranks: the second is an island that dies in its fourth step, and the third replaces it."""
     part, rank = divmod(int(os.environ["RANK"]), ranks)
     island = min(part, 1)
     become(island, rank, ranks, ports[part])
@@ -84,18 +84,18 @@ def lose_one(
         os.environ["TORCHTITAN_DILOCO_INCARNATION"] = "second"
         while not alone.exists():
             time.sleep(0.05)
-        options = {**options, "debug.seed": 99}  # other weights, until it takes those of the run
+        options = {**options, "debug.seed": 99}  # different weights until it heals
     step = GradientSync.after_backward
 
     def dying(self: GradientSync) -> None:
         if part == 1 and self.account.step == 3 and rank == ranks - 1:
             os._exit(1)
-        if part == 0 and self.account.step == 6:  # without the other
+        if part == 0 and self.account.step == 6:  # the other island is down
             alone.touch()
         if part == 2:
             back.touch()
         elif alone.exists() and not back.exists():
-            time.sleep(1.0)  # the run is not over before the island is back, on however busy a machine
+            time.sleep(1.0)  # keeps the run alive until the island rejoins, even on a busy machine
         step(self)
 
     with mock.patch.object(GradientSync, "after_backward", dying):

@@ -1,4 +1,4 @@
-"""The tiny model under our trainer, alone in its run, and under TorchTitan's; what came out, bit by bit."""
+"""Train the tiny model with our trainer (one island) or TorchTitan's, for bitwise comparison."""
 
 import contextlib
 import hashlib
@@ -25,7 +25,7 @@ from torchtitan_diloco.trainer import DiLoCoTrainer
 def config_of(method: str | None, folder: Path, *, sync_every: int = 1000, **options: Any) -> Any:
     """Configuration of TorchTitan's own trainer (``method`` None), or of ours, one island over the memory transport.
 
-    checkpoint: if given as a dictionary, the fields of its section.
+    If ``checkpoint`` is a dictionary, it holds the fields of that section.
     """
     if isinstance(options.get("checkpoint"), dict):
         manager = CheckpointManager if method is None else IslandCheckpointManager
@@ -44,7 +44,7 @@ def config_of(method: str | None, folder: Path, *, sync_every: int = 1000, **opt
 
 @contextlib.contextmanager
 def signals_kept() -> Iterator[None]:
-    """Our trainer takes over signals; give them back to the test runner."""
+    """Restore the test runner's signal handlers, which our trainer replaces."""
     before = {number: signal.getsignal(number) for number in DrainFlag.SIGNALS}
     try:
         yield
@@ -67,7 +67,7 @@ def run_to_the_end(config: Any) -> dict[str, Any]:
             log(step, average, largest, norm, *more, **named)
 
         trainer.metrics_processor.log = recording  # type: ignore[method-assign]
-        with mock.patch("torchtitan.trainer.time.sleep"):  # upstream's two seconds at the end
+        with mock.patch("torchtitan.trainer.time.sleep"):  # skips upstream's final two-second sleep
             trainer.train()
         group = IslandGroup(60)
         parameters = IslandParameters(trainer.model_parts, group)

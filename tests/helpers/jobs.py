@@ -1,7 +1,7 @@
-"""Islands with the real trainer, corpus and checkpoints in one process, as jobs that end and come back.
+"""In-process islands with the real trainer, corpus and checkpoints, run as jobs that stop and restart.
 
-They share one world of one rank, and run in turns on the virtual clock of the in-memory network: every run of them is the
-same, bit by bit.
+The islands share a single-rank process group and take turns on the in-memory network's virtual clock, so runs are bitwise
+reproducible.
 """
 
 import contextlib
@@ -68,7 +68,7 @@ STREAMING = {
 
 @contextlib.contextmanager
 def one_world() -> Iterator[None]:
-    """The process group that all trainers of this process share. Signals stay the test runner's."""
+    """Set up the process group shared by all trainers in this process, keeping the test runner's signal handlers."""
     with contextlib.ExitStack() as stack:
         stack.enter_context(mock.patch.object(DrainFlag, "install", lambda flag: flag))
         stack.enter_context(tiny.single_rank())
@@ -77,33 +77,33 @@ def one_world() -> Iterator[None]:
 
 @dataclass(kw_only=True, slots=True)
 class EndlessLoader(tiny.SyntheticDataLoader.Config):
-    """For validation, where TorchTitan says whether it is to end."""
+    """A validation loader, for which TorchTitan specifies whether it is infinite."""
 
     infinite: bool = True
 
 
 class Killed(BaseException):
-    """All islands, with kill -9."""
+    """Simulates kill -9 of all islands."""
 
 
 class Cluster:
-    """One network, on which islands meet. settings: dotted keys of the TOML, for all of them."""
+    """Islands on one network. ``settings`` holds dotted TOML keys that apply to all of them."""
 
     def __init__(self, corpus: Path, **settings: Any) -> None:
         self.corpus, self.settings = corpus, settings
         self.turns = Turns(MemoryNet(self._boundary))
         self.founders = 2
         self.struck: dict[int, Struck] = {}
-        self.latest: dict[int, DiLoCoTrainer] = {}  # of each island
+        self.latest: dict[int, DiLoCoTrainer] = {}  # by island
 
     def _boundary(self, boundary: Boundary) -> Delivery:
         for drain in self.struck.values():
-            if callable(drain.doing):  # how far its slot is
+            if callable(drain.doing):  # the phase of its slot
                 drain.look()
         return Delivery()
 
     def strike(self, trainer: DiLoCoTrainer, phase: Phase, nth: int, kills: bool = False) -> None:
-        """A signal comes when it is in the phase for the nth time. kills: SIGKILL, to all islands."""
+        """Signal the island when it enters the phase for the nth time. With ``kills``, simulate SIGKILL of all islands."""
 
         def blow() -> None:
             if kills:
@@ -113,7 +113,7 @@ class Cluster:
         self.struck[trainer.config.island.id] = strike(trainer.drain, phase, nth, blow)
 
     def start(self, island: int, folder: Path, **settings: Any) -> DiLoCoTrainer:
-        """A trainer of that island, whose run folder is below ``folder``; it goes on from what it finds there."""
+        """Build the island's trainer, which resumes from its run folder under ``folder``."""
         folder.mkdir(parents=True, exist_ok=True)
         file = folder / f"island-{island}.toml"
         file.write_text(TOML.format(folder=folder, corpus=self.corpus))
@@ -130,7 +130,7 @@ class Cluster:
         return trainer
 
     def _meet(self, trainer: DiLoCoTrainer) -> None:
-        """As founders do, islands wait for one another before they exchange anything; the in-memory transport has no door."""
+        """Wait for all initial members before the first exchange, since the in-memory transport has no rendezvous."""
         method = trainer.method
         assert isinstance(method, DiLoCo)
         take = method._take_state
@@ -144,14 +144,14 @@ class Cluster:
             step = take(*arguments)
             while not met() and not trainer.drain.is_set():
                 self.turns.hand_over()
-            self.founders = 1  # from now on there is a run
+            self.founders = 1  # the run is now bootstrapped
             return step
 
         method._take_state = entered  # type: ignore[method-assign]
 
 
 def asked_when(trainer: DiLoCoTrainer, holds: Callable[[], bool]) -> None:
-    """A signal comes in the first inner step in which that is true."""
+    """Deliver a signal in the first inner step in which the condition holds."""
     backward = trainer.method.after_backward
 
     def looking() -> None:
@@ -167,7 +167,7 @@ MOMENTS: tuple[Moment, ...] = get_args(Moment)
 
 
 def asked_after(cluster: Cluster, trainer: DiLoCoTrainer, step: int, moment: Moment) -> None:
-    """A signal comes after this step; moment: of the slot that may be due there."""
+    """Deliver a signal after this step. ``moment`` is the point within the slot, if one is due."""
     exchange = trainer.method.after_inner_step
 
     def asked(made: int, tokens: int) -> int:

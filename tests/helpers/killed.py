@@ -1,4 +1,4 @@
-"""Islands of the test's own process that end without a word."""
+"""Simulate the abrupt death of in-process islands."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,7 +12,7 @@ from torchtitan_diloco.exchange.transport import Joined, Transport
 
 
 def kill(transport: Transport) -> None:
-    """What the others see of a kill: no more heartbeats, messages refused, connections reset."""
+    """Simulate a kill: stop heartbeats, reject messages and reset connections."""
     if isinstance(transport, HubTransport):
         transport._left.set()
         return
@@ -28,7 +28,7 @@ def kill(transport: Transport) -> None:
 
 @contextmanager
 def killed_in_the_end() -> Iterator[None]:
-    """Every island that joins a run meanwhile, also where a test has failed: it would go on beating beside the next ones."""
+    """On exit, even after a failure, kill every island that joined, so that its heartbeats do not leak into later tests."""
     joined: list[Transport] = []
     with pytest.MonkeyPatch.context() as patch:
         for kind in (GlooTransport, HubTransport):

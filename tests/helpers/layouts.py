@@ -43,7 +43,7 @@ FROZEN = ("tok_embeddings.weight", "layers.0.attention.wo.weight")
 
 
 def build(layout: str, variant: str, folder: Path) -> Any:
-    """A trainer of the tiny model, changed as the variant says."""
+    """Build a trainer for a variant of the tiny model."""
     options = {**LAYOUTS[layout], **VARIANTS[variant]}
     if isinstance(options.get("activation_checkpoint"), type):
         options["activation_checkpoint"] = options["activation_checkpoint"]()
@@ -62,7 +62,7 @@ def build(layout: str, variant: str, folder: Path) -> Any:
 
 
 def count_usage(part: nn.Module) -> None:
-    """A persistent buffer that the forward pass changes, as routers of experts have, and one that is scratch space."""
+    """Add a persistent buffer that the forward pass updates, as in MoE routers, and a scratch buffer."""
     module = part.layers["0"].feed_forward
     module.register_buffer("usage", torch.full((3,), 0.25))
     module.register_buffer("scratch", torch.full((3,), 0.5), persistent=False)
@@ -86,7 +86,7 @@ def random_flat(fragment: Fragment) -> torch.Tensor:
 
 
 def rounded(fragment: Fragment, flat: torch.Tensor) -> torch.Tensor:
-    """What is left of ``flat`` in the dtypes that the island trains in."""
+    """Round ``flat`` to the island's training dtypes."""
     return torch.cat([flat[piece.slice].to(piece.spec.dtype).float() for piece in fragment.pieces])
 
 
@@ -96,7 +96,7 @@ def digest(flat: torch.Tensor) -> str:
 
 @torch.no_grad()
 def logits(trainer: Any) -> list[float] | None:
-    """The model's answers, the last four positions of the first two rows; None for a part of a pipeline."""
+    """Return the logits at the last four positions of the first two rows, or None for a pipeline stage."""
     if trainer.parallel_dims.pp_enabled:
         return None
     loader = tiny.SyntheticDataLoader
@@ -151,7 +151,7 @@ def run_case(
     tiny.train_steps(trainer, 2)
     gathered = parameters.snapshot(fragment)
     scratch = [float(b[0]) for p in trainer.model_parts for n, b in p.named_buffers() if n == SCRATCH]
-    facts["logits"] = logits(trainer)  # leaves FSDP's whole copies behind, which scatter must not overlook
+    facts["logits"] = logits(trainer)  # leaves unsharded FSDP copies, which scatter must handle
     flat = random_flat(fragment)
     random_again = hold(flat)
     facts["random_logits"] = logits(trainer)
@@ -207,7 +207,7 @@ def exchange_fragments(parameters: IslandParameters, group: IslandGroup) -> dict
 
 
 def alone(variant: str, folder: Path, gathered_elsewhere: Path | None = None) -> dict[str, Any]:
-    """The facts of the variant on one rank, in this process; it gathers to ``alone-<variant>.safetensors``."""
+    """Run the variant in-process on one rank and return its results. Gathers to ``alone-<variant>.safetensors``."""
     with tiny.single_rank():
         return run_case(
             layout="alone",
@@ -219,7 +219,7 @@ def alone(variant: str, folder: Path, gathered_elsewhere: Path | None = None) ->
 
 
 def refused() -> dict[str, Any]:
-    """What each rank is told of a layout that only one rank finds fault with."""
+    """Return the error that each rank gets for a layout that is invalid on only one rank."""
     dist.init_process_group("gloo")
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
     model = nn.Module()

@@ -1,4 +1,4 @@
-"""The command line in a fresh process that may not load what is slow to import."""
+"""Run the CLI in a fresh process that must not load slow imports."""
 
 import subprocess
 import sys
@@ -14,8 +14,10 @@ sys.exit(f"imported {{heavy}}" if heavy else code)
 
 
 def validate(file: Path, cpu_s: int = 2) -> "subprocess.CompletedProcess[str]":
-    """``validate FILE``; fails with what was imported when that includes torch or its like, or when it needs more processor
-    time: people wait for this command, and other work on the machine does not make it slower by that measure."""
+    """Run ``validate FILE``. Fail if it imports torch or similar modules (listing them) or exceeds its CPU time limit.
+
+    The command is interactive, and CPU time does not depend on the machine's load.
+    """
     code = f"import resource; resource.setrlimit(resource.RLIMIT_CPU, ({cpu_s}, {cpu_s}))" + CODE.format(
         file=str(file)
     )

@@ -1,4 +1,4 @@
-"""A Lighthouse as users start it, in a process of its own that can be killed and started again on the same address."""
+"""A Lighthouse started from the command line, which can be killed and restarted at the same address."""
 
 import os
 import subprocess
@@ -10,11 +10,11 @@ from typing import Any
 from tests.helpers.gateway_process import REPO, until
 
 HEARTBEAT_S = 1.5
-"""Silence after which it counts an island as gone."""
+"""Heartbeat timeout after which an island is considered dead."""
 
 
 class LighthouseProcess:
-    """prefix: words before the command, for instance to enter a network namespace."""
+    """A Lighthouse subprocess. ``prefix`` precedes the command, for example to enter a network namespace."""
 
     def __init__(self, folder: Path, host: str = "127.0.0.1", prefix: Sequence[str] = ()) -> None:
         self._folder, self._host, self._prefix, self.port = folder, host, list(prefix), 0
@@ -24,7 +24,7 @@ class LighthouseProcess:
     def __enter__(self) -> "LighthouseProcess":
         try:
             self.start()
-        except BaseException:  # nobody else would end it
+        except BaseException:  # the process would otherwise leak
             self.kill()
             raise
         return self
@@ -37,7 +37,7 @@ class LighthouseProcess:
         return f"http://{self._host}:{self.port}"
 
     def settings(self, patience_s: float = 60.0) -> dict[str, Any]:
-        """Of [lighthouse]."""
+        """Return the [lighthouse] settings."""
         return {
             "address": self.address,
             "heartbeat_interval_s": 0.2,
@@ -47,7 +47,7 @@ class LighthouseProcess:
         }
 
     def start(self) -> None:
-        """It listens when this returns."""
+        """Start the Lighthouse and wait until it listens."""
         port_file = self._folder / "lighthouse-port"
         port_file.unlink(missing_ok=True)
         command = [

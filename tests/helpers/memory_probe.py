@@ -1,8 +1,10 @@
-"""Peak memory of one island at the moments that could need more of it than training does.
+"""Measure an island's peak memory in the phases that may need more than training does.
 
-Run as: python -m tests.helpers.memory_probe MEGABYTES OUT. It trains a model of that size by hand over the gloo transport,
-with a peer in another process, and writes the peak of each moment, in bytes above the resident size after the first inner
-step (parameters, gradients and Adam's moments are there, nothing of the outer loop is), as JSON.
+Run as: python -m tests.helpers.memory_probe MEGABYTES OUT.
+
+Trains a model of that size in a manual loop over the gloo transport, with a peer in another process. Writes each phase's
+peak as JSON, in bytes above the resident size after the first inner step. That baseline includes parameters, gradients
+and Adam's moments, but no outer-loop state.
 """
 
 import gc
@@ -44,7 +46,7 @@ class Peaks:
 
     @contextmanager
     def of(self, name: str | Callable[[], str]) -> Iterator[None]:
-        """name: of the moment; called where it changes on the way, after each sample."""
+        """Record the peak of phase ``name``. If the phase changes, pass a callable, which is evaluated after each sample."""
         process, stop = psutil.Process(), threading.Event()
 
         def sample() -> None:
@@ -105,14 +107,14 @@ def peer(
     has_joined: Event,
     news: "multiprocessing.Queue[dict]",
 ) -> None:
-    """The other island: joins, which is a heal, trains two windows, leaves, and reports its own peaks.
+    """Run the other island: join and heal, train two windows, leave, and report its peaks.
 
-    has_joined: set before it makes its first inner step, so before a slot has its delta.
+    ``has_joined`` is set before its first inner step, and so before any slot includes its delta.
     """
     torch.set_num_threads(1)
     gc.disable()  # as in TorchTitan's trainer
     _, method, step = make(1, megabytes, address, Path(folder), settings)
-    step()  # gradients and moments are there
+    step()  # allocates gradients and moments
     peaks = Peaks()
     with peaks.of("receiving a heal"):
         at = method.join(0)
@@ -148,12 +150,12 @@ def measure(megabytes: int, settings: dict) -> dict[str, int]:
                 at = method.after_inner_step(at + 1, 10)
                 count += 1
 
-        train(lambda count: count >= LAYERS)  # momentum is there
+        train(lambda count: count >= LAYERS)  # allocates momentum
         with peaks.of("window alone"):
             train(lambda count: count >= LAYERS)
         other = context.Process(target=peer, args=(megabytes, address, folder, settings, has_joined, news))
         other.start()
-        # The slot in which this island stands by then may be the first with the other.
+        # The slot in progress by then may be the first that includes the peer.
         with peaks.of(lambda: "window with a peer" if has_joined.is_set() else "serving a heal"):
             train(lambda count: not news.empty())
         received = news.get()

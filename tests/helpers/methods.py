@@ -1,4 +1,4 @@
-"""The production method on a model that a test moves by hand: one island of one rank, over whatever transport."""
+"""The production method on a model that the test updates manually: one single-rank island, on any transport."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -31,7 +31,7 @@ def method_of(
     dump: bool = False,
     feed: SampleFeed | None = None,
 ) -> DiLoCo:
-    """Not joined yet. Its trace, and with ``dump`` its sends, go below ``folder/island-<id>``."""
+    """Build a method that has not joined yet. Events and, with ``dump``, sent payloads go to ``folder/island-<id>``."""
     group = IslandGroup()
     own = folder / f"island-{island}"
     method = make_method(

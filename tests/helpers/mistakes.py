@@ -1,4 +1,4 @@
-"""What loading a configuration says is wrong with it."""
+"""Collect the errors from loading a configuration."""
 
 from pathlib import Path
 
@@ -8,7 +8,7 @@ from torchtitan_diloco.config.load import ConfigError, load_config
 
 
 def problems(folder: Path, text: str, *overrides: str) -> list[str]:
-    """One line for each mistake in ``text``, which is written to a file below ``folder`` and called FILE in them."""
+    """Write ``text`` to a file in ``folder`` and return one line per error, with the path replaced by FILE."""
     file = folder / "run.toml"
     file.write_text(text)
     with pytest.raises(ConfigError) as caught:

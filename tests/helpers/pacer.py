@@ -1,4 +1,4 @@
-"""An island whose inner step adds a constant, over the in-memory network: for tests of when things happen."""
+"""An island on the in-memory network whose inner step adds a constant, for scheduling tests."""
 
 from functools import partial
 from pathlib import Path
@@ -13,7 +13,7 @@ from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 
 class Pacer:
-    """Not joined yet. own: its inner steps between two slots, where they are not the run's."""
+    """An island that has not joined yet. ``own`` overrides the run's sync interval."""
 
     def __init__(
         self,

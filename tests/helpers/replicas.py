@@ -1,4 +1,4 @@
-"""Islands of one rank that train a toy model in lock step, each in a thread, over TorchFT's Manager and a Lighthouse here."""
+"""Single-rank islands in threads that train a toy model in lockstep, using TorchFT's Manager and a local Lighthouse."""
 
 import contextlib
 import socket
@@ -32,9 +32,7 @@ from torchtitan_diloco.semi_sync.sync.method import GradientSync
 
 REPO = Path(__file__).parents[2]
 STEPS, WIDTH, ROWS = 8, 4, 3
-TIMEOUT_S = (
-    20.0  # torch's store asks a name server at each connection, which may take its time to say nothing
-)
+TIMEOUT_S = 20.0  # torch's store does a DNS lookup per connection, which can be slow to fail
 
 
 @contextmanager
@@ -54,7 +52,7 @@ def lighthouse() -> Iterator[str]:
 
 
 class LighthouseProcess:
-    """One that can be killed, with its connections."""
+    """A Lighthouse that can be killed together with its connections."""
 
     def __init__(self, port: int) -> None:
         self.port = port
@@ -83,7 +81,7 @@ def lighthouse_process(port: int = 0) -> LighthouseProcess:
 
 
 class Link(ManagedLockstep):
-    """lost_votes: numbers of the votes, from 1, whose result does not reach this rank. deaf: of averages that fail here."""
+    """A faulty link. This rank misses the results of ``lost_votes`` and fails the averages in ``deaf`` (numbered from 1)."""
 
     def __init__(self, *, lost_votes: set[int], deaf: set[int], **arguments: Any) -> None:
         super().__init__(**arguments)
@@ -111,12 +109,12 @@ def make_model(seed: int, width: int = WIDTH) -> nn.Module:
 
 
 def batch(island: int, number: int) -> torch.Tensor:
-    """[ROWS, WIDTH], a function of the island and of how many it has had before."""
+    """Return a [ROWS, WIDTH] batch determined by the island and the batch index."""
     return torch.randn(ROWS, WIDTH, generator=torch.Generator().manual_seed(1000 * island + number))
 
 
 class Feed:
-    """One source of ``SHARDS`` shards, each with SAMPLES / SHARDS samples, read from the shard that has come least far."""
+    """One source of ``SHARDS`` shards with SAMPLES / SHARDS samples each. Reads from the least advanced shard."""
 
     SHARDS, SAMPLES = 8, 8000
     placed = True
@@ -148,7 +146,7 @@ class Feed:
 
 @dataclass
 class Learner:
-    """One island. at: called before the inner step of a number, on its thread; may raise ``Gone``."""
+    """One island. ``at`` is called on its thread before the inner step with a given number, and may raise ``Gone``."""
 
     number: int
     address: str
@@ -219,7 +217,7 @@ class Learner:
         return self.link
 
     def train(self, step: int) -> None:
-        """What the trainer does between zero_grad and the optimizer."""
+        """Do the trainer's work between zero_grad and the optimizer step."""
         self.optimizer.zero_grad()
         for part in range(self.backwards):
             rows = batch(self.number, step) if self.feed is None else self.feed.next()
@@ -238,7 +236,7 @@ class Learner:
                     self.at[step + 1](self)
                 step = self.method.after_inner_step(self.method.inner_step(step + 1, self.train), ROWS)
             self.method.leave("drain" if self.drain.is_set() else "done")
-        except BaseException as error:  # noqa: BLE001 - looked at by the test
+        except BaseException as error:  # noqa: BLE001 - inspected by the test
             self.raised = error
             self.method.leave("failure")
 
@@ -261,7 +259,7 @@ def lose(learner: Learner) -> None:
 
 
 def run_all(*learners: Learner, within_s: float = 40) -> None:
-    """Run all to their end; a learner that has not come to one is drained, and fails the test."""
+    """Run all learners to completion. A learner that does not finish is drained and fails the test."""
     threads = [threading.Thread(target=learner.run, daemon=True) for learner in learners]
     for thread in threads:
         thread.start()

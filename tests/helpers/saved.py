@@ -1,4 +1,4 @@
-"""One island of a tiny model that saves and goes on, in this process; and what it has written."""
+"""Save and resume one in-process island of a tiny model, and inspect its files."""
 
 import dataclasses
 import itertools
@@ -19,15 +19,15 @@ from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
-EVERY = 4  # steps from slot to slot
-SAVE_EVERY = 2  # of ``several``
+EVERY = 4  # sync interval in steps
+SAVE_EVERY = 2  # used by ``several``
 
 
 SAVING = {"enable": True, "interval": 4, "keep_latest_k": 0, "last_save_model_only": False}
 
 
 def config_of(folder: Path, steps: int, method: str = "diloco", **options: Any) -> Any:
-    """options: of [checkpoint], or of ``tiny_trainer_config``."""
+    """Build a configuration. ``options`` are [checkpoint] keys or arguments of ``tiny_trainer_config``."""
     fields = {field.name for field in dataclasses.fields(IslandCheckpointManager.Config)}
     chosen = SAVING | {name: options.pop(name) for name in list(options) if name in fields}
     return islands.config_of(
@@ -37,7 +37,7 @@ def config_of(folder: Path, steps: int, method: str = "diloco", **options: Any) 
 
 
 def train(folder: Path, steps: int, method: str = "diloco", **options: Any) -> dict[str, Any]:
-    """Train to ``steps``, from where ``folder`` stands; on one rank, see ``config_of``."""
+    """Resume from ``folder`` and train to ``steps`` on one rank; see ``config_of``."""
     with tiny.single_rank():
         return islands.run_to_the_end(config_of(folder, steps, method, **options))
 
@@ -45,7 +45,7 @@ def train(folder: Path, steps: int, method: str = "diloco", **options: Any) -> d
 def several(
     *, ranks: list[int], ports: list[int], folder: str, steps: int, corpus: str, lighthouse: str
 ) -> dict[str, Any]:
-    """As a case of ``tests.helpers.world``: islands of so many ranks each, over gloo, on a real corpus."""
+    """Train islands with the given rank counts over gloo on a real corpus (a ``tests.helpers.world`` case)."""
     mine = int(os.environ["RANK"])
     island = next(i for i in range(len(ranks)) if mine < sum(ranks[: i + 1]))
     os.environ.update(tiny.rank_environment(mine - sum(ranks[:island]), ranks[island], ports[island]))
@@ -69,7 +69,7 @@ def several(
 
 
 def on_ranks(*, folder: str, steps: int, options: dict[str, Any]) -> dict[str, Any]:
-    """As a case of ``tests.helpers.world``: one island, by itself."""
+    """Train a single island (a ``tests.helpers.world`` case)."""
     return islands.run_to_the_end(config_of(Path(folder), steps, **options))
 
 
@@ -89,7 +89,7 @@ def watched(*, folder: str, steps: int, options: dict[str, Any]) -> dict[str, An
 
 
 def files_in(folder: str) -> int:
-    """Counted again where a folder got another name, or went, meanwhile."""
+    """Count files, retrying if a folder is renamed or deleted during the scan."""
     while True:
         gone: list[OSError] = []
         count = sum(len(names) for _, _, names in os.walk(folder, onerror=gone.append))
@@ -111,5 +111,5 @@ def killed(*, folder: str, function: str, number: int, options: dict[str, Any]) 
 
 
 def steps_trained(folder: Path) -> list[int]:
-    """Of all starts, in order."""
+    """Return the steps trained by all incarnations, in order."""
     return [event["step"] for event in events(folder, "inner")]

@@ -1,8 +1,8 @@
 """Islands that read samples and exchange slots in memory, with an independent record of sample ids.
 
-The islands use the real method, outer state, shares, walk through the data and ledger. The account (``Truth``) knows nothing
-of streams or positions: it sees the ids that inner steps used and which offers entered which committed slot, and does set
-arithmetic. An offer is recognised by its token count, which carries its serial number.
+The islands use the real method, outer state, data assignment, sample order and ledger. The oracle (``Truth``) is unaware
+of streams and positions: it applies set arithmetic to the ids used by inner steps and the offers included in each
+committed slot. An offer's token count encodes its serial number.
 """
 
 import hashlib
@@ -91,18 +91,18 @@ class Feed:
 
 @dataclass
 class Truth:
-    """Every sample's fate, from ids alone."""
+    """An oracle that tracks every sample by id."""
 
     read: set[Sample] = field(default_factory=set)
     offers: dict[int, list[Sample]] = field(default_factory=dict)
-    """What an island had read since any of its fragments committed, by the serial of the offer."""
+    """Samples that an island had read since any of its fragments committed, by offer serial."""
     learnt: dict[int, list[Sample]] = field(default_factory=dict)
-    """What the weights of the offered fragment had been trained on since that fragment was last applied."""
+    """Samples that the offered fragment had been trained on since it was last applied."""
     slots: dict[str, tuple[str, tuple[int, ...]]] = field(default_factory=dict)
-    """Lineage -> (lineage before, serials of the offers that count)."""
+    """Lineage -> (parent lineage, serials of the merged offers)."""
 
     came_from: dict[int, str] = field(default_factory=dict)
-    """Of an offer, the history that its island held."""
+    """The history that the island held, by offer."""
 
     def committed(self, island: int, parent: str, lineage: str, outcome: Outcome) -> None:
         mask = (1 << SERIAL_BITS) - 1
@@ -114,8 +114,9 @@ class Truth:
     def consumed(self, lineage: str) -> Counter[Sample]:
         """How often each sample entered the history that ends in ``lineage``.
 
-        Where histories have parted in one fragment, islands of both still exchange the other. What those of another history
-        bring has entered by that one, but they may have read it because theirs lacks it: it counts once, then.
+        When histories diverge in one fragment, islands on both sides still exchange the other. Samples from the other
+        side enter through that fragment, but may have been read only because that side's history lacks them. Such samples
+        count once.
         """
         counts: Counter[Sample] = Counter()
         others: set[Sample] = set()
@@ -129,15 +130,15 @@ class Truth:
         return counts
 
     def half(self, lineage: str) -> set[Sample]:
-        """What islands of another history had read for slots that this one lacks, and which entered with another fragment.
+        """Return samples that diverged islands read for slots missing from this history, but merged with another fragment.
 
-        Whether it is read again depends on what else they had read by then.
+        Whether they are reread depends on which other samples those islands had read by then.
         """
         theirs = (serial for before, held, serial in self._history(lineage) if held != before)
         return {sample for serial in theirs for sample in self.learnt[serial]} - self.consumed(lineage).keys()
 
     def _history(self, lineage: str) -> Iterator[tuple[str, str, int]]:
-        """Of every offer that counts, the lineage that it was added to, the one that its island held, and its serial."""
+        """For every merged offer, give the lineage it was added to, its island's lineage, and its serial."""
         while lineage:
             lineage, serials = self.slots[lineage]
             for serial in serials:
@@ -157,10 +158,10 @@ class Actor:
     transport: MemoryTransport
     ledger: Ledger
     pending: list[Sample] = field(default_factory=list)
-    since: list[list[Sample]] = field(default_factory=list)  # each fragment was last applied
+    since: list[list[Sample]] = field(default_factory=list)  # since each fragment was last applied
     outcome: Outcome | None = None
     met: set[int] = field(default_factory=set)
-    """Fragments of which it has committed a slot since it came."""
+    """Fragments for which this incarnation has committed a slot."""
     healing: bool = False
 
     @property
@@ -172,16 +173,16 @@ class Actor:
         return [(state.digest, state.lineage) for state in self.method.outer.states]
 
     def still_pending(self, outer: Any, entries: int) -> list[Sample]:
-        """What it has read and not given up, where a slot has ended. outer, entries: described before it may have healed."""
+        """Return the samples read and not discarded at the end of a slot. ``outer`` and ``entries`` predate any heal."""
         method = self.method
         assert method.outer is not None
         now = method.outer.describe()
-        if method.hand_over:  # unless what it had missed had failed: then it goes on with its own weights
+        if method.hand_over:  # unless the missed slots failed, in which case it keeps its own weights
             return self.pending if now["fragments"] == outer["fragments"] else []
         if method.entries != entries or have_diverged(outer, now):
             return []
         if now["fragments"] != outer["fragments"]:
-            # What an earlier start of it had read further counts as that one's.
+            # Samples that an earlier incarnation read beyond this point belong to that incarnation.
             settled = self.sim.truth.consumed(method.outer.lineage)
             return [sample for sample in self.pending if sample not in settled]
         return self.pending
@@ -203,11 +204,11 @@ class Actor:
         sim.net.at(sim.pause(), self.window)
 
     def forget(self) -> None:
-        """What fragments were trained on that have been applied, or taken from others."""
+        """Clear the sample records of fragments that were applied or copied from peers."""
         self.since = [ids if steps else [] for ids, steps in zip(self.since, self.method.steps, strict=True)]
 
     def offer(self, fragment: int) -> int:
-        """Write down what the next offer holds; returns its serial."""
+        """Record the next offer's samples and return its serial."""
         truth = self.sim.truth
         serial = len(truth.offers)
         truth.offers[serial], truth.learnt[serial] = list(self.pending), list(self.since[fragment])
@@ -256,7 +257,7 @@ class Actor:
         return self.settle()
 
     def make_way(self) -> None:
-        """At its end it leaves where others go on from another history, who could not get past it."""
+        """When finished, leave the run if this island would block peers that continue from a different history."""
         assert self.method.outer is not None
         if self.method.outer.slot >= self.sim.slots:
             self.transport._look_around()
@@ -272,7 +273,7 @@ class Actor:
         flight, before = self.method.flights[0], (self.method.outer.describe(), self.method.entries)
         try:
             self.method.settle(self.outcome, 0, 0.0)
-        except Resumable:  # nobody to heal from at the moment
+        except Resumable:  # no donor is available yet
             self.method.flights.insert(0, flight)
             self.healing = True
             sim.net.at(WINDOW_S, self.settle)
@@ -281,7 +282,7 @@ class Actor:
         self.forget()
         self.healing = False
         self.transport.publish(self.method.outer)
-        if self.method.flights:  # behind, and nobody has published the slot: it was sent again
+        if self.method.flights:  # the island is behind and no peer published the slot, so it was resent
             return
         if sim.random.random() < sim.save:
             self.save()
@@ -298,9 +299,10 @@ class Actor:
 
 
 class Schedule:
-    """A run under a fault script. holdings: sources of each island. before: the run, stopped, that this one goes on with.
+    """A run under a fault script.
 
-    fragments: with two, shards stay with the islands that found the run.
+    ``holdings`` lists each island's sources, and ``before`` is a stopped run to resume. With two ``fragments``, shards
+    stay with the initial members.
     """
 
     def __init__(
@@ -329,8 +331,8 @@ class Schedule:
             self.kill = self.poison = self.leaving = 0.0
             self.revivals = late = 0
         if fragments > 1:
-            # What led to numbers that are not finite is passed over for one fragment and counts for the other; and after a
-            # fall back behind the first slots, fragments may go on from different histories. The account of ids knows one.
+            # Samples that caused non-finite values are skipped for one fragment but count for the other. After a rollback
+            # past the first slots, fragments may also resume from different histories. The oracle models only one history.
             self.poison, self.save = 0.0, 1.0
             late = 0 if before else late
         self.fragments = fragments
@@ -345,7 +347,7 @@ class Schedule:
         self.sources = {s.name: s for holding in holdings for s in holding} | (
             before.sources if before else {}
         )
-        # As islands that wait for one another do, all go on from the one that is furthest.
+        # All islands resume from the most advanced one, as after a rendezvous.
         furthest = sorted(range(len(holdings)), key=lambda i: (-self._saved_tokens(i), i))
         for island in furthest:
             if island < self.founders:
@@ -393,12 +395,12 @@ class Schedule:
         actor.enter(self.checkpoints.get(island))
 
     def tick(self) -> float:
-        """The clock of the ledgers: virtual time, later at every call."""
+        """Return strictly increasing virtual time for the ledgers."""
         self.ticks += 1
         return self.net.now + self.ticks * 1e-9
 
     def gone(self, island: int) -> None:
-        """It comes back, after everything stood still at most once."""
+        """Schedule a restart of the island. A run that has lost all its islands is restarted at most once."""
         if island in self.actors:
             self.actors[island].ledger.close()
         if not self.net.nodes and self.revivals:
@@ -431,14 +433,15 @@ class Schedule:
         return found
 
     def check(self) -> Report:
-        """Hold the audit against the truth; returns the audit."""
+        """Compare the audit with the oracle and return the audit."""
         report = audit(self.accounts())
         assert report.problems == []
         consumed = self.truth.consumed(report.lineage)
         assert max(consumed.values(), default=0) <= 1, "a sample entered the anchor twice"
         live = {a.method.outer.lineage for a in self.actors.values() if a.alive and a.method.outer}
         if self.finished():
-            # Of two histories of a fragment all take the longer at its next slot: who came since the last has met none.
+            # Islands adopt the longer of a fragment's two histories at its next slot, which recent joiners have not
+            # reached.
             unmet = any(len(a.met) < self.fragments for a in self.actors.values() if a.alive)
             assert report.lineage in live and (len(live) == 1 or unmet)
         half = self.truth.half(report.lineage)

@@ -1,4 +1,4 @@
-"""Many seeds on two processes: whatever goes wrong, in whichever way, the seed is in the error."""
+"""Run many seeds in two processes and report the seed with any kind of failure."""
 
 import multiprocessing
 import os
@@ -17,16 +17,16 @@ SEED = int(os.environ.get("DILOCO_SEED", "0"))
 """First seed of all randomized tests. DILOCO_SEED=random draws a new one (see conftest.py)."""
 
 One = Callable[[int], Counter[str] | None]
-"""Does a seed; may count what it saw."""
+"""Runs one seed and optionally returns counts."""
 
 
 def run_seeds(
     one: One, seeds: range, replay: str, *, seconds: float = 60.0, workers: int = 2
 ) -> Counter[str]:
-    """Call ``one`` (of a module's top level, or a partial of such) for every seed; returns the sum of what it counted.
+    """Call ``one`` (a module-level function or a partial of one) for every seed and return the summed counts.
 
-    replay: how to do one again, with {seed} in place of the seed. seconds: for each. Raises AssertionError with the seed when
-    one raises anything, ends its process or takes longer.
+    ``replay`` is the command to reproduce a failure, with a {seed} placeholder. Raises AssertionError naming the seed if
+    a call raises, exits its process or takes longer than ``seconds``.
     """
     context = multiprocessing.get_context("spawn")
     under_way = context.Array("q", [seeds.start] * workers, lock=False)
@@ -44,7 +44,7 @@ def run_seeds(
     except BaseException as error:
         if isinstance(error, SeedFailed):
             raise
-        # A time-out of the test, an interrupt: it may be any of these.
+        # On a test timeout or an interrupt, any of these seeds may be the cause.
         names = ", ".join(replay.format(seed=seed) for seed in under_way)
         raise AssertionError(f"{type(error).__name__} during {names}: {error}") from error
     finally:
@@ -54,12 +54,12 @@ def run_seeds(
 
 
 class SeedFailed(AssertionError):
-    """One seed is to blame."""
+    """A failure attributed to one seed."""
 
 
 @contextmanager
 def replayed_by(words: str) -> Iterator[None]:
-    """What goes wrong in here, a time-out too, says first how to have it again: often only the first line is kept."""
+    """Prefix any failure, including a timeout, with the replay command, since often only the first line is kept."""
     try:
         yield
     except (Exception, pytest.fail.Exception) as error:
@@ -96,7 +96,7 @@ def work(
     total: Counter[str] = Counter()
     for seed in seeds:
         if not parent.is_alive():
-            return  # killed, so that it could not end this process
+            return  # the parent was killed and could not stop this process
         under_way[worker] = seed
         signal.setitimer(signal.ITIMER_REAL, seconds)
         try:

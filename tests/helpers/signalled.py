@@ -1,4 +1,4 @@
-"""Islands of one rank that are told to stop at a random moment, and then go on: forks of one process, started in seconds.
+"""Signal single-rank islands at random times, then resume them. They fork from one process to start within seconds.
 
 Run as ``python -m tests.helpers.signalled COUNT SEED FOLDER``; prints a JSON object for every island.
 """
@@ -26,8 +26,15 @@ STEPS, MORE, LONG_S = 100_000, 2, 60.0
 
 @dataclass(frozen=True)
 class Stopped:
-    """after_s: from the first inner step to the signal. twice: a second one came 10 ms later. codes: of the process and of
-    the one that went on; steps: those it made. saved: step of the checkpoint that the first left."""
+    """The result of stopping and resuming one island.
+
+    Attributes:
+        after_s: Time from the first inner step to the signal.
+        twice: Whether a second signal followed 10 ms later.
+        codes: Exit codes of the stopped and the resumed process.
+        steps: Steps trained by the resumed process.
+        saved: Step of the stopped process's checkpoint.
+    """
 
     after_s: float
     twice: bool
@@ -108,7 +115,7 @@ def some(indices: range, seed: int, folder: Path) -> None:
 def main() -> None:
     count, seed, folder = int(sys.argv[1]), int(sys.argv[2]), Path(sys.argv[3])
     folder.mkdir(parents=True)
-    # Not threads: a fork of a process that has several ends badly.
+    # Avoid threads: forking a multithreaded process is unsafe.
     fork = multiprocessing.get_context("fork")
     halves = [fork.Process(target=some, args=(range(i, count, 2), seed, folder)) for i in (0, 1)]
     for half in halves:

@@ -1,4 +1,4 @@
-"""Proxies such as sites have: one that tunnels and cuts, one that knows few methods."""
+"""Typical site proxies: a tunnel that drops connections, and a proxy that allows only some HTTP methods."""
 
 import contextlib
 import http.client
@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 class ConnectProxy:
     """Tunnels to the named hosts (name -> local port), and closes every connection after some seconds, busy or not.
 
-    rate: bytes per second of each direction of a connection. cut: how many connections were closed while bytes flowed.
+    ``rate`` is in bytes per second per connection and direction. ``cut`` counts connections closed during a transfer.
     """
 
     def __init__(self, hosts: Mapping[str, int], life_s: float, rate: float) -> None:
@@ -68,7 +68,7 @@ class ConnectProxy:
         with contextlib.suppress(OSError):
             while data := source.recv(65536):
                 sink.sendall(data)
-                if len(data) > 16384:  # bulk
+                if len(data) > 16384:  # payload
                     moved[0] = time.monotonic()
                 time.sleep(len(data) / self._rate)
         with contextlib.suppress(OSError):
@@ -81,7 +81,7 @@ class PlainProxy:
     def __init__(self, hosts: Mapping[str, int], allowed: Collection[str]) -> None:
         seen: set[tuple[str, int]] = set()
         self.seen = seen
-        """(method, status) of what has passed."""
+        """(method, status) of each request handled."""
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"

@@ -1,4 +1,4 @@
-"""Real signals to real trainers, as cases of ``tests.helpers.world``; jobs of islands are forks of a case's process."""
+"""Send real signals to real trainers, as ``tests.helpers.world`` cases. Island jobs fork from the case's process."""
 
 import json
 import multiprocessing
@@ -51,13 +51,13 @@ from torchtitan_diloco.trainer import DiLoCoTrainer
 PHASES: tuple[Phase, ...] = get_args(Phase)
 TERM, USR1, KILL = signal.SIGTERM, signal.SIGUSR1, signal.SIGKILL
 NOTICE_S = 10.0
-"""torch's loader processes look every 5 s whether the trainer lives."""
+"""torch's DataLoader workers check every 5 s whether the trainer is alive."""
 SLOW = "slow"
-"""While this file is there, the other island takes its time to confirm."""
+"""While this file exists, the other island delays its confirmation."""
 
 
 def trainer_of(folder: Path, **options: Any) -> DiLoCoTrainer:
-    """One that trains on and on, and saves every third step."""
+    """Build a trainer that runs indefinitely and saves every third step."""
     chosen: dict[str, Any] = {
         "semi_sync": SemiSyncConfig(sync_every=2),
         "transport": TransportConfig(kind="memory"),
@@ -85,7 +85,7 @@ def train(folder: Path, **options: Any) -> None:
 
 
 def start(call: Callable[..., None], *arguments: Any) -> BaseProcess:
-    """A job: a process in a session of its own, as torchrun makes them."""
+    """Start a job as a process in a new session, as torchrun does."""
     process = multiprocessing.get_context("fork").Process(target=_job, args=(call, *arguments))
     process.start()
     return process
@@ -100,7 +100,7 @@ def _job(call: Callable[..., None], *arguments: Any) -> None:
 
 
 def _session(process: psutil.Process) -> int | None:
-    """None of one that has ended."""
+    """Return the session id, or None if the process has exited."""
     try:
         return None if process.status() == psutil.STATUS_ZOMBIE else os.getsid(process.pid)
     except (psutil.Error, ProcessLookupError):
@@ -108,7 +108,7 @@ def _session(process: psutil.Process) -> int | None:
 
 
 def alive_in(session: int | None) -> list[int]:
-    """Processes that a job has left for good: those of its loader need a moment to notice its end."""
+    """Return a job's leaked processes, after giving its loader workers time to notice its exit."""
     end = time.monotonic() + NOTICE_S
     while found := [p.pid for p in psutil.process_iter() if _session(p) == session]:
         if time.monotonic() > end:
@@ -118,7 +118,7 @@ def alive_in(session: int | None) -> list[int]:
 
 
 def left_behind(folder: Path, process: BaseProcess) -> dict[str, Any]:
-    """What a job has left: its end, its state and newest checkpoint, and processes of its session."""
+    """Return a job's exit status, state, latest checkpoint and the processes remaining in its session."""
     code, state = ended(process), read_state(folder)
     return {
         "code": code,
@@ -136,7 +136,7 @@ def left_behind(folder: Path, process: BaseProcess) -> dict[str, Any]:
 
 
 def in_every_phase(lighthouse: dict[str, Any], folder: str) -> dict[str, Any]:
-    """Two islands over gloo. The jobs of the first get a SIGTERM, each in another phase; the second trains on and on."""
+    """Run two islands over gloo. Each job of the first gets SIGTERM in a different phase, while the second keeps training."""
     folders, port = [Path(folder) / f"island-{i}" for i in (0, 1)], free_port()
     other = start(_island, folders, 1, lighthouse, 0, None)
     stops = []
@@ -182,7 +182,7 @@ def _signal_in(trainer: DiLoCoTrainer, phase: Phase, struck: Path) -> None:
 
 
 def _look(drain: Struck) -> None:
-    """How far its slot is, nobody says."""
+    """Poll the slot's phase, since changes are not announced."""
     while drain.nth > 0:
         time.sleep(0.001)
         if callable(drain.doing):
@@ -204,7 +204,7 @@ def _confirm_slowly(slow: Path) -> None:
 
 
 class Rows(IterableDataset[Any]):
-    """Random tokens, without end."""
+    """An infinite stream of random tokens."""
 
     def __iter__(self) -> Iterator[Any]:
         generator = torch.Generator().manual_seed(0)
@@ -214,11 +214,11 @@ class Rows(IterableDataset[Any]):
 
 
 class WorkerLoader(ParallelAwareDataloader):
-    """TorchTitan's loader, with processes of its own."""
+    """TorchTitan's loader with worker processes."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(ParallelAwareDataloader.Config):
-        """Its fields."""
+        """Loader configuration."""
 
     def __init__(
         self, config: Config, *, dp_world_size: int, dp_rank: int, local_batch_size: int, **_: Any
@@ -235,7 +235,7 @@ class WorkerLoader(ParallelAwareDataloader):
 def jobs_in_a_row(
     own: Path, train: Callable[[], None], *warnings: Sequence[signal.Signals]
 ) -> list[dict[str, Any]]:
-    """A job for each of ``warnings``: the signals that all its processes get at once, after four steps."""
+    """Run one job per entry of ``warnings``, sending those signals to all its processes after four steps."""
     jobs = []
     for signals in warnings:
         before = len(events(own, "inner"))
@@ -249,14 +249,14 @@ def jobs_in_a_row(
 
 
 def until(holds: Callable[[], bool], process: BaseProcess) -> None:
-    """Or until it has ended, or takes too long."""
+    """Wait for the condition, the job's exit or a timeout."""
     end = time.monotonic() + LONG_S
     while not holds() and process.is_alive() and time.monotonic() < end:
         time.sleep(0.01)
 
 
 def send(process: BaseProcess, *signals: signal.Signals) -> None:
-    """To all processes of a job."""
+    """Signal all processes of a job."""
     assert process.pid is not None
     for number in signals:
         os.killpg(process.pid, number)
@@ -268,7 +268,7 @@ def group_signalled(folder: str, workers: int) -> list[dict[str, Any]]:
     return jobs_in_a_row(own, partial(train, own, dataloader=loader), [TERM], [TERM])
 
 
-# ---- Whatever warning comes -----------------------------------------------------------------------------------
+# ---- scheduler warning signals --------------------------------------------------------------------------------
 
 
 def warned(folder: str) -> list[dict[str, Any]]:
@@ -277,13 +277,13 @@ def warned(folder: str) -> list[dict[str, Any]]:
     return jobs_in_a_row(Path(folder), partial(train, Path(folder)), *warnings)
 
 
-# ---- a save that takes longer than others wait -----------------------------------------------------------------------
+# ---- a save that outlasts the grace period ---------------------------------------------------------------------------
 
 
 def slow_writer(folder: str, step: int, kills: bool) -> list[dict[str, Any]]:
-    """SIGTERM comes while ``step`` is being written, which ends no sooner than this case wants. Then a second job.
+    """Send SIGTERM during the save of ``step``, which blocks until this case releases it. Then run a second job.
 
-    kills: whoever has sent the signal does not wait for that, as torchrun does not.
+    With ``kills``, the sender kills the job without waiting for the save, as torchrun does.
     """
     own, original = Path(folder), saving.hashed
 
@@ -319,7 +319,7 @@ def slow_writer(folder: str, step: int, kills: bool) -> list[dict[str, Any]]:
 
 
 class NobodyComes(MemoryTransport):
-    """The others never get to the slot."""
+    """Simulates peers that never reach the slot."""
 
     def result(self, slot: int, timeout_s: float) -> Outcome | None:
         time.sleep(0.01)
@@ -333,7 +333,7 @@ class NobodyComes(MemoryTransport):
 
 
 class NoQuorum(MemoryTransport):
-    """The others never come."""
+    """Simulates peers that never join."""
 
     def join(self, hello: Hello, state: OuterState) -> Joined:
         self.stopped.wait()
@@ -349,7 +349,7 @@ WAITS: dict[Phase, Any] = {"offer": NobodyComes, "membership wait": NoQuorum}
 
 
 def one_rank_signalled(folder: str, phase: Phase) -> dict[str, Any]:
-    """Rank 1 of two gets a SIGTERM while both are in this phase, and would stay there for ever."""
+    """Send SIGTERM to rank 1 of two while both are blocked indefinitely in this phase."""
     rank, own = int(os.environ["RANK"]), Path(folder)
     endless = IslandValidator.Config(enable=True, freq=2, steps=10**9, dataloader=EndlessLoader(vocab=64))
     options = {"validator": endless} if phase == "validation" else {}

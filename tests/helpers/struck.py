@@ -1,4 +1,4 @@
-"""A blow that comes while an island is in a certain phase of its work."""
+"""Trigger a fault when an island enters a given phase."""
 
 from collections.abc import Callable
 from typing import Any
@@ -7,7 +7,7 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag, Phase
 
 
 class Struck(DrainFlag):
-    """``blow`` is called when the island is in ``phase`` for the ``nth`` time; made of a trainer's flag by ``strike``."""
+    """Calls ``blow`` when the island enters ``phase`` for the ``nth`` time. ``strike`` creates it from a trainer's flag."""
 
     target: Phase
     nth: int
@@ -19,7 +19,7 @@ class Struck(DrainFlag):
             self.look()
 
     def look(self) -> None:
-        """Called whenever the phase may be another."""
+        """Check the phase. Called whenever it may have changed."""
         doing = self.doing if isinstance(self.doing, str) else self.doing()
         if doing == self.target:
             self.nth -= 1
@@ -28,7 +28,7 @@ class Struck(DrainFlag):
 
 
 def strike(drain: DrainFlag, phase: Phase, nth: int, blow: Callable[[], None]) -> Struck:
-    """Before the trainer has begun to train."""
+    """Install the trigger. Call this before training starts."""
     drain.__class__ = Struck
     assert isinstance(drain, Struck)
     drain.target, drain.nth, drain.blow = phase, nth, blow

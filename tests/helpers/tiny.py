@@ -214,7 +214,7 @@ def build_trainer(config: Any) -> Any:
 
 
 def rank_environment(rank: int, world_size: int, port: int) -> dict[str, str]:
-    """What torchrun would put into the environment of one rank."""
+    """Return the environment variables that torchrun would set for one rank."""
     return {
         "RANK": str(rank),
         "LOCAL_RANK": str(rank),

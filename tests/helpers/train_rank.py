@@ -14,7 +14,7 @@ from tests.helpers import tiny
 
 
 def main() -> None:
-    """Train as the command line says; OPTIONS_JSON goes to ``tiny_trainer_config``."""
+    """Train with the command-line arguments. OPTIONS_JSON is passed to ``tiny_trainer_config``."""
     rank, world_size, port = (int(word) for word in sys.argv[1:4])
     os.environ.update(tiny.rank_environment(rank, world_size, port))
     trainer = tiny.build_trainer(tiny.tiny_trainer_config(**json.loads(sys.argv[5])))

@@ -1,4 +1,4 @@
-"""The benchmarks' emulated network for tests: what a test needs to run there, and islands that end with it."""
+"""Test support for the benchmarks' emulated network: prerequisites and process cleanup."""
 
 import importlib.util
 import os
@@ -17,7 +17,7 @@ REPO = Path(__file__).parents[2]
 needs_root = pytest.mark.skipif(
     sys.platform != "linux" or os.geteuid() != 0, reason="network namespaces need root on Linux"
 )
-"""Skips where they cannot be had; as root, one that cannot be made is a failure."""
+"""Skips the test if namespaces are unavailable. As root, failure to create one fails the test."""
 
 
 def emulated_wan() -> ModuleType:
@@ -32,7 +32,7 @@ def emulated_wan() -> ModuleType:
 
 @contextmanager
 def running(command: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
-    """A program, ended with the block; what it says goes to ``log``."""
+    """Run a program for the duration of the block, writing its output to ``log``."""
     environment = {
         k: v for k, v in os.environ.items() if k != "GLOO_SOCKET_IFNAME"
     }  # the loopback, set for other tests

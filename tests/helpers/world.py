@@ -1,4 +1,4 @@
-"""Cases that need several ranks, for the price of one start: a process imports everything and forks each case's ranks.
+"""Run multi-rank test cases with a single startup cost: one process imports everything and forks each case's ranks.
 
 Every case has fresh processes, since TorchTitan and DTensor keep the meshes of a process's first trainer. The process
 that forks is run as: python -m tests.helpers.world ORDER_FILE
@@ -24,7 +24,7 @@ REPO = Path(__file__).parents[2]
 def run_cases(folder: Path, cases: Mapping[str, dict[str, Any]], timeout_s: float = 60) -> None:
     """Run each named case on ``case["size"]`` ranks: ``case["call"]`` ("module:function") with the other items.
 
-    timeout_s: for one case; its ranks are then killed. ``facts`` reads what the functions returned.
+    A case's ranks are killed after ``timeout_s``. Use ``facts`` to read the return values.
     """
     order = [
         {"name": name, "timeout_s": timeout_s, "port": free_port(), **case} for name, case in cases.items()
@@ -36,7 +36,7 @@ def run_cases(folder: Path, cases: Mapping[str, dict[str, Any]], timeout_s: floa
 
 
 def facts(folder: Path, case: str) -> list[dict[str, Any]]:
-    """What the case returned, on each rank. Fails the test where it raised, or never ended."""
+    """Return the case's result on each rank. Fail the test if the case raised or did not finish."""
     outcomes = json.loads((folder / f"{case}.json").read_text())
     for rank, outcome in enumerate(outcomes):
         log = (folder / f"{case}.log").read_text(errors="replace")[-3000:]
@@ -45,7 +45,7 @@ def facts(folder: Path, case: str) -> list[dict[str, Any]]:
 
 
 def start_rank(rank: int, case: dict[str, Any], log: int, result: Path) -> int:
-    """Fork; the child runs the case as ``rank`` and writes what came out to ``result``. Returns its process id."""
+    """Fork a child that runs the case as ``rank`` and writes its outcome to ``result``. Return its process id."""
     pid = os.fork()
     if pid:
         return pid
@@ -58,11 +58,11 @@ def start_rank(rank: int, case: dict[str, Any], log: int, result: Path) -> int:
     os.environ.update(tiny.rank_environment(rank, case["size"], case["port"]))
     try:
         outcome = {"facts": getattr(importlib.import_module(module), function)(**arguments)}
-    except BaseException:  # noqa: BLE001  (told to the test that looks at this case)
+    except BaseException:  # noqa: BLE001 - reported to the test that reads this case
         outcome = {"raised": traceback.format_exc()}
     result.write_text(json.dumps(outcome))
     sys.stdout.flush()
-    os._exit(0)  # no clean-up of what the parent owns
+    os._exit(0)  # skips cleanup of the parent's resources
 
 
 def run_case(case: dict[str, Any], folder: Path) -> list[dict[str, Any]]:
@@ -90,7 +90,7 @@ def main() -> None:
     order_file = Path(sys.argv[1])
     order = json.loads(order_file.read_text())
     for case in order:
-        importlib.import_module(case["call"].split(":")[0])  # paid once, before the first fork
+        importlib.import_module(case["call"].split(":")[0])  # import once, before the first fork
     for case in order:
         outcomes = run_case(case, order_file.parent)
         (order_file.parent / f"{case['name']}.json").write_text(json.dumps(outcomes))

@@ -1,4 +1,4 @@
-"""``scripts/build_env.sh``: packages are fetched where there is a network, and installed where there is none."""
+"""``scripts/build_env.sh`` downloads packages online and installs them offline."""
 
 import os
 import subprocess
@@ -25,7 +25,7 @@ def run(*words: str, **environment: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.timeout(180)
 def test_a_folder_of_wheels_is_all_that_the_cluster_needs(tmp_path: Path) -> None:
-    """The packages that this one needs are several GB: what would be downloaded is written down instead."""
+    """The dependencies are several GB, so downloads are recorded instead of performed."""
     python, wheels = tmp_path / "python", tmp_path / "wheels"
     python.write_text(
         f"""#!/bin/bash
@@ -59,6 +59,6 @@ def test_a_folder_of_wheels_is_all_that_the_cluster_needs(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("words", [(), ("wheels",), ("install", "wheels"), ("other", "a", "b")])
-def test_wrong_usage_prints_how_it_is_used(words: tuple[str, ...]) -> None:
+def test_invalid_arguments_print_usage(words: tuple[str, ...]) -> None:
     ran = run(*words)
     assert ran.returncode == 2 and "build_env.sh install FOLDER VENV" in ran.stderr

@@ -85,13 +85,13 @@ def tried(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[Tr
         yield Tried(run, run.end(300))
 
 
-def test_the_run_stays_sound(tried: Tried) -> None:
+def test_the_run_passes_the_correctness_checks(tried: Tried) -> None:
     assert tried.code == 0, tried.run.output + tried.run.errors
     assert tried.figures["problems"] == []
     assert "one digest for every version" in tried.run.output
 
 
-def test_every_fault_was_brought_and_lifted(tried: Tried) -> None:
+def test_every_fault_was_injected_and_cleared(tried: Tried) -> None:
     kinds = ["cut", "meeting", "freeze", "kill", "nan", "slow", "walltime", "disk_full"]
     assert sorted(e["kind"] for e in tried.record if not e.get("over")) == sorted(kinds)
     assert sorted(e["kind"] for e in tried.record if e.get("over")) == sorted(kinds)
@@ -102,16 +102,16 @@ def test_every_island_trained_again_after_each_fault(tried: Tried) -> None:
     last = max(e["t"] for e in tried.record)
     for island in (0, 1):
         assert any(e["t"] > last for e in tried.run.events(island, "inner")), f"island {island}"
-    # A full disk costs checkpoints, not a start.
+    # A full disk makes checkpoints fail but causes no restart.
     assert len(tried.run.incarnations(0)) >= 2 and len(tried.run.incarnations(1)) >= 3
 
 
-def test_the_planted_nan_reached_nobody(tried: Tried) -> None:
+def test_the_injected_nan_does_not_propagate(tried: Tried) -> None:
     losses = [e["loss"] for e in tried.run.events(0, "inner")]
     assert all(isinstance(loss, float) and loss == loss for loss in losses)
 
 
-def test_the_figures_say_what_was_lost(tried: Tried) -> None:
+def test_the_report_quantifies_lost_work(tried: Tried) -> None:
     figures = tried.figures
     assert set(figures["downtime_s"]) == {"kill", "cut", "nan", "freeze", "walltime", "disk_full"}
     assert figures["downtime_s"]["freeze"] > 2.5, "four seconds, less the step"

@@ -1,4 +1,4 @@
-"""``bytes_sent`` of a slot is what the network interface saw, and narrow codecs send as little as they promise."""
+"""A slot's ``bytes_sent`` matches the interface counters, and codecs achieve their stated compression."""
 
 import contextlib
 import json
@@ -12,18 +12,18 @@ from tests.helpers.wan import emulated_wan, needs_root, running
 
 pytestmark = pytest.mark.slow
 
-SIZE = 1_500_000  # values: 6 MB in float32, six collectives of the bulk
+SIZE = 1_500_000  # values: 6 MB in float32, six data-plane collectives
 SLOTS = 3
 WIRES = ("fp32", "int8", "fp4_e3m0")
 PER_MESSAGE = 2048  # bytes that a control message may take, answer and headers included
 
 Rounds = dict[str, list[list[dict[str, Any]]]]
-"""By codec and island: the slots."""
+"""Slots by codec and island."""
 
 
 @pytest.fixture(scope="module")
 def counted(tmp_path_factory: pytest.TempPathFactory) -> Rounds:
-    """The same three slots with each codec, between two namespaces; the Lighthouse stands in a third."""
+    """Run the same three slots with each codec between two namespaces, with the Lighthouse in a third."""
     folder = tmp_path_factory.mktemp("counted")
     with contextlib.ExitStack() as stack:
         wan = stack.enter_context(emulated_wan().Wan(sites=3))
@@ -47,7 +47,7 @@ def counted(tmp_path_factory: pytest.TempPathFactory) -> Rounds:
 
 @needs_root
 @pytest.mark.parametrize("wire", WIRES)
-def test_the_interface_saw_what_the_event_of_a_slot_says(counted, wire):
+def test_round_events_match_the_interface_counters(counted, wire):
     for island in counted[wire]:
         assert len(island) == SLOTS and all(slot["committed"] for slot in island)
         for slot in island:
@@ -58,7 +58,7 @@ def test_the_interface_saw_what_the_event_of_a_slot_says(counted, wire):
 
 @needs_root
 @pytest.mark.parametrize("wire, share", [("int8", 0.27), ("fp4_e3m0", 0.14)])
-def test_a_narrow_codec_sends_its_share_of_what_float32_sends_for_the_same_slots(counted, wire, share):
+def test_a_codec_sends_the_expected_fraction_of_the_float32_bytes(counted, wire, share):
     for island, plain in zip(counted[wire], counted["fp32"], strict=True):
         for slot, wide in zip(island, plain, strict=True):
             assert (slot["round"], slot["fragment"]) == (wide["round"], wide["fragment"])

@@ -1,4 +1,4 @@
-"""TorchTitan's own trainer trains on the CPU: loss falls, ranks do not change the result, document masks count."""
+"""TorchTitan's trainer on the CPU: the loss falls, the rank count does not change results, and document masks apply."""
 
 import json
 import math
@@ -20,7 +20,7 @@ REPO = Path(__file__).parents[2]
 
 
 def run_ranks(world_size: int, folder: Path, **options) -> list[list[float]]:
-    """Losses of every rank of a run in processes of its own, without torchrun."""
+    """Run each rank in a separate process, without torchrun, and return their losses."""
     port, processes = free_port(), []
     results = [folder / f"{world_size}-ranks-rank-{rank}.json" for rank in range(world_size)]
     options["dump_folder"] = str(folder)
@@ -85,7 +85,7 @@ def test_two_ranks_train_as_one_rank_does(layout, losses_of_one_rank, tmp_path):
     torch.testing.assert_close(torch.tensor(first), torch.tensor(losses_of_one_rank), rtol=1e-4, atol=0)
 
 
-def test_bfloat16_that_the_user_asks_for_is_what_computes():
+def test_requested_bfloat16_is_used_for_computation():
     config = tiny.tiny_trainer_config(vocab=61, **{"training.mixed_precision_param": "bfloat16"})
     seen = set()
     with tiny.single_rank():
@@ -118,7 +118,7 @@ def test_document_mask_changes_the_loss_of_packed_rows_and_of_no_others(monkeypa
 
     monkeypatch.setattr(decoder, "create_attention_mask", plain_causal)
     packed_causal = losses_of()
-    # The untrained model attends weakly, far above rounding (1e-6) all the same; training makes the difference plain.
+    # In the untrained model the effect is small but far above rounding error (1e-6). Training amplifies it.
     assert abs(packed_causal[0] - packed[0]) > 1e-4
     assert abs(packed_causal[-1] - packed[-1]) > 1e-2
     assert losses_of(one_document_per_row=True) == unpacked

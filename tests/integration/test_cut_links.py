@@ -1,4 +1,4 @@
-"""The link between two islands is cut in the middle of a slot; both commit the same bits, or neither keeps any."""
+"""When the link is cut during a slot, both islands commit identical results or neither commits."""
 
 import threading
 from collections import Counter
@@ -33,7 +33,7 @@ from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 pytestmark = pytest.mark.slow
 
-SLOT = 2  # the one that is hit
+SLOT = 2  # the interrupted slot
 STEPS = 6
 SIZE = 100_003
 CHUNK = 10_000  # bytes
@@ -66,7 +66,7 @@ def lighthouse(monkeypatch: pytest.MonkeyPatch) -> Iterator[LighthouseConfig]:
 
 
 class CutIsland:
-    """An island whose parameters grow by a constant each step; keeps what it offered and how its parameters changed."""
+    """An island that adds a constant to its parameters each step, and records its offers and parameter changes."""
 
     def __init__(self, number: int, overlap: int, lighthouse: LighthouseConfig, folder: Path) -> None:
         self.number, self.folder = number, folder / f"island-{number}"
@@ -141,7 +141,7 @@ def run(
 
 
 def check_same_bits(islands: list[CutIsland]) -> list[list[dict[str, Any]]]:
-    """Every slot ended alike on both islands. Returns their events."""
+    """Check that every slot had the same outcome on both islands, and return their events."""
     first, second = (rounds(island.folder) for island in islands)
     assert [e["round"] for e in first] == [e["round"] for e in second] == list(range(STEPS + 1))
     for mine, theirs in zip(first, second, strict=True):
@@ -154,7 +154,7 @@ def check_same_bits(islands: list[CutIsland]) -> list[list[dict[str, Any]]]:
 
 
 def cut_bulk(times: int) -> tuple[Callable[[list[CutIsland]], None], list[int]]:
-    """Cut gloo's sockets in the middle of the slot's bulk, in its first ``times`` tries."""
+    """Cut gloo's sockets during the slot's payload transfer, in the first ``times`` attempts."""
     cuts: list[int] = []
 
     def plant(islands: list[CutIsland]) -> None:
@@ -177,19 +177,19 @@ def cut_bulk(times: int) -> tuple[Callable[[list[CutIsland]], None], list[int]]:
 
 
 @pytest.mark.parametrize("overlap", [0, 1])
-def test_a_bulk_cut_once_is_tried_again_and_both_commit_the_same_bits(lighthouse, overlap, tmp_path):
+def test_a_transfer_cut_once_is_retried_and_both_commit_the_same_bits(lighthouse, overlap, tmp_path):
     plant, cuts = cut_bulk(1)
     islands = run(lighthouse, tmp_path, overlap, plant)
     assert len(cuts) == 1 and cuts[0] >= 1
     first, _ = check_same_bits(islands)
     assert all(event["committed"] for event in first if islands[0].headers[event["round"]].steps)
-    # What the broken try had sent is on the bill as well.
+    # Bytes sent by the failed attempt are counted too.
     assert first[SLOT - 2]["bytes_sent"] == 4 * SIZE
     assert 4 * SIZE + 7 * CHUNK <= first[SLOT]["bytes_sent"] <= 4 * SIZE + (8 + data_plane.AHEAD) * CHUNK
 
 
 @pytest.mark.parametrize("overlap", [0, 1])
-def test_a_bulk_cut_in_every_try_changes_nothing_on_either_island(lighthouse, overlap, tmp_path):
+def test_a_transfer_cut_in_every_attempt_changes_nothing_on_either_island(lighthouse, overlap, tmp_path):
     plant, cuts = cut_bulk(1000)
     islands = run(lighthouse, tmp_path, overlap, plant)
     assert len(cuts) == 3 and min(cuts) >= 1, "three tries are all a slot gets"
@@ -207,10 +207,10 @@ def test_a_bulk_cut_in_every_try_changes_nothing_on_either_island(lighthouse, ov
 
 @pytest.mark.parametrize("overlap", [0, 1])
 @pytest.mark.parametrize("sides", [(0, 1), (0,)], ids=["both ways", "one way"])
-def test_a_confirmation_that_is_cut_off_still_ends_alike_on_both_islands(
+def test_an_interrupted_confirmation_has_the_same_outcome_on_both_islands(
     lighthouse, overlap, sides, tmp_path
 ):
-    """The link is away for two seconds from the moment an island has merged and is about to say so."""
+    """The link goes down for two seconds when an island has merged and is about to confirm."""
     cut = threading.Event()
 
     def plant(islands: list[CutIsland]) -> None:
@@ -227,7 +227,7 @@ def test_a_confirmation_that_is_cut_off_still_ends_alike_on_both_islands(
             return done(attempt, payloads)
 
         def after_the_cut(attempt: tuple[int, str], payloads: Any) -> Any:
-            """Else the other's confirmation may be there before the link is away."""
+            """Wait for the cut, so that the peer's confirmation cannot arrive before it."""
             assert attempt[0] != SLOT or cut.wait(timeout=10)
             return others_done(attempt, payloads)
 
@@ -240,7 +240,7 @@ def test_a_confirmation_that_is_cut_off_still_ends_alike_on_both_islands(
     assert max(first[SLOT]["exchange_s"], second[SLOT]["exchange_s"]) > 1.0, "nothing was cut"
 
 
-def test_a_tensor_larger_than_what_moves_at_once_is_exchanged_whole(lighthouse, tmp_path):
+def test_a_tensor_larger_than_a_chunk_is_exchanged_completely(lighthouse, tmp_path):
     islands = run(lighthouse, tmp_path, 0, lambda islands: None)
     first, _ = check_same_bits(islands)
     assert any(event["committed"] for event in first)

@@ -18,7 +18,7 @@ BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```$", PAGE.read_text(), flags=re.MULTILI
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """What the page takes for granted: the user's own files, and a run that has been done."""
+    """Create the page's prerequisites: the user's files and a completed run."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     Path("notes.txt").write_text("A note.\nOf two lines.\n\n" * 400)
@@ -33,7 +33,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_the_page_does_what_it_says(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_documented_examples_work(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     done = []
     for language, block in BLOCKS:
         if language == "toml":
@@ -44,7 +44,7 @@ def test_the_page_does_what_it_says(folder: Path, capsys: pytest.CaptureFixture[
             program, command, *arguments = shlex.split(line)
             assert program == "torchtitan-diloco"
             capsys.readouterr()
-            if command == "run":  # takes long, and has tests of its own
+            if command == "run":  # slow, and tested separately
                 file, *options = arguments
                 given = dict(zip(options[::2], options[1::2], strict=True))
                 assert given.keys() == {"--islands", "--ranks"}

@@ -1,4 +1,4 @@
-"""The emulated network of benchmarks and tests: its rate and delay are true, a cut is silent, and nothing stays behind."""
+"""The emulated network has accurate rate and delay, drops packets silently when cut, and leaks nothing."""
 
 import contextlib
 import json
@@ -66,13 +66,13 @@ def ask(wan, size: int) -> dict[str, float]:
 
 
 @pytest.mark.parametrize("rate, delay_s", [(40e6, 0.02), (10e6, 0.05)])
-def test_packets_take_the_delay_and_no_more_than_the_rate_comes_through(wan, server, rate, delay_s):
+def test_delay_and_rate_limit_are_applied(wan, server, rate, delay_s):
     wan.set(rate, delay_s)
     before = wan.carried()["1>0"]["bytes"]
     size = int(rate * 2 / 8)  # two seconds' worth
     seen = ask(wan, size)
     assert 2 * delay_s <= seen["ping"] <= 2 * delay_s + 0.02
-    # The last queue of bytes is on its way when the sender has got rid of it, but it waits for the far end to close.
+    # The last bytes are still queued when the send returns, but the sender waits for the receiver to close.
     assert 2.0 <= seen["seconds"] <= 3.5
     carried = wan.carried()["1>0"]["bytes"] - before
     assert 1.03 * size <= carried <= 1.25 * size, (
@@ -85,7 +85,7 @@ def test_an_unlimited_link_is_much_faster(wan, server):
     assert seen["ping"] < 0.02 and seen["seconds"] < 2.0
 
 
-def test_a_cut_link_is_silent_and_comes_back(wan, server):
+def test_a_cut_link_drops_packets_and_recovers(wan, server):
     code = "import socket, sys; socket.create_connection((sys.argv[1], 5001), timeout=1)"
     connect = wan.command(1, [sys.executable, "-c", code, wan.address(0)])
     wan.set(0.0, 0.0, up=False)
@@ -95,7 +95,7 @@ def test_a_cut_link_is_silent_and_comes_back(wan, server):
     assert subprocess.run(connect, timeout=30, check=False).returncode == 0
 
 
-def test_the_machine_itself_is_out_of_reach(wan):
+def test_the_host_is_unreachable(wan):
     code = "import socket; socket.create_connection(('192.0.2.1', 80), timeout=1)"
     command = wan.command(0, [sys.executable, "-c", code])
     tried = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
@@ -131,7 +131,7 @@ def test_a_congestion_control_that_the_kernel_lacks_is_refused():
         emulated_wan().Wan(sites=2, congestion="pigeon")
 
 
-def test_a_share_of_the_packets_with_data_is_lost_by_chance_and_always_the_same_ones():
+def test_random_loss_drops_a_reproducible_fraction_of_data_packets():
     data, acknowledgement = bytes(10 + 1500), bytes(10 + 52)
     lost = []
     for _ in range(2):

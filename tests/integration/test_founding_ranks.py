@@ -1,4 +1,4 @@
-"""Two islands of two ranks each, sharded by FSDP over gloo, found a run from unequal states."""
+"""Two islands of two ranks each, sharded by FSDP over gloo, bootstrap a run from different states."""
 
 import json
 from pathlib import Path
@@ -38,8 +38,8 @@ def held(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_every_shard_of_both_islands_is_the_further_one_s(name: str, held: Path) -> None:
-    """A mix would show as two values of one parameter, shards of two sources as different ranks."""
+def test_all_shards_come_from_the_more_advanced_island(name: str, held: Path) -> None:
+    """Mixed states would show as two values in one parameter, and mixed shards as a difference between ranks."""
     run = RUNS[name]
     slots = max(run.slots)
     value = run.values[run.slots.index(slots)]

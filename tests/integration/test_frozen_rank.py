@@ -1,4 +1,4 @@
-"""One of an island's ranks stands still, and not the one that talks to the others: they go on, and later it does, too."""
+"""When a non-gateway rank freezes, the other islands continue and its island later recovers."""
 
 import itertools
 import signal
@@ -11,7 +11,7 @@ import pytest
 from benchmarks.harness.real_run import local_run, write_config
 
 HEARTBEAT_S, PACE_S, FROZEN_S = 3.0, 0.2, 20.0
-SLACK_S = 4.0  # as for a death; threads of nine processes share two cores
+SLACK_S = 4.0  # the same as for a crash; nine processes share two cores
 
 
 def rank_of(process: psutil.Process) -> int:
@@ -19,7 +19,9 @@ def rank_of(process: psutil.Process) -> int:
 
 
 @pytest.mark.parametrize("kind, fragments", [("gloo", 2), ("hub", 1)])
-def test_the_others_do_not_wait_for_it(kind: str, fragments: int, tmp_path: Path, corpus: Path) -> None:
+def test_other_islands_do_not_wait_for_a_frozen_rank(
+    kind: str, fragments: int, tmp_path: Path, corpus: Path
+) -> None:
     arguments = (
         *("--islands", "2", "--ranks", "1,2", "--transport.kind", kind, "--training.steps", "100000"),
         *("--semi_sync.fragments", str(fragments)),

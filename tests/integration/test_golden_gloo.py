@@ -74,7 +74,7 @@ CODECS = {
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory) -> Path:
-    """The folder of all runs, done by one set of four processes."""
+    """Execute all runs with one set of four processes and return their folder."""
     folder = tmp_path_factory.mktemp("gloo")
     run_gloo(folder, [*RUNS.values(), *STREAMING.values(), *CODECS.values()], timeout_s=280)
     return folder

@@ -1,4 +1,4 @@
-"""An island is killed early in a long window and comes back within it: nobody waits while it makes its steps again."""
+"""An island is killed early in a long window and restarts within it. Its peer does not wait while it repeats steps."""
 
 import itertools
 import signal
@@ -11,7 +11,7 @@ from benchmarks.harness.real_run import local_run, write_config
 
 SYNC_EVERY, PACE_S = 150, 0.2
 LONGEST_S = 10.0
-"""Five seconds of waiting are allowed, and a step; threads of eight processes share two cores. It would be 15 to 25 s."""
+"""Allows 5 s of waiting plus one step; eight processes share two cores. Waiting for the repeated steps takes 15 to 25 s."""
 
 
 @pytest.mark.slow
@@ -39,4 +39,4 @@ def test_the_other_island_hardly_waits(kind: str, tmp_path: Path, corpus: Path) 
     times = [event["t"] for event in run.events(0, "inner") if event["t"] > killed - 2]
     assert steps[0] == SYNC_EVERY + 1 and not any(event["event"] == "heal" for event in back)
     assert max(later - earlier for earlier, later in itertools.pairwise(times)) < LONGEST_S
-    assert run.events(0, "round")[1]["participants"] == [0, 1]  # with what it has made
+    assert run.events(0, "round")[1]["participants"] == [0, 1]  # with its partial window

@@ -1,4 +1,4 @@
-"""What the outer loop needs of memory at its worst moments, as docs/performance.md says."""
+"""The outer loop's peak memory matches docs/performance.md."""
 
 import json
 import os
@@ -13,11 +13,11 @@ pytestmark = pytest.mark.slow
 
 REPO = Path(__file__).parents[2]
 MEGABYTES = 50
-MARGIN = 1.25  # sampled, and which buffers meet depends on who is late
+MARGIN = 1.25  # memory is sampled, and which buffers coexist depends on timing
 
 
 def documented() -> dict[str, tuple[float, float]]:
-    """Moment -> multiples of the model's parameters, as one fragment and as four."""
+    """Return phase -> memory in multiples of the parameter size, for one fragment and for four."""
     table = {}
     for line in (REPO / "docs" / "performance.md").read_text().splitlines():
         row = re.match(r"\| ([a-z ]+) \| ([\d.]+)x \| ([\d.]+)x \|", line)
@@ -48,7 +48,7 @@ def measured(tmp_path_factory: pytest.TempPathFactory) -> dict[str, dict[str, in
 @pytest.mark.parametrize(
     "moment", ["founding", "window alone", "window with a peer", "serving a heal", "receiving a heal"]
 )
-def test_no_moment_needs_more_memory_than_is_written(moment, setting, measured):
+def test_no_phase_needs_more_memory_than_documented(moment, setting, measured):
     written = documented()[moment][setting == "streaming"]
     found = measured[setting][moment] / (MEGABYTES * 2**20)
     assert found <= MARGIN * written, f"{found:.2f} times the parameters, {written} are written"

@@ -68,8 +68,8 @@ with open(os.environ["GUARD_LOG"] + ".loaded", "a") as log:
 
 
 @pytest.mark.timeout(240)
-def test_without_a_network_everything_starts_and_nothing_is_dialled(tmp_path: Path) -> None:
-    """Proxies at a closed port, Hugging Face offline; a mixture of a fresh corpus and a Megatron one, to the end."""
+def test_an_offline_run_starts_without_outbound_connections(tmp_path: Path) -> None:
+    """Train to completion on a new corpus mixed with a Megatron one, with unreachable proxies and Hugging Face offline."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]  # closed again at once
@@ -98,7 +98,7 @@ def test_without_a_network_everything_starts_and_nothing_is_dialled(tmp_path: Pa
     assert first["t"] - began < 120  # seconds, not the minutes of retries
     assert (
         len((tmp_path / "guard.log.loaded").read_text().split()) >= 2
-    )  # the guard was there, in the trainer too
+    )  # the guard was active, including in the trainer
     dialled = tmp_path / "guard.log"
     assert not dialled.exists(), dialled.read_text()
 

@@ -1,4 +1,4 @@
-"""An island with a sync_every of its own under TorchTitan's trainer: its own steps, the run's learning rate."""
+"""An island that overrides sync_every counts its own steps but follows the run's learning rate schedule."""
 
 import json
 import shutil
@@ -31,7 +31,7 @@ def train(folder: Path, own: int | None) -> dict[str, Any]:
     return result
 
 
-def test_the_learning_rate_is_that_of_run_progress_also_after_a_resume(tmp_path: Path) -> None:
+def test_the_learning_rate_follows_run_progress_across_a_resume(tmp_path: Path) -> None:
     run, fast = train(tmp_path / "run", None), train(tmp_path / "fast", OWN)
     clock = SlotClock(H, STEPS, own=OWN)
     assert (run["steps"], fast["steps"]) == (STEPS, clock.last_step) == (13, 30)

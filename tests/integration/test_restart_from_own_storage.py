@@ -1,4 +1,4 @@
-"""Two clusters without a common file system. Every island saves to its own, and each can start again from it."""
+"""Two clusters without a shared file system: each island saves to and restarts from its own storage."""
 
 import contextlib
 import os
@@ -23,7 +23,7 @@ SYNC_EVERY, PACE_S = 5, 0.25
 
 
 class Cluster:
-    """A folder that nobody else sees, and one island that is started in it again and again."""
+    """A private folder and one island that is restarted in it."""
 
     def __init__(self, island: int, cwd: Path, corpus: Path, meeting: tuple[str, ...]) -> None:
         self.island, self.cwd = island, cwd
@@ -42,7 +42,7 @@ class Cluster:
         self.one = HandStarted(self.cwd, self._config, *self._arguments, name=RUN)
 
     def now(self) -> list[dict[str, Any]]:
-        """Events of the latest start."""
+        """Return the events of the latest incarnation."""
         assert self.one is not None
         return self.one.incarnations(self.island)[-1]
 
@@ -53,13 +53,13 @@ class Cluster:
         return len(self.one.incarnations(self.island)) if self.one else 0
 
     def send(self, number: int) -> None:
-        """To all processes of the island, as a batch system does."""
+        """Signal all processes of the island, as a batch system does."""
         if self.one is not None and self.one.process.poll() is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.one.process.pid, number)
 
     def end(self) -> dict[str, Any]:
-        """Wait until it has ended; what it says of itself."""
+        """Wait for the island to exit and return its reported state."""
         assert self.one is not None
         self.one.end(60)
         return self.one.state(self.island)
@@ -99,7 +99,7 @@ def lighthouse(folder: Path) -> Iterator[tuple[str, ...]]:
 
 @dataclass
 class Story:
-    """What each island says of itself when it has ended (state.json, step of its newest checkpoint), and its events."""
+    """Each island's final status (state.json and latest checkpoint step) and events."""
 
     clusters: list[Cluster]
     stopped_early: list[tuple[dict[str, Any], int | None]]
@@ -107,7 +107,7 @@ class Story:
     killed_at: int | None
     """Step of the newest checkpoint of the killed island."""
     stopped: tuple[dict[str, Any], int | None]
-    """Of the other one, after three more slots."""
+    """The same for the surviving island, three slots later."""
     last: list[list[dict[str, Any]]]
     ended: list[tuple[dict[str, Any], int | None]]
 
@@ -116,8 +116,11 @@ class Story:
 def story(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, corpus: Path
 ) -> Iterator[Story]:
-    """Both are stopped before the first slot; island 0 is killed after slot 3; island 1 goes on by itself for three more;
-    all is stopped, the hub as well; all is started again."""
+    """Run the restart scenario.
+
+    Both islands are stopped before the first slot. Island 0 is killed after slot 3, and island 1 continues alone for
+    three slots. Then everything, including the hub, is stopped and restarted.
+    """
     with contextlib.ExitStack() as stack:
         meeting_place = tmp_path_factory.mktemp("meeting-place")
         hub = None
@@ -175,10 +178,10 @@ def _first(events: list[dict[str, Any]], kind: str) -> dict[str, Any]:
     return next(event for event in events if event["event"] == kind)
 
 
-def test_a_sigterm_before_the_first_exchange_leaves_a_checkpoint_from_which_each_island_goes_on(
+def test_sigterm_before_the_first_exchange_leaves_resumable_checkpoints(
     story: Story,
 ) -> None:
-    # The first to be back goes on from its own checkpoint; the other may find that the run has moved on meanwhile.
+    # The first island to restart resumes from its checkpoint. The run may advance before the second joins.
     resumed_at = []
     for (state, saved), events in zip(story.stopped_early, story.continued, strict=True):
         assert state["state"] == "resume"
@@ -189,7 +192,7 @@ def test_a_sigterm_before_the_first_exchange_leaves_a_checkpoint_from_which_each
     assert min(resumed_at) == 0
 
 
-def test_each_island_starts_again_from_its_own_storage_and_who_is_behind_heals_first(
+def test_islands_restart_from_their_own_storage_and_the_lagging_one_heals_first(
     story: Story,
 ) -> None:
     killed, survivor = story.last
@@ -204,7 +207,7 @@ def test_each_island_starts_again_from_its_own_storage_and_who_is_behind_heals_f
     assert story.stopped[1] == story.stopped[0]["step"]
     assert [e for e in survivor if e["event"] == "heal"] == []
     assert _first(survivor, "inner")["step"] == story.stopped[0]["step"] + 1
-    # A window, and what the survivor had trained towards the slot that was under way when it was stopped.
+    # One window, plus the survivor's steps towards the slot in progress when it was stopped.
     assert abs(_first(killed, "inner")["step"] - _first(survivor, "inner")["step"]) < 2 * SYNC_EVERY
 
 
@@ -229,7 +232,7 @@ def test_no_path_has_two_writers(story: Story) -> None:
     assert not paths[0] & paths[1]
 
 
-def test_whatever_happens_state_and_events_are_whole_and_no_stack_trace_is_ours(story: Story) -> None:
+def test_state_and_events_stay_intact_and_the_package_logs_no_stack_trace(story: Story) -> None:
     for cluster, (state, saved) in zip(story.clusters, story.ended, strict=True):
         assert state["state"] == "resume" and saved == state["step"]
         assert cluster.one is not None

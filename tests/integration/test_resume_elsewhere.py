@@ -1,6 +1,6 @@
-"""Runs that go on with other numbers of ranks and islands, on several ranks, or after a kill in the middle of a save.
+"""Resume runs with different rank and island counts, on several ranks, or after a kill during a save.
 
-All cases share one start, see ``tests.helpers.world``.
+All cases fork from one process; see ``tests.helpers.world``.
 """
 
 import shutil
@@ -29,11 +29,11 @@ RESUMED = {"1 of 1": [1], "3 of 1": [1, 1, 1], "2 of 4": [4, 4]}
 
 KILLS = {
     "while its files are hashed": ("hashed", 9, 4),
-    "before the seal": ("write_seal", 5, 4),
+    "before the seal": ("write_marker", 5, 4),
     "before it has its name": ("publish", 5, 5),
     "while an old one goes": ("set_aside", 3, 5),
 }
-"""Where in the save of step 5 an island is killed: the call of a function. And the step from which it then goes on."""
+"""The function call at which an island is killed while saving step 5, and the step from which it resumes."""
 
 
 def cases(folder: Path, corpus: Path, lighthouse: str) -> dict[str, dict[str, Any]]:
@@ -89,7 +89,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[P
     server.shutdown()
 
 
-def test_sharded_dimensions_that_two_ranks_do_not_divide_resume_to_the_bit(folder: Path) -> None:
+def test_unevenly_sharded_dimensions_resume_bitwise(folder: Path) -> None:
     for straight, resumed in zip(facts(folder, "straight"), facts(folder, "resumed"), strict=True):
         assert resumed["logged"] == straight["logged"][4:] and resumed["weights"] == straight["weights"]
     ends = [read_outer(folder / name / "checkpoint" / "step-8") for name in ("straight", "resumed")]
@@ -97,12 +97,12 @@ def test_sharded_dimensions_that_two_ranks_do_not_divide_resume_to_the_bit(folde
     assert all(torch.equal(tensor, ends[1][1][name]) for name, tensor in ends[0][1].items())
 
 
-def test_saves_in_every_step_while_slots_are_exchanged_take_no_more_and_more(folder: Path) -> None:
-    """No more files than those of two checkpoints, one that is written, one that goes, and four others."""
+def test_saving_every_step_during_exchanges_leaks_no_memory_or_files(folder: Path) -> None:
+    """The limit is the files of two kept checkpoints, one being written and one being deleted, plus four other files."""
     of_one = len(list((folder / "busy" / "checkpoint" / f"step-{BUSY}").iterdir()))
     for rank in facts(folder, "busy"):
         assert rank["steps"] == BUSY
-        # After 20 steps; the state alone is 0.5 MB a rank, which 40 saves would make 20.
+        # Measured after 20 steps. The state is 0.5 MB per rank, so leaking it in 40 saves would add 20 MB.
         assert max(rank["resident"][2:]) - rank["resident"][2] < 15, rank["resident"]
         assert max(rank["files"]) <= 4 * of_one + 4, rank["files"]
     saved = events(folder / "busy", "checkpoint")
@@ -110,7 +110,7 @@ def test_saves_in_every_step_while_slots_are_exchanged_take_no_more_and_more(fol
     assert all(event["durable"] for event in saved) and events(folder / "busy", "error") == []
 
 
-def test_the_seal_of_two_ranks_names_the_files_of_both(folder: Path) -> None:
+def test_the_commit_marker_lists_the_files_of_both_ranks(folder: Path) -> None:
     (checkpoint,) = (
         one for one in checkpoints(folder / "straight" / "checkpoint") if one.path.name == "step-8"
     )
@@ -143,7 +143,7 @@ def test_saved_by_2_islands_of_2_and_resumed_by(name: str, folder: Path) -> None
     for island in range(len(ranks)):
         before = range(1, SAVED_AT + 1) if island < len(SAVED) else ()
         assert steps_trained(run / f"island-{island}") == [*before, *range(SAVED_AT + 1, STEPS + 1)]
-    # Saved before their first slot: what the outer loop knows is still what the others had saved, on however many ranks.
+    # Saved before the first new slot, so the outer state still equals the original checkpoint's for any rank count.
     before = read_outer(folder / "saved" / "island-0" / "checkpoint" / f"step-{SAVED_AT}")
     assert before is not None and before[1]["momentum.0"].any()
     for island in range(len(ranks)):

@@ -1,4 +1,4 @@
-"""Wrong input to `run`: refused within seconds, in one sentence that names the setting, with nothing half-written."""
+"""`run` rejects invalid input within seconds, with a one-sentence error that names the setting and no partial output."""
 
 import socket
 import subprocess
@@ -63,7 +63,7 @@ def replaced(config: Path, old: str, new: str) -> Path:
     return config
 
 
-# name -> (what to do to the configuration file, arguments, what the sentence begins with, what else it says)
+# name -> (edit to the configuration file, arguments, error prefix, other expected text)
 CASES: dict[str, tuple[Callable[[Path], object], tuple[str, ...], str, str]] = {
     "missing tokenizer": (
         lambda c: None, ("--model.hf_assets_path", "nowhere"), "model.hf_assets_path: ", '"nowhere" does not exist',
@@ -126,7 +126,7 @@ def test_run_refuses_in_one_sentence_that_names_the_setting_and_writes_nothing(
     assert refusal.words.startswith("error: " + begins.format(config=config, line=line)), refusal.words
     assert says in refusal.words and "Traceback" not in refusal.words
     assert sorted(tmp_path.iterdir()) == before
-    assert refusal.seconds < 30  # of which the machine may be busy with other things most
+    assert refusal.seconds < 30  # mostly a margin for a busy machine
 
 
 def test_run_refuses_a_taken_island_port(config: Path, tmp_path: Path, taken_port: int) -> None:

@@ -1,4 +1,4 @@
-"""Islands as on a cluster, each a torchrun of its own at one Lighthouse: they train together, or refuse in one sentence."""
+"""Islands started as on a cluster, with one torchrun each and a shared Lighthouse: training and error messages."""
 
 import contextlib
 import json
@@ -26,7 +26,7 @@ OTHER_TEXT = "And God said, Let there be light: and there was light. "
 
 @pytest.fixture(scope="module")
 def lighthouse(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Address of one that `torchtitan-diloco lighthouse` serves, on a free port."""
+    """Start `torchtitan-diloco lighthouse` on a free port and provide its address."""
     folder = tmp_path_factory.mktemp("lighthouse")
     command = ["lighthouse", "--bind", "127.0.0.1:0", "--port-file", str(folder / "port")]
     server = subprocess.Popen(
@@ -53,7 +53,7 @@ def islands(
 ) -> Iterator[list[HandStarted]]:
     """README's two commands: island 0 of 2 ranks and island 1 of 1 rank, each in a cluster (folder) of its own.
 
-    On island 0's cluster, while they train, `amend` changes H from 5 to 3 (``amended``), and its stacks are asked for.
+    During training, `amend` on island 0's cluster changes H from 5 to 3 (``amended``), and a stack dump is requested.
     """
     started = []
     with contextlib.ExitStack() as stack:
@@ -165,7 +165,7 @@ def test_audit_of_their_clusters_accounts_for_every_sample(
 def test_touching_dump_in_an_islands_folder_writes_the_stacks_of_each_of_its_ranks(
     islands: list[HandStarted],
 ) -> None:
-    """Without a debugger; and it trains on."""
+    """No debugger is needed, and training continues."""
     logs = islands[0].island(0) / "logs"
     assert {path.name for path in logs.glob("stacks*")} == {"stacks-rank-0.txt", "stacks-rank-1.txt"}
     for path in logs.glob("stacks*"):
@@ -174,7 +174,7 @@ def test_touching_dump_in_an_islands_folder_writes_the_stacks_of_each_of_its_ran
     assert not islands[0].events(0, "drain") and not list(islands[1].island(1).glob("logs/stacks*"))
 
 
-def test_every_island_says_once_which_time_outs_count(islands: list[HandStarted]) -> None:
+def test_every_island_logs_its_effective_timeouts_once(islands: list[HandStarted]) -> None:
     for one in islands:
         said = "timeouts:\n  lighthouse.heartbeat_timeout_s = 3 s: time without a heartbeat"
         assert one.output.count(said) == 1
@@ -194,7 +194,7 @@ def taken_port() -> Iterator[int]:
 
 
 WRONG = {
-    # name -> (arguments, the sentence)
+    # name -> (arguments, error message)
     "tokenizer": (
         ("--model.hf_assets_path", "nowhere"),
         'model.hf_assets_path: folder "nowhere" does not exist',
@@ -212,7 +212,7 @@ WRONG = {
 def wrong(
     tmp_path_factory: pytest.TempPathFactory, corpus: Path, lighthouse: str, taken_port: int
 ) -> Iterator[dict[str, HandStarted]]:
-    """Islands with one mistake each, two at a time, all ended."""
+    """Run islands with one configuration error each, two at a time, until all have exited."""
     started: dict[str, HandStarted] = {}
     with contextlib.ExitStack() as stack:
         for name, (arguments, _) in WRONG.items():
@@ -234,11 +234,11 @@ def test_a_trainer_refuses_in_one_sentence_durably_and_without_a_stack_trace(
     wrong: dict[str, HandStarted], taken_port: int, name: str
 ) -> None:
     one, sentence = wrong[name], WRONG[name][1].replace("TAKEN", str(taken_port))
-    assert one.process.returncode == 1  # torchrun's, whatever its child's was
+    assert one.process.returncode == 1  # torchrun's exit code, regardless of its child's
     assert re.search(r"exitcode +: 2 ", one.output)
     state = one.state(0)
     assert event_schema.state_problems(state) == []
-    # A Lighthouse may be there again when the island is started anew, by the next job of a chain for instance.
+    # The Lighthouse may be reachable when the island restarts, for example in the next job of a chain.
     after = "resume" if name == "lighthouse" else "fatal"
     assert state["state"] == after and state["reason"].startswith(sentence)
     assert state["phase"] == {"lighthouse": "membership wait", "batch": ""}.get(name, "access")
@@ -251,10 +251,10 @@ def test_a_trainer_refuses_in_one_sentence_durably_and_without_a_stack_trace(
     assert not (one.island(0) / "checkpoint").exists() or not any((one.island(0) / "checkpoint").iterdir())
 
 
-def test_an_island_whose_others_do_not_come_says_that_it_has_only_waited(
+def test_an_island_whose_peers_never_join_reports_that_it_only_waited(
     tmp_path: Path, corpus: Path, lighthouse: str
 ) -> None:
-    """For its chain of jobs, which ends after some that have left no checkpoint for reasons of their own."""
+    """The job chain needs this: it stops after several jobs fail to save a checkpoint through their own fault."""
     settings = ("--lighthouse.address", lighthouse, "--lighthouse.patience_s", "1")
     one = HandStarted(tmp_path, write_config(tmp_path, corpus), *settings, name="early")
     try:
@@ -301,7 +301,7 @@ def test_islands_with_different_corpora_refuse_to_train_together_naming_the_mani
         for island, one in enumerate(started):
             for trainer in one.trainers(
                 island
-            ):  # the other goes on waiting for somebody to found the run with
+            ):  # the other island keeps waiting for a peer to bootstrap the run
                 trainer.terminate()
             one.end()
         states = [one.state(island) for island, one in enumerate(started)]
@@ -313,7 +313,7 @@ def test_islands_with_different_corpora_refuse_to_train_together_naming_the_mani
     for state in fatal:
         assert "must agree on data manifest: " in state["reason"]
         assert all(digest in state["reason"] for digest in digests)
-    # The other one may only have seen its peer go: it has not trained either, and may be started again.
+    # The other island may only have seen its peer leave. It has not trained either, and can be restarted.
     assert {state["state"] for state in states} <= {"fatal", "resume"}
     for island, one in enumerate(started):
         assert one.events(island, "inner") == []

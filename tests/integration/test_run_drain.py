@@ -1,4 +1,4 @@
-"""Stopping a run three times in a row and continuing it with the same command: nothing is left out, or lost but by a kill."""
+"""Stop a run three times and resume it with the same command. No step is skipped, and only a kill loses work."""
 
 import re
 import signal
@@ -20,7 +20,7 @@ KILLED_AFTER = 32
 
 @dataclass(frozen=True)
 class Part:
-    """One of the commands that together did the run."""
+    """One of the invocations that make up the run."""
 
     code: int
     output: str
@@ -31,7 +31,7 @@ class Part:
 
 
 def second_copy(run: LocalRun) -> subprocess.CompletedProcess[str]:
-    """Start island 0 once more, as somebody would who thinks that it has died."""
+    """Start a duplicate of island 0, as a user might who believes that it has died."""
     rank = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
     words = [
         "-m",
@@ -48,7 +48,7 @@ def second_copy(run: LocalRun) -> subprocess.CompletedProcess[str]:
 
 
 def until_gone(run: LocalRun) -> None:
-    """No process outlives the command, also where that was killed."""
+    """Wait for all processes to exit. None may outlive the command, even if it was killed."""
     deadline = time.monotonic() + 30
     while alive := run.processes():
         assert time.monotonic() < deadline, alive
@@ -101,7 +101,7 @@ def test_sigint_and_sigterm_end_with_75_and_the_last_command_with_0(
     assert [part.errors for part in parts[1]] == [""] * 4
 
 
-def test_every_drained_island_says_resume_and_has_saved_the_step_it_names(
+def test_every_drained_island_reports_resume_and_has_saved_the_reported_step(
     parts: tuple[LocalRun, list[Part]],
 ) -> None:
     for part in parts[1][:2]:
@@ -113,10 +113,10 @@ def test_every_drained_island_says_resume_and_has_saved_the_step_it_names(
     assert [state["state"] for state in parts[1][3].states] == ["done", "done"]
 
 
-def test_a_second_copy_of_an_island_is_told_who_holds_it_and_changes_nothing(
+def test_a_duplicate_island_reports_the_lease_holder_and_changes_nothing(
     parts: tuple[LocalRun, list[Part]], copies: list[subprocess.CompletedProcess[str]]
 ) -> None:
-    """That the first goes on as if nothing had happened, the other tests of this file see."""
+    """The other tests in this file check that the original island is unaffected."""
     run, _ = parts
     assert len(copies) == 2
     for copy in copies:
@@ -129,7 +129,7 @@ def test_a_second_copy_of_an_island_is_told_who_holds_it_and_changes_nothing(
     assert not (run.island(0) / "lease.json").exists()
 
 
-def test_only_a_kill_has_inner_steps_repeated_and_none_is_left_out(
+def test_only_a_kill_repeats_inner_steps_and_none_is_skipped(
     parts: tuple[LocalRun, list[Part]],
 ) -> None:
     run, (_, _, third, _) = parts
@@ -163,7 +163,7 @@ def test_events_and_logs_of_a_drained_run_are_clean(parts: tuple[LocalRun, list[
             saved = [Path(event["path"]).name for event in events if event["event"] == "checkpoint"]
             assert saved[-1] == f"step-{drain['step']}" and drain["reason"] == "SIGTERM"
             after = [event for event in events[events.index(drain) :] if event["event"] != "round"]
-            # Goodbye first: the others do not wait while it saves (which it need not do if it just had).
+            # The island leaves first, so that peers do not wait for its save (which is skipped if it has just saved).
             assert [e["event"] for e in after] in (["drain", "leave", "checkpoint"], ["drain", "leave"])
             assert after[1]["reason"] == "drain"
     for words in ("Traceback", "FATAL", "core dumped", "terminate called", "of another run"):

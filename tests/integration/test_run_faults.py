@@ -1,4 +1,4 @@
-"""A run whose islands, and at last its launcher, are killed: the others go on, the killed come back healed."""
+"""Kill a run's islands and finally its launcher. Survivors continue, and killed islands restart and heal."""
 
 import itertools
 import signal
@@ -15,12 +15,12 @@ from tests.helpers import event_schema
 
 SYNC_EVERY, PACE_S, HEARTBEAT_TIMEOUT_S, JOIN_TIMEOUT_S = 5, 0.2, 3.0, 1.0
 SLACK_S = 4.0
-"""What the noticing of a death costs beyond the time-outs: threads of eight processes share two cores."""
+"""Margin for failure detection beyond the timeouts, since eight processes share two cores."""
 
 
 @dataclass(frozen=True)
 class Kill:
-    """island: the one that was killed, at `t` (epoch seconds), in its incarnation number `incarnation`."""
+    """A kill of `island` at time `t` (epoch seconds), during the given `incarnation`."""
 
     island: int
     t: float
@@ -32,23 +32,23 @@ class Battered:
     run: LocalRun
     kills: dict[str, Kill]
     all_killed_at: float
-    """When the launcher was killed: what came after the last checkpoint is lost, and its slots are done again."""
+    """Time of the launcher's kill. Progress since the last checkpoint is lost, and those slots are repeated."""
     survivors_of_launcher: list[str]
     steps_before: list[int]
     resumed: LocalRun
 
     def after(self, what: str) -> tuple[Kill, int, list[dict[str, Any]]]:
-        """A kill, the other island, and the events of the incarnation that came back."""
+        """Return a kill, the surviving island, and the events of the restarted incarnation."""
         kill = self.kills[what]
         return kill, 1 - kill.island, self.run.incarnations(kill.island)[kill.incarnation + 1]
 
 
 @pytest.fixture(scope="module")
 def battered(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[Battered]:
-    """Island 1's trainer is killed, then island 0's torchrun, then the launcher; the same command goes on."""
+    """Kill island 1's trainer, island 0's torchrun and the launcher in turn, then resume with the same command."""
     cwd = tmp_path_factory.mktemp("battered")
     config = write_config(cwd, corpus)
-    # More steps than it will reach: how long a restart takes must not decide whether the others are done by then.
+    # More steps than the run will reach, so that survivors cannot finish during a slow restart.
     arguments = ("--training.steps", "100000", "--debug.pace_step_seconds", str(PACE_S))
     kills = {}
     with local_run(cwd, config, *arguments) as run:
@@ -80,15 +80,13 @@ def _rounds(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 def _back(run: LocalRun, island: int, incarnation: int) -> bool:
-    """Whether that incarnation of the island has taken part in two slots, and both islands have said so."""
+    """Return whether both islands have logged two slots in which this incarnation participated."""
     starts = run.incarnations(island)
     return len(starts) > incarnation and len(_rounds(starts[incarnation])) >= 3
 
 
 @pytest.mark.parametrize("what", ["trainer", "torchrun"])
-def test_the_other_island_goes_on_without_a_gap_longer_than_the_time_outs(
-    battered: Battered, what: str
-) -> None:
+def test_the_survivor_continues_without_a_gap_longer_than_the_timeouts(battered: Battered, what: str) -> None:
     kill, other, back = battered.after(what)
     until = _rounds(back)[1]["t"]
     times = [e["t"] for e in battered.run.events(other, "inner") if kill.t - 2 <= e["t"] <= until]
@@ -106,7 +104,7 @@ def test_a_killed_island_heals_once_before_its_first_inner_step_and_continues_wh
     battered: Battered, what: str
 ) -> None:
     kill, other, back = battered.after(what)
-    # Admitted between a slot's last inner step and its outcome, it takes part in the slot first.
+    # If admitted between a slot's last inner step and its outcome, the island takes part in that slot first.
     kinds = [event["event"] for event in back if event["event"] not in ("waiting", "round")]
     assert kinds[:4] == ["start", "heal", "join", "inner"]
     assert kinds.count("heal") == 1
@@ -130,12 +128,12 @@ def test_digests_agree_in_every_slot_that_both_islands_committed(battered: Batte
         back = battered.run.incarnations(kill.island)[kill.incarnation + 1]
         first, *rest = _rounds(back)[:3]
         assert all(event["round"] in common for event in (first, *rest))
-        # Admitted when the other was at a slot's last inner step, it has nothing to give to that one yet.
+        # If admitted during a slot's last inner step, the island has nothing to contribute to that slot.
         assert first["participants"] in ([0, 1], [1 - kill.island])
         assert [event["participants"] for event in rest] == [[0, 1], [0, 1]]
 
 
-def test_the_launcher_says_what_was_killed_and_what_it_starts_again(battered: Battered) -> None:
+def test_the_launcher_reports_kills_and_restarts(battered: Battered) -> None:
     assert "island 1 ended with exit code 1; starting it again in 1 s" in battered.run.output
     assert "island 0 ended with signal SIGKILL; starting it again in 1 s" in battered.run.output
     assert "Lighthouse ended" not in battered.run.output
@@ -159,7 +157,7 @@ def test_the_same_command_continues_a_run_whose_launcher_was_killed(battered: Ba
         assert _rounds(now)[0]["participants"] == [0, 1]
 
 
-def test_events_stay_within_the_contract_whatever_is_killed(battered: Battered) -> None:
+def test_events_match_the_schema_after_every_kill(battered: Battered) -> None:
     for island in (0, 1):
         assert event_schema.problems(battered.resumed.events(island)) == []
         state = battered.resumed.state(island)
@@ -167,7 +165,7 @@ def test_events_stay_within_the_contract_whatever_is_killed(battered: Battered) 
 
 
 def test_killed_processes_leave_no_abort_or_stack_trace_of_ours(battered: Battered) -> None:
-    # torchrun's own, over the death of its child, is there.
+    # torchrun's own stack trace for its dead child is expected.
     for words in ("FATAL", "core dumped", "terminate called", "of another run", "torchft/"):
         assert [line for line in battered.resumed.logs().splitlines() if words in line] == []
     assert traces_of_ours(battered.resumed.logs()) == []

@@ -1,4 +1,4 @@
-"""A run that one island has ended and the other has not: the same command ends it, on the same bits."""
+"""If only one island has finished, the same command completes the run with bitwise identical parameters."""
 
 import re
 import shutil
@@ -22,7 +22,7 @@ def test_an_island_that_was_lost_before_the_end_takes_the_final_state_of_the_oth
     arguments = ("--training.steps", str(STEPS), "--semi_sync.method", method)
     with local_run(tmp_path, config, *arguments) as run:
         assert run.end() == 0, run.output + run.errors
-    # As a kill of island 1 for good after its first checkpoint leaves it.
+    # Recreate the state left by permanently killing island 1 after its first checkpoint.
     shutil.rmtree(run.island(1) / "checkpoint" / f"step-{STEPS}")
     (run.island(1) / "state.json").unlink()
     with local_run(tmp_path, config, *arguments) as again:

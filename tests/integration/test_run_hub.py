@@ -1,6 +1,6 @@
-"""A real run over a hub with workers: one of these is killed, then the hub, then an island. All come back, anchors are equal.
+"""Kill a hub worker, the hub and an island in turn during a real run. All restart, and the anchors match.
 
-As on machines that TorchFT has no package for: the run does without it.
+The run does not use TorchFT, as on platforms that have no TorchFT package.
 """
 
 import json
@@ -18,7 +18,7 @@ SYNC_EVERY, PACE_S = 5, 0.2
 
 @dataclass(frozen=True)
 class Hubbed:
-    """workers: how many the hub had. left: processes of the run after its end."""
+    """Results of the run: the hub's number of ``workers``, and the processes ``left`` after it ended."""
 
     run: LocalRun
     workers: int
@@ -29,7 +29,7 @@ class Hubbed:
 @pytest.fixture(scope="module")
 def hubbed(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[Hubbed]:
     cwd = tmp_path_factory.mktemp("hubbed")
-    # Every process of the run finds this first.
+    # Shadows the installed package in every process of the run.
     (cwd / "torchft.py").write_text('raise ModuleNotFoundError("No module named torchft", name="torchft")\n')
     arguments = (
         *("--transport.kind", "hub", "--training.steps", "150", "--debug.pace_step_seconds", str(PACE_S)),
@@ -53,17 +53,17 @@ def hubbed(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[H
 
 
 def _of(run: LocalRun, word: str) -> list[psutil.Process]:
-    """Its processes with this word on their command line."""
+    """Return the run's processes with this word on their command line."""
     return [process for process in run.processes() if word in process.cmdline()]
 
 
 def _more(run: LocalRun, slots: int) -> None:
-    """Wait until both islands have committed so many more."""
+    """Wait until both islands have committed the given number of additional slots."""
     before = len(run.common_digests())
     run.until(lambda: len(run.common_digests()) >= before + slots)
 
 
-def test_the_run_ends_well(hubbed: Hubbed) -> None:
+def test_the_run_succeeds(hubbed: Hubbed) -> None:
     assert hubbed.code == 0, hubbed.run.output + hubbed.run.errors
     assert "anchors are equal" in hubbed.run.output
     assert hubbed.left == 0
@@ -93,15 +93,15 @@ def test_no_version_has_two_digests(hubbed: Hubbed) -> None:
 
 def test_the_killed_island_takes_the_state_from_the_hub_before_its_first_step(hubbed: Hubbed) -> None:
     back = hubbed.run.incarnations(1)[-1]
-    # Admitted between a slot's last inner step and its outcome, it takes part in the slot first.
+    # If admitted between a slot's last inner step and its outcome, the island takes part in that slot first.
     kinds = [event["event"] for event in back if event["event"] not in ("waiting", "checkpoint", "round")]
     assert kinds[:4] == ["start", "heal", "join", "inner"]
     heal = next(event for event in back if event["event"] == "heal")
     assert heal["source"] == -1 and heal["bytes"] > 0
 
 
-def test_up_and_down_are_counted(hubbed: Hubbed) -> None:
-    """int8 both ways: what the hub sends is encoded once more. What was on its way when the hub died is sent again."""
+def test_uploaded_and_downloaded_bytes_are_counted(hubbed: Hubbed) -> None:
+    """Both directions use int8, since the hub re-encodes its result. Transfers interrupted by the hub's death are resent."""
     rounds = [e for e in hubbed.run.events(0, "round") if e["committed"] and e["participants"] == [0, 1]]
     more = [e["bytes_sent"] / e["bytes_received"] for e in rounds if e["bytes_sent"] != e["bytes_received"]]
     assert len(rounds) >= 10 and len(more) <= 4, more

@@ -1,4 +1,4 @@
-"""The shipped quickstart configuration, from a fresh folder, without network: what a run gives and leaves."""
+"""Run the shipped quickstart offline in a fresh folder, and check its results and files."""
 
 import json
 from collections.abc import Iterator
@@ -57,7 +57,7 @@ def test_both_islands_report_the_held_out_loss_of_the_global_model(run: LocalRun
     assert {point.step: point.value for point in curve} == pytest.approx(losses)
 
 
-def test_events_and_states_are_exactly_as_in_the_contract(run: LocalRun) -> None:
+def test_events_and_states_match_the_schema(run: LocalRun) -> None:
     for island in (0, 1):
         events = run.events(island)
         assert event_schema.problems(events) == []
@@ -74,7 +74,7 @@ def test_events_and_states_are_exactly_as_in_the_contract(run: LocalRun) -> None
         assert state["incarnation"] == events[0]["incarnation"]
 
 
-def test_the_run_folder_is_laid_out_as_in_the_contract(run: LocalRun) -> None:
+def test_the_run_folder_has_the_specified_layout(run: LocalRun) -> None:
     cwd = run.path.parents[1]
     assert {path.name for path in cwd.iterdir()} == {"outputs", "stdout", "stderr"}
     assert {path.name for path in (cwd / "outputs").iterdir()} >= {"data", "quickstart"}
@@ -85,7 +85,7 @@ def test_the_run_folder_is_laid_out_as_in_the_contract(run: LocalRun) -> None:
     assert record["islands"] == 2 and record["ranks"] == [1, 1] and len(record["digests"]["data"]) == 1
     for island in (0, 1):
         folder = run.island(island)
-        # Beside them lie TorchTitan's own folders.
+        # TorchTitan's own folders are also present.
         assert {path.name for path in folder.iterdir()} >= {
             *("events.jsonl", "state.json", "logs", "tb", "checkpoint")
         }
@@ -108,14 +108,14 @@ def test_every_island_has_a_tensorboard_curve_of_its_loss(run: LocalRun) -> None
         assert points == [(step, pytest.approx(loss)) for step, loss in logged]
 
 
-def test_logs_of_a_run_that_goes_well_hold_no_stack_trace_and_no_abort(run: LocalRun) -> None:
+def test_logs_of_a_successful_run_contain_no_stack_trace_or_abort(run: LocalRun) -> None:
     assert len(run.log_files()) == 3
     for words in ("Traceback", "FATAL", "core dumped", "terminate called", "Segmentation"):
         assert words not in run.logs()
     assert "of another run" not in run.logs()
 
 
-def test_nothing_of_the_run_is_left(run: LocalRun) -> None:
+def test_no_process_outlives_the_run(run: LocalRun) -> None:
     assert run.processes() == []
 
 

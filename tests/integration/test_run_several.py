@@ -1,4 +1,4 @@
-"""Several runs on one machine never meet; a run of one island needs no Lighthouse."""
+"""Concurrent runs on one machine are isolated, and a single-island run needs no Lighthouse."""
 
 import json
 import re
@@ -59,7 +59,7 @@ def test_islands_with_different_numbers_of_steps_between_slots_share_slots_and_l
         rates[0][1 + (step - 1) // 2] for step in range(1, 11)
     ]
     for island in (0, 1):
-        # tokens^2 / steps: in twice the steps twice the tokens.
+        # tokens^2 / steps, with twice the tokens in twice the steps.
         assert all(e["weights"] == [1 / 3, 2 / 3] for e in run.events(island, "round"))
     assert run.state(1)["state"] == "done" and run.state(1)["step"] == 20
 

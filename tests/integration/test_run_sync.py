@@ -1,4 +1,4 @@
-"""`run` with gradients averaged in every step: the quickstart, an island that is killed, a stop, islands that do not fit."""
+"""`run` with per-step gradient averaging: the quickstart, a killed island, a stop, and incompatible islands."""
 
 import contextlib
 import json
@@ -24,7 +24,7 @@ from torchtitan_diloco.cli.data import main as data_command
 pytestmark = pytest.mark.slow
 
 STEPS, SYNC_EVERY = 20, 10
-PACE_S = 0.8  # of the steps in which an island comes back, which may take it half a minute
+PACE_S = 0.8  # step time while an island restarts, which may take half a minute
 SYNC = ("--semi_sync.method", "sync")
 
 
@@ -50,7 +50,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalRun]:
         yield run
 
 
-def test_both_islands_hold_the_same_parameters_after_every_slot_and_the_table_says_so(run: LocalRun) -> None:
+def test_parameters_match_after_every_slot_and_the_table_reports_it(run: LocalRun) -> None:
     digests = run.common_digests()
     assert list(digests) == [0, 1] and len(set(digests.values())) == 2
     for island in (0, 1):
@@ -58,7 +58,7 @@ def test_both_islands_hold_the_same_parameters_after_every_slot_and_the_table_sa
     assert "anchors are equal at slot 1" in run.output and run.errors == ""
 
 
-def test_events_are_as_in_the_contract_and_a_round_sums_up_its_steps(run: LocalRun) -> None:
+def test_events_match_the_schema_and_a_round_aggregates_its_steps(run: LocalRun) -> None:
     for island in (0, 1):
         events = run.events(island)
         assert event_schema.problems(events) == []
@@ -94,7 +94,7 @@ def test_nothing_is_left_and_no_log_holds_a_stack_trace(run: LocalRun) -> None:
 
 @pytest.fixture(scope="module")
 def battered(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[tuple[LocalRun, LocalRun]]:
-    """Island 1 is killed and comes back; then the run is stopped, and the same command goes on to the end."""
+    """Kill and restart island 1, stop the run, then finish it with the same command."""
     cwd = tmp_path_factory.mktemp("battered-sync")
     config = write_config(cwd, corpus)
     arguments = (*SYNC, "--training.steps", "60")
@@ -124,7 +124,7 @@ def test_a_killed_island_takes_the_others_state_before_its_first_step(
     assert kinds[3 : kinds.index("inner")] in ([], ["round"])  # its first step may be a slot's last
     heal, join, first = (next(e for e in back if e["event"] == kind) for kind in ("heal", "join", "inner"))
     assert heal["source"] == 0 and first["step"] == join["step"] + 1
-    assert first["step"] > max(e["step"] for e in before if e["event"] == "inner") + 1  # the other went on
+    assert first["step"] > max(e["step"] for e in before if e["event"] == "inner") + 1  # the peer continued
     assert "island 1 ended with exit code 1; starting it again" in run.output
     alone = [e for e in run.events(0, "inner") if e["t"] < heal["t"]]
     assert alone[-1]["step"] >= first["step"] - 1
@@ -135,7 +135,7 @@ def test_parameters_are_equal_in_every_slot_that_both_islands_closed(
 ) -> None:
     run, resumed = battered
     common = resumed.common_digests()
-    # One before the kill, two by the incarnation that came back, one at least after the stop; more if it was back soon.
+    # One before the kill, two by the restarted incarnation and at least one after the stop; more after a fast restart.
     assert len(set(common.values())) == len(common) >= 4
     together = {e["round"] for e in run.events(0, "round") if e["participants"] == [0, 1]}
     assert (
@@ -145,7 +145,7 @@ def test_parameters_are_equal_in_every_slot_that_both_islands_closed(
     assert resumed.path == run.path
 
 
-def test_after_a_stop_no_step_is_made_again_and_none_is_left_out(battered: tuple[LocalRun, LocalRun]) -> None:
+def test_no_step_is_repeated_or_skipped_after_a_stop(battered: tuple[LocalRun, LocalRun]) -> None:
     run, resumed = battered
     assert "continuing the unfinished run" in resumed.output
     for island in (0, 1):
@@ -168,7 +168,7 @@ def test_the_audit_finds_no_sample_that_was_consumed_twice(
     assert sum(epoch["repeated"] for epoch in report["epochs"]) == 0
 
 
-def test_islands_with_other_layouts_are_refused_in_one_sentence(tmp_path: Path, corpus: Path) -> None:
+def test_islands_with_different_layouts_are_refused_in_one_sentence(tmp_path: Path, corpus: Path) -> None:
     """Started by hand, so that no launcher sees both: island 1 has two ranks, and a learning rate of its own."""
     server = LighthouseServer(
         bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=1000, heartbeat_timeout_ms=3000

@@ -1,6 +1,6 @@
 """Islands of several ranks: layouts gather and scatter the same bits, and our trainer trains as TorchTitan's does.
 
-All cases share one start, see ``tests.helpers.world``.
+All cases fork from one process; see ``tests.helpers.world``.
 """
 
 import pytest
@@ -26,14 +26,14 @@ SAVED_AT, EVERY, FIRST_SLOT = 6, 5, 10
 
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory):
-    """Folder and facts of all variants on one rank."""
+    """Return the folder and results of all variants on one rank."""
     folder = tmp_path_factory.mktemp("ranks")
     return folder, {variant: layouts.alone(variant, folder) for variant in layouts.VARIANTS}
 
 
 @pytest.fixture(scope="module")
 def folder(alone):
-    """Where the facts of all cases are."""
+    """Return the folder with the results of all cases."""
     folder = alone[0]
     training = {
         "call": "tests.helpers.islands:run_case",
@@ -87,7 +87,7 @@ def test_every_layout_gathers_what_was_scattered_and_what_another_layout_gathere
     ranks = facts(folder, f"{layout}-{variant}")
     first = ranks[0]
     if layout != "pp":
-        assert all(rank["whole"] < len(rank["tensors"]) for rank in ranks)  # it is spread out indeed
+        assert all(rank["whole"] < len(rank["tensors"]) for rank in ranks)  # the model is really sharded
     assert all(rank["tensors"] == reference["tensors"] for rank in ranks)
     assert first["trained"] and first["random_values_changed_it"]
     assert first["identity"] and first["random"] == reference["random"]
@@ -95,7 +95,7 @@ def test_every_layout_gathers_what_was_scattered_and_what_another_layout_gathere
     assert first["cut"] == reference["cut"] >= 2
     assert first["fragments_hold"] == first["fragments_mix"] == [True] * layouts.FRAGMENTS
     if layout == "pp":
-        return  # no rank has the whole model to answer with, and TorchTitan seeds each stage in a way of its own
+        return  # no rank has the whole model to compute logits, and TorchTitan seeds each stage differently
     assert first["founding"] == reference["founding"]
     for rank in ranks:
         assert_answers_agree(rank["random_logits"], reference["random_logits"], variant)
@@ -106,7 +106,7 @@ def test_every_layout_gathers_what_was_scattered_and_what_another_layout_gathere
 
 
 def assert_answers_agree(mine: list[float], theirs: list[float], variant: str) -> None:
-    """Logits that differ in the order of sums only; measured against the largest, since random weights make them large."""
+    """Compare logits up to summation order, relative to the largest one, since random weights make them large."""
     precision = 2e-2 if variant == "bfloat16" else 1e-5
     expected = torch.tensor(theirs)
     torch.testing.assert_close(
@@ -114,14 +114,14 @@ def assert_answers_agree(mine: list[float], theirs: list[float], variant: str) -
     )
 
 
-def test_a_shard_that_is_not_what_its_placements_say_is_refused_on_every_rank(folder):
+def test_a_shard_that_contradicts_its_placements_is_refused_on_every_rank(folder):
     errors = [rank["error"] for rank in facts(folder, "refused")]
     assert errors[0] == errors[1]
     assert errors[0].startswith("parallelism: weight holds (2,) on a rank where its placements")
 
 
 @pytest.mark.parametrize("method", ["none", "diloco"])
-def test_two_ranks_of_our_trainer_train_as_two_of_torchtitans_to_the_bit(method, folder):
+def test_our_trainer_matches_torchtitan_bitwise_on_two_ranks(method, folder):
     theirs, ours = facts(folder, "torchtitan"), facts(folder, method)
     assert [rank["class"] for rank in theirs + ours] == ["Trainer"] * 2 + ["DiLoCoTrainer"] * 2
     assert theirs[0]["steps"] == ours[0]["steps"] == len(ours[0]["logged"]) == TRAINING["steps"]
@@ -133,9 +133,7 @@ def test_two_ranks_of_our_trainer_train_as_two_of_torchtitans_to_the_bit(method,
 
 
 @pytest.mark.parametrize("ranks", [2, 1])
-def test_a_run_begun_with_a_checkpoint_of_two_ranks_goes_on_as_torchtitan_would_until_its_first_slot(
-    ranks, folder
-):
+def test_a_run_from_a_two_rank_checkpoint_matches_torchtitan_until_its_first_slot(ranks, folder):
     there, here = (
         facts(folder, "torchtitan")[0]["logged"][SAVED_AT:],
         facts(folder, f"warm-{ranks}")[0]["logged"],
@@ -150,7 +148,7 @@ def test_a_run_begun_with_a_checkpoint_of_two_ranks_goes_on_as_torchtitan_would_
 
 
 @pytest.mark.parametrize("method", ["none", "diloco"])
-def test_one_rank_of_our_trainer_trains_as_torchtitans_to_the_bit(method, tmp_path):
+def test_our_trainer_matches_torchtitan_bitwise_on_one_rank(method, tmp_path):
     results = []
     for name in (None, method):
         with tiny.single_rank():

@@ -1,6 +1,6 @@
-"""Told to stop at any moment, an island ends with a checkpoint that it can go on from.
+"""An island that is signalled at any time exits with a resumable checkpoint.
 
-Fifty of them: DILOCO_STOPS=50 python -m pytest -s -m slow tests/integration/test_signals.py
+To test fifty islands: DILOCO_STOPS=50 python -m pytest -s -m slow tests/integration/test_signals.py
 """
 
 import json
@@ -21,10 +21,10 @@ STOPS = int(os.environ.get("DILOCO_STOPS", "20"))
     "count", [4, pytest.param(STOPS, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
 )
 @replayed_by(f"DILOCO_SEED={SEED}")
-def test_a_signal_at_any_moment_leaves_a_checkpoint_to_go_on_from(
+def test_a_signal_at_any_time_leaves_a_resumable_checkpoint(
     count: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Half of them get it twice, 10 ms apart."""
+    """Half of the islands receive the signal twice, 10 ms apart."""
     with capsys.disabled():
         print(f"\n{count} islands from DILOCO_SEED={SEED}")
     words = [sys.executable, "-W", "ignore", "-m", "tests.helpers.signalled", str(count), str(SEED)]

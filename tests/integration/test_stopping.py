@@ -1,4 +1,4 @@
-"""Signals that come to real islands while they do this and that. All cases share one start, see ``tests.helpers.world``."""
+"""Signal real islands in different phases. All cases fork from one process; see ``tests.helpers.world``."""
 
 from pathlib import Path
 from typing import Any, get_args
@@ -13,9 +13,9 @@ from torchtitan_diloco.observe.reading import EventTail, read_state
 OURS = "tests.helpers.stopped"
 PHASES = get_args(Phase)
 TORCHRUN_S = 30.0
-"""From its SIGTERM to its SIGKILL."""
+"""torchrun's grace period between SIGTERM and SIGKILL."""
 INTERVAL, SLOW_STEP = 3, 40
-"""Steps from checkpoint to checkpoint; and that whose save takes long."""
+"""The checkpoint interval, and the step whose save is slow."""
 ONE_RANK: tuple[Phase, ...] = ("validation", "offer", "membership wait")
 
 
@@ -54,7 +54,7 @@ def everything(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.slow
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_signal_in_any_phase_leaves_a_checkpoint_and_nothing_else(phase: Phase, everything: Path) -> None:
-    """The next start, on the same port, goes on from it."""
+    """The next incarnation resumes from it on the same port."""
     (found,) = facts(everything, "every phase")
     stops = {stop["phase"]: stop for stop in found["stops"]}
     stop, before = stops[phase], [s["step"] for s in found["stops"][: PHASES.index(phase)]]
@@ -65,7 +65,7 @@ def test_a_signal_in_any_phase_leaves_a_checkpoint_and_nothing_else(phase: Phase
 
 
 @pytest.mark.slow
-def test_the_other_island_goes_on_all_the_while(everything: Path) -> None:
+def test_the_other_island_keeps_training(everything: Path) -> None:
     (found,) = facts(everything, "every phase")
     other = found["other"]
     assert other["code"] == 0 and other["saved"] == other["step"]
@@ -86,10 +86,10 @@ def test_a_signal_to_the_loader_s_processes_costs_no_checkpoint(workers: int, fo
     assert [s for job in jobs for s in job["steps"]] == list(range(1, jobs[-1]["saved"] + 1))
 
 
-def test_whatever_warning_comes_or_none_the_next_job_goes_on_from_the_last_durable_step(
+def test_the_next_job_resumes_from_the_last_durable_step_with_or_without_a_warning(
     folder: Path,
 ) -> None:
-    """Three of them in a row are killed."""
+    """Three consecutive jobs are killed."""
     (jobs,) = facts(folder, "warned")
     saved = 0
     for job in jobs:
@@ -101,7 +101,7 @@ def test_whatever_warning_comes_or_none_the_next_job_goes_on_from_the_last_durab
 
 
 def test_a_save_of_45_s_is_waited_for_when_sigterm_comes(folder: Path) -> None:
-    """And the step at which the island is by then is saved after it."""
+    """The step that the island has reached by then is saved afterwards."""
     (jobs,) = facts(folder, "waited for")
     first, second = jobs
     assert first["code"] == 0 and (first["state"], first["reason"]) == ("resume", "SIGTERM"), first
@@ -115,7 +115,7 @@ def test_a_save_of_45_s_is_waited_for_when_sigterm_comes(folder: Path) -> None:
     assert sorted({1, SLOW_STEP, first["saved"], second["saved"]}) == saved
 
 
-def test_where_torchrun_does_not_wait_so_long_the_last_complete_checkpoint_counts(folder: Path) -> None:
+def test_the_last_complete_checkpoint_is_used_if_torchrun_kills_a_slow_save(folder: Path) -> None:
     (jobs,) = facts(folder, "killed")
     first, second = jobs
     assert first["code"] == -9 and first["state"] == "resume" and first["alive"] == [], first

@@ -1,6 +1,6 @@
-"""Islands of one and of two ranks average their gradients as one island of all ranks would; one that dies comes back equal.
+"""Islands of one and two ranks average gradients like a single island, and a restarted island heals to the same state.
 
-All cases share one start, see ``tests.helpers.world``.
+All cases fork from one process; see ``tests.helpers.world``.
 """
 
 import json
@@ -16,7 +16,7 @@ from torchtitan_diloco.observe.reading import EventTail
 pytestmark = pytest.mark.slow
 
 KILLED_STEPS = 40
-TWICE = {"training.global_batch_size": 16}  # of 8 rows that four ranks read at once; of 4, on an island
+TWICE = {"training.global_batch_size": 16}  # twice the 8 rows that four ranks read at once (4 per island)
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +75,7 @@ def test_islands_train_as_one_island_of_all_their_ranks(islands, alone, hooked, 
     assert max(norms) > 0.5 and first["logged"][-1][0] < first["logged"][0][0]
 
 
-def test_an_island_whose_rank_dies_in_a_step_comes_back_equal(folder):
+def test_an_island_whose_rank_dies_in_a_step_heals_to_the_same_state(folder):
     outcomes = json.loads((folder / "lost.json").read_text())
     assert "facts" not in outcomes[2] and "facts" not in outcomes[3]
     survivor, back = (outcomes[i]["facts"] for i in (0, 4))

@@ -76,7 +76,7 @@ def test_a_job_that_requeues_itself_or_is_requeued_resumes(login: LoginNode) -> 
     assert run.end_of(job) == ("COMPLETED", "0:0")
     assert cluster.job(job)["Restarts"] == "2" and len(run.incarnations(0)) == 3
     assert run.steps(job) == list(range(1, 31))
-    assert run.log(job).count("time-outs:") == 3  # the logs of earlier starts are still there
+    assert run.log(job).count("timeouts:") == 3  # the logs of earlier starts are still there
 
 
 def test_a_node_with_a_damaged_gpu_is_left_out_by_the_jobs_that_follow(

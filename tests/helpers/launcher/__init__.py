@@ -1,4 +1,4 @@
-"""The real launcher over a fake trainer, in a process of its own, for tests that start, watch, stop and kill it."""
+"""The real launcher with a fake trainer, in a subprocess that tests can start, monitor, stop and kill."""
 
 import contextlib
 import json
@@ -29,7 +29,7 @@ method = "none"
 
 
 class Run:
-    """One `torchtitan-diloco run` over the fake trainer."""
+    """One `torchtitan-diloco run` with the fake trainer."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class Run:
         self.output = ""
 
     def end(self) -> int:
-        """Wait for its end; the exit code. Its words are in `output` then."""
+        """Wait for the process, store its `output` and return its exit code."""
         self.output += self.process.communicate(timeout=20)[0]
         return self.process.returncode
 

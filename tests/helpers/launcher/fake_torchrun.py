@@ -1,4 +1,4 @@
-"""Stands in for torchrun: starts RANKS workers in sessions of their own, ends 1 when one fails, else 0."""
+"""Fake torchrun: start RANKS workers in separate sessions, and exit with 1 if any fails, otherwise 0."""
 
 import os
 import signal

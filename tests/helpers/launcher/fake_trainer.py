@@ -1,8 +1,7 @@
-"""Stands in for a trainer rank: trains nothing, but writes the trace of the contract and obeys SIGTERM.
+"""Fake trainer rank: trains nothing, but writes schema-conforming events and handles SIGTERM.
 
-What it does beyond that is told by the JSON in FAKE_TRAINER: {"steps", "step_s"} and, with islands as strings,
-"crash" {island: step}, "fatal" {island: reason}, "digest" {island: text}, "deaf", "dies_late" and "unsaved"
-[island numbers].
+The JSON in FAKE_TRAINER configures it: {"steps", "step_s"} and, with islands as strings, "crash" {island: step}, "fatal"
+{island: reason}, "digest" {island: text}, "deaf", "dies_late" and "unsaved" [island numbers].
 """
 
 import json
