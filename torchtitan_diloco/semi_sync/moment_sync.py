@@ -40,18 +40,19 @@ class MomentSync:
     def heal(self, outer: OuterState | None, indices: Iterable[int]) -> None:
         """Load the latest averages of fragments that were downloaded from the run."""
         for index in indices:
-            self._load(outer, index, tuple(self._schedule.periods))
+            self._load(outer, index, tuple(self._schedule.periods), joining=True)
 
-    def _load(self, outer: OuterState | None, index: int, wanted: Sequence[str]) -> None:
+    def _load(
+        self, outer: OuterState | None, index: int, wanted: Sequence[str], joining: bool = False
+    ) -> None:
         if not wanted:
             return
         held, version = (outer.states[index].extra, outer.states[index].version) if outer else ({}, 0)
         names, version = self._setup.group.broadcast(([name for name in wanted if name in held], version))
         if names:
             # A joiner that must estimate the second moment itself needs the full bias correction.
-            prepare_state(
-                self._optimizers, version * self._setup.config.sync_every if EXP_AVG_SQ in names else 1
-            )
+            warm = joining and EXP_AVG_SQ in names
+            prepare_state(self._optimizers, version * self._setup.config.sync_every if warm else 1)
         for name in names:
             self._moment(name).scatter(self._fragments[index], held.get(name))
 

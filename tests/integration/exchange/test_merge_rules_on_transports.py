@@ -61,6 +61,8 @@ def test_digests_are_equal_after_a_kill_and_rejoin(kind, tmp_path, request, capl
         assert b"joined\n" in iter(other.stdout)
         island.train()
         assert json.loads(next(line for line in other.stdout if line.startswith(b"{"))) == island.digests()
+        island.method.leave("done")
+        assert other.wait() == 0
     rounds = events(tmp_path / "island-1", "round")
     assert [each["participants"] for each in rounds[:4]] == [[0, 1]] * 4
     assert events(tmp_path / "island-1", "heal")

@@ -81,6 +81,14 @@ def test_moments_are_averaged_on_their_own_periods_and_given_to_a_joiner(tmp_pat
     torch.testing.assert_close(joiner.optimizer.state_dict()["state"], a.optimizer.state_dict()["state"])
 
 
+def test_a_joiner_continues_with_the_outer_optimizer_state(tmp_path):
+    run = Run(all_features(), tmp_path)
+    run.train(9).append(run.island(2))
+    first, _, joiner = run.train()
+    assert joiner.digests() == first.digests()
+    assert {tuple(event["participants"]) for event in events(joiner.folder, "round")} == {(0, 1, 2)}
+
+
 def test_an_averaged_first_moment_does_not_blow_up_untrained_rows(tmp_path):
     _, island = Run(averaging(exp_avg=1), tmp_path).train(3)
     assert max(parameter.abs().max() for parameter in island.model.parameters()) < 0.05
