@@ -153,7 +153,7 @@ def print_closing(console: Console, islands: Sequence[Island], agreement: Agreem
             str(figures.committed),
             number(figures.stall_share, ".1%"),
             str(island.restarts),
-            f"{digests[last][:SHORT]} @ {last}" if last is not None else "-",
+            f"{digests[last][:SHORT]} @ {last}" if last is not None and digests[last] else "-",
         )
     console.print(table)
     if agreement.slot is not None and agreement.equal:
