@@ -228,6 +228,7 @@ class HubTransport(Transport):
             with contextlib.suppress(RequestError):
                 if self._sign_of_life()["member"]:
                     return
+            self._check()  # leaving makes the hub reject the polls that are still open
             logger.warning("joining the hub again")
             self._enter(self._published, self._deadline())
             if self._joined:

@@ -283,8 +283,8 @@ class Service:
         member, data = member_of(request), await self._json(request)
         look = partial(self.hub.results, member, str(data.get("from")), str(data.get("to", "")))
         found = await self._long_poll(request, look, lambda entries: entries != [])
-        entries = found and [{"record": entry.record.to_json(), "at": entry.place} for entry in found]
-        return JSONResponse({"entries": entries})
+        entries = [{"record": entry.record.to_json(), "at": entry.place} for entry in found or ()]
+        return JSONResponse({"entries": None if found is None else entries})
 
     async def _logged_result(self, request: Request) -> Response:
         member_of(request)
