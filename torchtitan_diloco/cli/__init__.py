@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.cli.stdio import best_effort_output, to_nowhere
+from torchtitan_diloco.cli.stdio import best_effort_output, escape_unencodable_output, to_nowhere
 from torchtitan_diloco.errors import (
     EXIT_DONE,
     EXIT_FAILED,
@@ -50,6 +50,7 @@ def usage() -> str:
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:
     """Run a command and exit: 0 done, 2 wrong usage or configuration, 75 stopped early and resumable, 1 failure."""
+    escape_unencodable_output()
     sys.exit(dispatch(list(sys.argv[1:] if argv is None else argv)))
 
 

@@ -1,5 +1,6 @@
 """Find missing paths: a warning during validation, an error at startup."""
 
+import glob
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,7 +20,8 @@ def absent_paths(config: RunConfig) -> Iterator[str]:
         yield str(e)
     for i, source in enumerate(config.data.sources):
         made_from = source.prepare_from
-        if made_from and not made_from.startswith("bundled:") and _absent(made_from) and _absent(source.path):
+        found = made_from.startswith(("bundled:", "hf:")) or any(glob.iglob(made_from, recursive=True))
+        if made_from and not found and _absent(made_from) and _absent(source.path):
             yield f'data.sources[{i}].prepare_from: "{made_from}" does not exist'
         elif not made_from and _absent(source.path):
             yield f'data.sources[{i}].path: folder "{source.path}" does not exist; make it with `data prepare`'
