@@ -17,6 +17,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "ties": {"merge.method": "ties"},
     "dare": {"merge.method": "dare"},
     "fisher": {"merge.method": "fisher"},
+    "decoupled": {"method": "decoupled"},
     "moments": {"optimizer_state.exp_avg": 3, "optimizer_state.exp_avg_sq": 6},
     "gossip": {
         "method": "gossip",
@@ -34,7 +35,7 @@ SWEEP_OUTER = ((1.0, 0.0), (0.7, 0.5), (0.7, 0.8), (0.7, 0.9))  # learning rate 
 
 @dataclass(frozen=True)
 class Arm:
-    """Fixed ``settings``, and the ``start`` of the search for the others. With ``mixed``, half the islands read each domain."""
+    """Fixed ``settings``, and the ``start`` of the search. With ``mixed``, half the islands read each domain."""
 
     name: str
     settings: dict[str, Any]
@@ -61,6 +62,7 @@ ARMS = [
     *(swept(m, h, *outer) for m in SWEEP_ISLANDS for h in SWEEP_INTERVALS for outer in SWEEP_OUTER),
     *(tuned(method, islands) for method in ("fisher", "ties", "dare") for islands in (2, 8)),
     tuned("gossip", 8),
+    tuned("decoupled", 8),
     tuned("data-parallel", 1, mixed=True),
     *(tuned(method, 8, mixed=True) for method in ("mean", "rda", "iso_c")),
     *(tuned(method, 16) for method in ("mean", "rda")),

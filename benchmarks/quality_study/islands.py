@@ -36,7 +36,8 @@ def semi_sync_config(settings: Mapping[str, Any]) -> SemiSyncConfig:
         *tables, name = key.split(".")
         reduce(lambda table, part: table.setdefault(part, {}), tables, section)[name] = value
     with tempfile.NamedTemporaryFile(suffix=".toml") as file:
-        tomli_w.dump({"model": {"hf_assets_path": "bundled:bpe2048"}, "semi_sync": section}, file)
+        # The study supplies its own transport; the hub is named because every method accepts it.
+        tomli_w.dump({"transport": {"kind": "hub"}, "semi_sync": section}, file)
         file.flush()
         return load_config(file.name).config.semi_sync
 

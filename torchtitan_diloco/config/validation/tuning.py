@@ -1,0 +1,23 @@
+"""Warnings about settings that raised the held-out loss in the quality study (docs/tuning.md)."""
+
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+
+HARMFUL_MOMENTUM = ((5, 0.8), (20, 0.9))
+"""Pairs of a sync interval and the lowest outer momentum that was harmful at it, with both 2 and 8 islands."""
+
+STUDIED_LR = 0.7
+"""The outer learning rate of those measurements. A lower one may compensate for the momentum."""
+
+
+def tuning_notes(config: SemiSyncConfig) -> list[str]:
+    """Warn about high outer momentum with a short sync interval. The evidence covers outer SGD on the mean."""
+    outer, traits = config.outer, config.traits
+    if not traits.outer_loop or traits.plain_average or config.num_islands == 1:
+        return []
+    studied = outer.name == "sgd" and config.merge.method == "mean" and outer.lr >= STUDIED_LR
+    if studied and any(config.sync_every <= h and outer.momentum >= m for h, m in HARMFUL_MOMENTUM):
+        return [
+            f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.sync_every = {config.sync_every}: "
+            "such settings raised a small model's held-out loss; try 0.5, or sync less often (see docs/tuning.md)"
+        ]
+    return []
