@@ -17,6 +17,10 @@ def test_the_subset_is_a_keyword_or_a_list(tmp_path, value, text):
     assert load(tmp_path, "", ["--semi_sync.gossip.mix2_subset", text]).mix2_subset == value
 
 
+def test_the_flag_with_which_the_launcher_resumes_a_hub_run_is_accepted(tmp_path):
+    assert load(tmp_path, "[island]\namend = true") == load(tmp_path)
+
+
 @pytest.mark.parametrize(
     "overrides",
     [

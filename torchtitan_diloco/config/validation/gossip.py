@@ -21,7 +21,6 @@ SUPPORTED = {
 UNSUPPORTED = (
     "semi_sync.",
     "debug.dump_sends",
-    "island.amend",
     "syncer.worker",
     "syncer.spool",
     "syncer.wait_s",

@@ -71,5 +71,5 @@ def _pieces(tensors: dict[str, torch.Tensor], request: int) -> dict[str, torch.T
     return {
         f"state:{request}:{name}:{i}": piece
         for name, flat in tensors.items()
-        for i, piece in enumerate(flat.split(MESSAGE_VALUES))
+        for i, piece in enumerate(torch.split(flat, MESSAGE_VALUES))
     }
