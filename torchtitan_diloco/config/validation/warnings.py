@@ -7,6 +7,7 @@ from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.config.validation.merging import merging_notes
+from torchtitan_diloco.config.validation.tuning import tuning_notes
 
 _MODEL_OF_BASE = ("model.name", "model.flavor", "parallelism.expert_parallel_comm_backend")
 
@@ -149,6 +150,7 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             "such islands connect later, the history with more committed tokens is kept and the other is put aside"
         )
     found += merging_notes(c)
+    found += tuning_notes(c.semi_sync)
     if not c.checkpoint.enable:
         found.append("checkpoint.enable = false: a stopped run cannot be continued")
     elif c.checkpoint.last_save_model_only:
