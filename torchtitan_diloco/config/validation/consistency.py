@@ -7,6 +7,7 @@ from typing import Any
 
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.shape import SHAPE_KEYS
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
 
 _PARAMETERS = "islands exchange the parameters of one model"
@@ -19,6 +20,7 @@ AGREED: dict[str, str] = {
     "model.flavor": _PARAMETERS,
     "model.vocab_size": _PARAMETERS,
     "model.n_layers": _PARAMETERS,
+    **{f"model.{key}": _PARAMETERS for key in SHAPE_KEYS},
     "training.seq_len": "corpora are packed to it, and slots count tokens by it",
     "training.steps": "all islands end at the same last slot",
     "training.dtype": _PARAMETERS,
@@ -33,6 +35,7 @@ AGREED: dict[str, str] = {
 """Key or section -> why islands must agree on it; compared when an island joins."""
 
 OMITTED_AT_DEFAULT = (
+    *(f"model.{key}" for key in SHAPE_KEYS),
     "data.held_out",
     "semi_sync.decoupled.",
     "semi_sync.gossip.",
@@ -60,6 +63,7 @@ LOCKSTEP: dict[str, str] = {
 
 _NOT_BY_ISLAND: dict[str, str] = {
     "job.base": _PARAMETERS,
+    "model.hf_config": _PARAMETERS,
     "job.name": _OF_THE_RUN,
     "job.description": _OF_THE_RUN,
     "data.shared": _OF_THE_RUN,

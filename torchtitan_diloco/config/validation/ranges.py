@@ -14,6 +14,7 @@ from torchtitan_diloco.config.parsing.times import epoch_seconds
 from torchtitan_diloco.config.schema.fields import get, is_array_of_tables, keys
 from torchtitan_diloco.config.schema.outer import MergeGroup
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
+from torchtitan_diloco.config.schema.shape import SHAPE_KEYS
 from torchtitan_diloco.config.schema.titan_names import PIPELINE_SCHEDULES, is_schedule
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.outer import registry
@@ -126,6 +127,7 @@ RANGES: dict[str, Range] = {
     "model.hf_assets_path": NOT_EMPTY,
     "model.vocab_size": AT_LEAST_0,
     "model.n_layers": AT_LEAST_0,
+    **{f"model.{key}": AT_LEAST_0 for key in SHAPE_KEYS if key != "tie_embeddings"},
     "training.local_batch_size": AT_LEAST_1,
     "training.global_batch_size": _least(1, -1),
     "training.seq_len": AT_LEAST_1,

@@ -13,6 +13,7 @@ from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.decoupled import broken_decoupled
 from torchtitan_diloco.config.validation.gossip import broken_gossip
 from torchtitan_diloco.config.validation.merging import broken_merging
+from torchtitan_diloco.config.validation.model import broken_muon
 from torchtitan_diloco.config.validation.ranges import RANGES, TABLE_RANGES, broken_range, broken_ranges
 from torchtitan_diloco.config.validation.table_rules import broken_tables
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
@@ -392,6 +393,7 @@ def broken_relations(config: RunConfig, world: int | None = None) -> Iterator[tu
     for involved, message in (
         *broken_tables(config),
         *broken_merging(config),
+        *broken_muon(config),
         *broken_decoupled(config),
         *broken_gossip(config),
     ):

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from torchtitan_diloco.config.schema.catalog import base_values
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.shape import custom_keys
 from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.config.validation.merging import merging_notes
 from torchtitan_diloco.config.validation.tuning import tuning_notes
@@ -92,6 +93,7 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
     if c.job.base:
         base = base_values(c.job.base)
         changed = [key for key in _MODEL_OF_BASE if get(c, key) != base[key]]
+        changed += [f"model.{key}" for key in custom_keys(c.model)]
         if changed or c.model.converters:
             found.append(
                 f'job.base = "{c.job.base}" is of another model (see {", ".join(changed or ["model.converters"])}): its '
