@@ -10,9 +10,13 @@ from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.catalog import flavor_shape, is_user_base
 from torchtitan_diloco.config.schema.fields import items, leaves
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.shape import Shape, configured_shape
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT
 from torchtitan_diloco.config.validation.merging import merging_warnings
+from torchtitan_diloco.config.validation.model import shape_problems
 from torchtitan_diloco.config.validation.paths import absent_paths
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
@@ -45,6 +49,7 @@ def main(argv: list[str]) -> int:
                 problems.append(f"{file}: {NO_SPOOL_FOLDER}; set it, here or with --transport.dir")
             config = loaded[-1].config
             problems += [f"{file}: {s}" for s in broken_transport(config, sites_of(config, loaded[-1].path))]
+            problems += [f"{file}: {s}" for s in _model_problems(loaded[-1])]
             if not config.islands or loaded[-1].origins["island.id"] == COMMAND_LINE:
                 problems += [f"{file}: {s}" for s in unexpanded(config, island_paths(config))]
         except ConfigError as e:
@@ -56,6 +61,46 @@ def main(argv: list[str]) -> int:
         for line in (*render(resolved), *render_islands(resolved), *remarks(resolved)):
             console.print(line)
     return 0
+
+
+def _views(resolved: Resolved) -> list[RunConfig]:
+    """Return the configuration of each island, or of the selected one."""
+    config = resolved.config
+    if config.islands and resolved.origins["island.id"] != COMMAND_LINE:
+        return [for_island(config, table.id) for table in config.islands]
+    return [config]
+
+
+def _model_problems(resolved: Resolved) -> list[str]:
+    try:
+        shape = _checked_shape(resolved.config)
+    except UserError as e:
+        return [str(e)]
+    return [problem for view in _views(resolved) for problem in shape_problems(view, shape)]
+
+
+def _checked_shape(config: RunConfig) -> Shape:
+    """Check the shape and the fragments. Building the model takes seconds, so use the catalog where it suffices."""
+    sync, flavor = config.semi_sync, flavor_shape(config.model.name, config.model.flavor)
+    partitioned = not (sync.traits.standalone or sync.traits.per_step)
+    if flavor and not is_user_base(config.job.base):
+        shape = configured_shape(flavor, config.model)
+        needs_tensors = sync.module_fqns_per_fragment or sync.merge.rules or sync.fragments > shape.n_layers
+        if not (partitioned and needs_tensors):
+            return shape
+    from torchtitan_diloco.titan import cpu
+
+    cpu.install()
+    from torchtitan_diloco.export.model import BlankModel
+    from torchtitan_diloco.semi_sync.partition import partition
+    from torchtitan_diloco.titan.generate_catalog import without_hardware
+    from torchtitan_diloco.titan.shape import shape_of
+
+    with without_hardware():
+        model = BlankModel(config)
+    if partitioned:
+        partition(sync, model.specs)
+    return shape_of(model.spec.model)
 
 
 def render(resolved: Resolved) -> Iterator[Text]:
@@ -85,9 +130,7 @@ def render_islands(resolved: Resolved) -> Iterator[Text]:
 
 def remarks(resolved: Resolved) -> Iterator[Text]:
     """Warnings about paths and sites, each once for all islands, then the notes."""
-    config, views = resolved.config, [resolved.config]
-    if config.islands and resolved.origins["island.id"] != COMMAND_LINE:
-        views = [for_island(config, table.id) for table in config.islands]
+    config, views = resolved.config, _views(resolved)
     warnings = (
         s for view in views for s in (*absent_paths(view), *unexpanded(view, HUB_PATHS + SLURM_PATHS))
     )

@@ -34,7 +34,9 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
     """
     cpu.install()
     from torchtitan_diloco.export import formats
+    from torchtitan_diloco.export.hf_assets import write_assets
     from torchtitan_diloco.export.model import BlankModel
+    from torchtitan_diloco.titan.shape import shape_of
     from torchtitan_diloco.titan.warm_start import some
 
     model, kind = BlankModel(config), getattr(torch, dtype)
@@ -57,12 +59,9 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
                 formats.write_safetensors(folder, parts)
             else:
                 formats.write_safetensors(folder, map(model.adapter().to_hf, parts))
-                shape = model.spec.model
                 source = resolve(config.model.hf_assets_path)
-                lacking = formats.copy_assets(source, folder, shape.dim, len(shape.layers), shape.vocab_size)
-                done.for_transformers = not lacking
-                if lacking:
-                    done.notes.append(lacking)
+                done.notes += write_assets(source, folder, shape_of(model.spec.model), dtype)
+                done.for_transformers = (folder / "config.json").is_file()
             done.bytes = sum(file.stat().st_size for file in folder.iterdir())
     except OSError as error:
         raise unwritable(to, error, "--to") from None

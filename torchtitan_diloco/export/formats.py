@@ -122,13 +122,13 @@ def copy_assets(source: Path, folder: Path, dim: int, layers: int, vocabulary: i
         if (source / name).is_file():
             shutil.copyfile(source / name, folder / name)
     try:
-        described = json.loads((source / "config.json").read_text())
-    except (OSError, ValueError):
+        described = dict(json.loads((source / "config.json").read_bytes()))
+    except (OSError, ValueError, TypeError):
         return (
             f"transformers needs a config.json as well, and there is none in {source} (model.hf_assets_path)"
         )
     here = {"hidden_size": dim, "num_hidden_layers": layers, "vocab_size": vocabulary}
-    other = {key: described[key] for key in here if described.get(key) != here[key]}
+    other = {key: described.get(key) for key in here if described.get(key) != here[key]}
     if other:
         differences = ", ".join(f"{key} {here[key]}, not {value}" for key, value in other.items())
         return f"transformers needs a config.json as well, and that in {source} is of another model ({differences})"

@@ -87,6 +87,10 @@ class BlankModel:
 
     def adapter(self) -> Any:
         """Return a fresh instance of TorchTitan's Hugging Face state dict adapter."""
+        if self.spec.state_dict_adapter is None:
+            raise UserError(
+                "--format: this model has no state_dict_adapter; give --format safetensors, or dcp"
+            )
         return self.spec.state_dict_adapter(self.spec.model, None)
 
     def without_hf_name(self) -> tuple[list[str], list[str]]:

@@ -7,13 +7,16 @@ import importlib
 import importlib.metadata
 import inspect
 import json
+import pkgutil
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import fields
+from dataclasses import asdict, fields
 from typing import Any
 
+from torchtitan_diloco.config.schema.catalog import is_user_base
 from torchtitan_diloco.config.schema.fields import get, keys, sections
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
 from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS
 from torchtitan_diloco.errors import UserError
 
@@ -40,6 +43,8 @@ def base_config(name: str) -> Any:
     Raises:
         UserError: no such function, or a package or file that it needs is missing on this machine.
     """
+    if is_user_base(name):
+        return user_config(name)
     function = base_functions().get(name)
     if function is None:
         raise UserError(f'job.base: TorchTitan has no config function "{name}"')
@@ -47,6 +52,41 @@ def base_config(name: str) -> Any:
         return function()
     except (ImportError, ValueError) as e:
         raise UserError(f'job.base = "{name}": {e} (refused by TorchTitan)') from e
+
+
+def user_config(name: str) -> Any:
+    """Call the user's config function "module:function". Raises UserError if it fails or its result is unusable."""
+    from torchtitan_diloco.titan import cpu
+
+    cpu.install()
+    from torchtitan.models.common.decoder import Decoder
+    from torchtitan.trainer import Trainer
+
+    try:
+        config = pkgutil.resolve_name(name)()
+    except ModuleNotFoundError as e:
+        raise UserError(
+            f'"{name}" cannot be imported ({e}); install it or add its folder to PYTHONPATH'
+        ) from e
+    except Exception as e:  # the user's code can raise anything
+        frame = traceback.extract_tb(e.__traceback__)[-1]
+        raise UserError(f'"{name}" failed at {frame.filename}:{frame.lineno}: {type(e).__name__}: {e}') from e
+    if type(config) is not Trainer.Config:
+        raise UserError(f'"{name}" must return a Trainer.Config, not {type(config).__qualname__}')
+    if not isinstance(getattr(config.model_spec, "model", None), Decoder.Config):
+        raise UserError(f'"{name}" must set model_spec to a model derived from Decoder')
+    if not config.optimizer.param_groups:
+        raise UserError(f'"{name}" must set optimizer, for instance to default_adamw()')
+    if any(group.optimizer_name == "Muon" for group in config.optimizer.param_groups):
+        raise UserError(
+            f'"{name}" has a Muon parameter group; set optimizer.name = "Muon" in the file instead'
+        )
+    for part in ("optimizer", "lr_scheduler", "checkpoint", "metrics", "validator", "profiler"):
+        if not type(getattr(config, part)).__module__.startswith("torchtitan."):
+            raise UserError(
+                f'"{name}" has a custom {part} class, which is not supported; use the standard one'
+            )
+    return config
 
 
 def values_of(config: Any) -> dict[str, Any]:
@@ -83,7 +123,9 @@ def values_of(config: Any) -> dict[str, Any]:
 
 def optimizer_values(group: Any) -> dict[str, Any]:
     """Return the [optimizer] values of a TorchTitan parameter group."""
-    options = group.optimizer_kwargs
+    decay = 0.0 if group.optimizer_name == "Adam" else 0.01
+    torch_defaults = {"lr": 1e-3, "betas": (0.9, 0.999), "eps": 1e-8, "weight_decay": decay}
+    options = torch_defaults | group.optimizer_kwargs
     return {
         "optimizer.name": group.optimizer_name,
         "optimizer.lr": options["lr"],
@@ -149,17 +191,25 @@ def make_table() -> dict[str, Any]:
     cpu.install()
     from torchtitan.models import _supported_models
 
-    from torchtitan_diloco.titan.model import flavors
+    from torchtitan_diloco.titan.model import flavors, model_spec
+    from torchtitan_diloco.titan.shape import shape_of
 
     with without_hardware():
         values = {name: values_of(function()) for name, function in base_functions().items()}
     default = RunConfig()
     decided = [key for key in keys() if any(key in of_one for of_one in values.values())]
+    models = {
+        name: flavors(importlib.import_module(f"torchtitan.models.{name}")) if name in TEXT_MODELS else []
+        for name in sorted(_supported_models)
+    }
     return {
         "torchtitan": importlib.metadata.version("torchtitan"),
-        "models": {
-            name: flavors(importlib.import_module(f"torchtitan.models.{name}")) if name in TEXT_MODELS else []
-            for name in sorted(_supported_models)
+        "models": models,
+        "shapes": {
+            name: {
+                f: asdict(shape_of(model_spec(ModelConfig(name=name, flavor=f)).model)) for f in models[name]
+            }
+            for name in TEXT_MODELS
         },
         "keys": decided,
         "bases": {

@@ -6,6 +6,7 @@ from typing import Any
 
 from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
+from torchtitan_diloco.config.schema.shape import configured_shape, custom_keys
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.generate_catalog import base_config, comm_backend
@@ -27,7 +28,8 @@ def is_model_of_base(config: RunConfig, base: Any) -> bool:
     """Whether the settings name the model of ``base``, TorchTitan's own config of job.base."""
     spec = base.model_spec
     named = (config.model.name, config.model.flavor, config.parallelism.expert_parallel_comm_backend)
-    return not config.model.converters and named == (spec.name, spec.flavor, comm_backend(spec))
+    rebuilt = config.model.converters or custom_keys(config.model)
+    return not rebuilt and named == (spec.name, spec.flavor, comm_backend(spec))
 
 
 def model_spec(
@@ -69,13 +71,28 @@ def model_spec(
                 'has no experts; set it to "standard"'
             )
         options["moe_comm_backend"] = moe_comm_backend
-    if conversions:
+    if conversions and not custom_keys(model):
         options["converters"] = conversions
     with refused_by_torchtitan("model.converters" if conversions else "model"):
         spec = registry(flavor, **options)
     if not isinstance(spec.model, Decoder.Config):
         raise UserError(f'model.name: "{model.name}" is not a decoder language model')
+    if custom_keys(model):
+        _customize(spec, model, options.get("attn_backend", "flex"), conversions or [])
     return _sized(spec, model)
+
+
+def _customize(spec: Any, model: ModelConfig, attn_backend: str, conversions: list[Any]) -> None:
+    """Rebuild the layers in the configured shape, then convert them."""
+    from torchtitan.models.utils import validate_converter_order
+
+    from torchtitan_diloco.titan.shape import reshape, shape_of
+
+    reshape(spec.model, configured_shape(shape_of(spec.model), model), attn_backend)
+    with refused_by_torchtitan("model.converters"):
+        validate_converter_order(conversions)
+        for conversion in conversions:
+            spec.model = conversion.build().convert(spec.model)
 
 
 def converters(config: RunConfig) -> list[Any]:

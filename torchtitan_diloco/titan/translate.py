@@ -59,6 +59,7 @@ def trainer_config(
     from torchtitan.tools.profiler import Profiler
 
     from torchtitan_diloco.titan.loss import with_z_loss
+    from torchtitan_diloco.titan.muon import MuonOptimizers
 
     c = config
     given = dict(replace)
@@ -108,7 +109,7 @@ def trainer_config(
     )
     fill(
         "optimizer",
-        optimizer_cls or OptimizersContainer,
+        optimizer_cls or (MuonOptimizers if c.optimizer.name == "Muon" else OptimizersContainer),
         c.optimizer,
         param_groups=_param_groups(config, base),
     )

@@ -20,7 +20,9 @@ from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, broken, read_marker
 from torchtitan_diloco.checkpoint.saving import Ranks
+from torchtitan_diloco.config.hf_config import require_same_architecture
 from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.titan.shape import shape_of
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +44,8 @@ class WarmStart(CheckpointManager):
                 require_checkpoint(Path(path), self.initial_load_in_hf)
                 if not self.initial_load_in_hf:
                     require_undamaged(Path(path), self._ranks)
+                elif warning := require_same_architecture(shape_of(self.sd_adapter.model_config), Path(path)):
+                    logger.warning("%s", warning)
             self.began_with = path
         return bool(super()._load(step))
 

@@ -349,26 +349,22 @@ def test_a_disk_that_fills_up_leaves_nothing(
     assert not any(tmp_path.iterdir())
 
 
-def test_config_json_comes_along_only_if_it_describes_the_model(
+def test_config_json_describes_the_model_whatever_the_tokenizer_folder_holds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assets = tmp_path / "assets"
     shutil.copytree(resolve("bundled:bpe2048"), assets)
     run = make_run(tmp_path / "run", "llama3", str(assets), fragments=1)
-    described = {"hidden_size": 256, "num_hidden_layers": 2, "vocab_size": 2048}
-    needs = f"note: transformers needs a config.json as well, and {{}} {assets} "
-    for name, changes, note in (
-        ("same", {}, ""),
-        ("other", {"vocab_size": 128256}, needs.format("that in")),
-        ("none", None, needs.format("there is none in")),
-    ):
-        (assets / "config.json").unlink(missing_ok=True)
-        if changes is not None:
-            (assets / "config.json").write_text(json.dumps(described | changes))
+    same = {"hidden_size": 256, "num_hidden_layers": 2, "vocab_size": 2048, "num_attention_heads": 16}
+    others = {"heads": same | {"num_attention_heads": 4}, "gpt2": {"model_type": "gpt2", "n_embd": 768}}
+    for name, described in {"none": None, "same": same, **others}.items():
+        if described:
+            (assets / "config.json").write_text(json.dumps(described))
         assert run.export(tmp_path / name, "--format", "hf") == 0
-        assert (tmp_path / name / "config.json").exists() == (name == "same")
+        written = json.loads((tmp_path / name / "config.json").read_text())
+        assert written.items() >= same.items() and written["eos_token_id"] is not None
         said = capsys.readouterr().out
-        assert note in said and ("from_pretrained(" in said) == (name == "same")
+        assert "from_pretrained(" in said and ("describes another model" in said) == (name in others)
 
 
 def test_experts_that_torchtitan_does_not_know_at_hugging_face_are_not_lost_in_silence(

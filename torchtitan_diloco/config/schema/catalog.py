@@ -15,7 +15,9 @@ from torchtitan_diloco import assets
 from torchtitan_diloco.config.parsing.suggestions import nearest_choice
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS
+from torchtitan_diloco.errors import UserError
 
 TABLE = Path(assets.__file__).parent / "torchtitan.json"
 ATTENTION_SUFFIXES = {"_flex_attn": "flex", "_flex": "flex", "_varlen_attn": "varlen", "_varlen": "varlen"}
@@ -41,8 +43,32 @@ def bases() -> list[str]:
     return list(_table()["bases"])
 
 
+def is_user_base(name: str) -> bool:
+    """Whether job.base names a function in the user's module, as "module:function"."""
+    return ":" in name
+
+
+def _user_values(name: str) -> dict[str, Any]:
+    from torchtitan_diloco.titan.generate_catalog import user_config, values_of
+
+    return values_of(user_config(name))
+
+
+def flavor_shape(name: str, flavor: str) -> Shape | None:
+    """Return the shape of one of TorchTitan's flavors, or None if it is unknown."""
+    shapes = _table()["shapes"].get(name, {})
+    plain = (flavor.removesuffix(suffix) for suffix in ("", *ATTENTION_SUFFIXES))
+    return next((Shape(**shapes[each]) for each in plain if each in shapes), None)
+
+
 def unknown_base(name: str) -> str:
     """Return an error message if job.base is unknown, else ""."""
+    if is_user_base(name):
+        try:
+            _user_values(name)
+        except UserError as error:
+            return str(error)
+        return ""
     if name in bases():
         return ""
     near = nearest_choice(name, bases())
@@ -52,6 +78,8 @@ def unknown_base(name: str) -> str:
 
 def base_values(name: str) -> dict[str, Any]:
     """Dotted key -> value of one of the `bases`, for every key that a config function decides."""
+    if is_user_base(name):
+        return _user_values(name)
     default, differing = RunConfig(), _table()["bases"][name]
     return {key: differing.get(key, get(default, key)) for key in _table()["keys"]}
 

@@ -14,7 +14,7 @@ class JobConfig:
 
     base: str = ""
     """TorchTitan config function to start from, for instance "llama3.llama3_8b": what the file does not write comes
-    from it; "" = none. Not a v0.2.2 key."""
+    from it; "my_module:my_function" = your own; "" = none. Not a v0.2.2 key."""
     dump_folder: str = "./outputs"
     """Folder that holds the run folders; the run's own is `<dump_folder>/<name>`."""
     name: str = ""
@@ -41,7 +41,30 @@ class ModelConfig:
     vocab_size: int = 0
     """Rows of the embedding and of the output layer; 0 = the flavor's own. Not a v0.2.2 key."""
     n_layers: int = 0
-    """Only the first layers of the flavor, to try a large model's run on a small machine; 0 = all. Not a v0.2.2 key."""
+    """Only the first layers of the flavor, to try a large model's run on a small machine; 0 = all. With a custom shape
+    (any key from `hf_config` to `tie_embeddings`), any number of layers. Not a v0.2.2 key, nor are those."""
+    hf_config: str = ""
+    """Hugging Face config.json of a Llama or Qwen3 model, or its folder. Supplies `name` and all sizes that are not set."""
+    dim: int = 0
+    """Hidden size; 0 = the flavor's."""
+    n_heads: int = 0
+    """Query heads; 0 = the flavor's."""
+    n_kv_heads: int = 0
+    """Key/value heads; 0 = the flavor's, or n_heads if it has no grouped-query attention."""
+    head_dim: int = 0
+    """Size of a head; 0 = dim / n_heads for llama3, the flavor's for qwen3."""
+    ffn_dim: int = 0
+    """Inner size of the feed-forward network; 0 = the flavor's."""
+    rope_theta: float = 0.0
+    """RoPE base; 0 = the flavor's."""
+    rope_scaling: float = 0.0
+    """Factor of Llama 3.1's RoPE scaling; 1 = no scaling, 0 = the flavor's."""
+    norm_eps: float = 0.0
+    """Epsilon of RMSNorm; 0 = the flavor's."""
+    max_seq_len: int = 0
+    """Context length, the upper limit of training.seq_len; 0 = the flavor's."""
+    tie_embeddings: bool | None = None
+    """Share the embedding with the output layer; absent = as the flavor."""
     converters: list[
         Literal[
             "quantize.linear.float8",
@@ -118,8 +141,8 @@ class LossConfig:
 class OptimizerConfig:
     """[optimizer]: the inner optimizer"""
 
-    name: Literal["Adam", "AdamW"] = "AdamW"
-    """Optimizer class."""
+    name: Literal["Adam", "AdamW", "Muon"] = "AdamW"
+    """Optimizer class. "Muon" updates the layers' matrices, with momentum beta1, and leaves the rest to AdamW."""
     lr: float = 8e-4
     """Peak learning rate."""
     beta1: float = 0.9

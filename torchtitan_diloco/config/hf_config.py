@@ -1,0 +1,138 @@
+"""Read, write and compare the ``config.json`` of a Hugging Face model."""
+
+import json
+import math
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.config.schema.shape import SHAPE_KEYS, Shape
+from torchtitan_diloco.errors import UserError
+
+FILE = "config.json"
+MAX_BYTES = 1 << 20
+KEYS = ("name", "n_layers", "vocab_size", *SHAPE_KEYS)
+"""Keys of [model] that a config.json determines."""
+
+_FIELDS = {
+    "dim": "hidden_size",
+    "n_layers": "num_hidden_layers",
+    "vocab_size": "vocab_size",
+    "n_heads": "num_attention_heads",
+    "n_kv_heads": "num_key_value_heads",
+    "head_dim": "head_dim",
+    "ffn_dim": "intermediate_size",
+    "rope_theta": "rope_theta",
+    "norm_eps": "rms_norm_eps",
+    "max_seq_len": "max_position_embeddings",
+    "tie_embeddings": "tie_word_embeddings",
+}
+_FAMILIES = {"llama": "llama3", "qwen3": "qwen3"}
+_CLASSES = {"llama": "LlamaForCausalLM", "qwen3": "Qwen3ForCausalLM", "qwen3_moe": "Qwen3MoeForCausalLM"}
+_FIXED = {"hidden_act": "silu", "attention_bias": False, "mlp_bias": False, "use_sliding_window": False}
+"""Options that TorchTitan's Llama and Qwen do not have."""
+LLAMA3_ROPE = {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192}
+
+
+def describe(shape: Shape) -> dict[str, Any]:
+    """Return the config.json of ``shape``. It is complete only if the shape has a name."""
+    values = asdict(shape)
+    fields = {field: values[key] for key, field in _FIELDS.items() if values[key] or values[key] is False}
+    if not shape.name:
+        return fields
+    kind = next(kind for kind, name in _FAMILIES.items() if name == shape.name)
+    if shape.experts:
+        kind += "_moe"
+        fields["moe_intermediate_size"] = fields.pop("intermediate_size")
+        fields |= {"num_experts": shape.experts, "num_experts_per_tok": shape.top_k, "norm_topk_prob": True}
+    scaling = {"rope_type": "llama3", "factor": shape.rope_scaling, **LLAMA3_ROPE}
+    fields["rope_scaling"] = None if shape.rope_scaling == 1 else scaling
+    return {"architectures": [_CLASSES[kind]], "model_type": kind, **fields, **_FIXED}
+
+
+def read(file: Path) -> dict[str, Any]:
+    """Read a config.json of transformers 4 or 5 into the form of `describe`. Raises UserError."""
+    try:
+        if file.stat().st_size > MAX_BYTES:
+            raise ValueError(f"larger than {MAX_BYTES} bytes")
+        document = json.loads(file.read_bytes())
+        if not isinstance(document, dict):
+            raise ValueError("not a JSON object")
+        return _normalized({field: value for field, value in document.items() if value is not None})
+    except OSError as error:
+        raise UserError(f"{file} cannot be read ({error.strerror}); copy the model's {FILE} there") from error
+    except (ValueError, TypeError, RecursionError) as error:
+        raise UserError(f"{file} is not a valid {FILE} ({error}); download it again") from error
+
+
+def _normalized(fields: dict[str, Any]) -> dict[str, Any]:
+    """Unify the spellings of RoPE, and fill in the defaults of transformers."""
+    rope = dict(fields.pop("rope_parameters", None) or fields.get("rope_scaling", {}))
+    if "rope_theta" in rope:
+        fields["rope_theta"] = rope.pop("rope_theta")
+    rope.setdefault("rope_type", rope.pop("type", "default"))
+    fields["rope_scaling"] = None if rope == {"rope_type": "default"} else rope
+    if "num_local_experts" in fields:
+        fields.setdefault("num_experts", fields["num_local_experts"])
+    if fields.get("model_type") not in _CLASSES:
+        return fields
+    defaults = {"rope_theta": 10000.0, "rms_norm_eps": 1e-6, "tie_word_embeddings": False}
+    if heads := fields.get("num_attention_heads"):
+        defaults["num_key_value_heads"] = heads
+        defaults["head_dim"] = (
+            128 if fields["model_type"] == "qwen3" else fields.get("hidden_size", 0) // heads
+        )
+    return defaults | fields
+
+
+def differences(shape: Shape, fields: dict[str, Any]) -> dict[str, str]:
+    """Describe each of the ``fields`` of a config.json that would make the model compute something else."""
+    return {
+        field: f"{field} is {json.dumps(fields[field])} in the file and {json.dumps(value)} in the model"
+        for field, value in describe(shape).items()
+        if field not in ("architectures", "max_position_embeddings") and fields.get(field, value) != value
+    }
+
+
+def model_settings(path: Path) -> dict[str, Any]:
+    """Return the settings, by dotted key, for a config.json or its folder. Raises UserError."""
+    file = path if path.suffix == ".json" else path / FILE
+    fields = read(file)
+    if fields.get("model_type") not in _FAMILIES:
+        raise UserError(
+            f"{file} has model_type {json.dumps(fields.get('model_type'))}; only {' and '.join(_FAMILIES)} can be "
+            "read, so choose other models by model.name and model.flavor"
+        )
+    fields["rope_scaling.factor"] = (fields["rope_scaling"] or {}).get("factor", 1.0)
+    values: dict[str, Any] = {"name": _FAMILIES[fields["model_type"]]}
+    for key, field in (_FIELDS | {"rope_scaling": "rope_scaling.factor"}).items():
+        kind, value = Shape.__annotations__[key], fields.get(field, "missing")
+        if kind is float and type(value) is int:
+            value = float(value)
+        if type(value) is not kind or not (kind is bool or 0 < value < math.inf):
+            wanted = "true or false" if kind is bool else f"a positive {kind.__name__}"
+            raise UserError(f"{file}: {field} is {value}, but must be {wanted}")
+        values[key] = value
+    if unsupported := differences(Shape(**values), fields):
+        raise UserError(f"TorchTitan cannot build the model of {file}: {'; '.join(unsupported.values())}")
+    return {f"model.{key}": value for key, value in values.items()}
+
+
+def require_same_architecture(shape: Shape, folder: Path) -> str:
+    """Raise UserError if the weights in ``folder`` are declared for another architecture. Return a warning, or ""."""
+    key, file = "checkpoint.initial_load_path", folder / FILE
+    if not file.is_file():
+        return f"{key}: {folder} has no {FILE}, so only the tensor shapes are checked"
+    try:
+        fields = read(file)
+    except UserError as error:
+        raise UserError(f"{key}: {error}") from error
+    found, layers = differences(shape, fields), fields.get("num_hidden_layers")
+    if list(found) == ["num_hidden_layers"] and isinstance(layers, int) and layers > shape.n_layers:
+        return f"{key}: only the first {shape.n_layers} of {layers} layers are loaded"
+    if found:
+        remedy = (
+            f'Set model.hf_config = "{folder}"' if fields.get("model_type") in _FAMILIES else "Change [model]"
+        )
+        raise UserError(f"{key}: {file} describes another model: {'; '.join(found.values())}. {remedy}")
+    return ""

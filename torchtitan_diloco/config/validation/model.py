@@ -1,0 +1,70 @@
+"""Check the model and the inner optimizer without importing TorchTitan."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+from torchtitan_diloco.config.schema.catalog import flavor_shape, is_user_base
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.shape import Shape
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.errors import UserError
+
+
+def broken_muon(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield (keys, message) for each setting that Muon does not support."""
+    if config.optimizer.name != "Muon":
+        return
+    sync, moments = config.semi_sync, "has no Adam moments"
+    flavor = None if is_user_base(config.job.base) else flavor_shape(config.model.name, config.model.flavor)
+    conflicts = {
+        "semi_sync.merge.method": (sync.merge.method == "fisher", moments),
+        "semi_sync.merge.rules": (any(group.method == "fisher" for group in sync.merge.rules), moments),
+        **{f"semi_sync.optimizer_state.{name}": (True, moments) for name in sync.optimizer_state.periods},
+        "optimizer.implementation": (config.optimizer.implementation == "fused_opt_states_bf16", moments),
+        "parallelism.tensor_parallel_degree": (
+            config.parallelism.tensor_parallel_degree > 1,
+            "supports only matrices that are whole or sharded by FSDP",
+        ),
+        "model.flavor": (bool(flavor and flavor.experts), "cannot update stacked expert weights"),
+    }
+    for key, (conflict, why) in conflicts.items():
+        if conflict:
+            yield (
+                (key, "optimizer.name"),
+                f'conflicts with optimizer.name = "Muon", which {why}; change it or use "AdamW"',
+            )
+
+
+def shape_problems(config: RunConfig, shape: Shape) -> Iterator[str]:
+    """Yield a message for each of an island's settings that does not fit the model."""
+    if (needed := _tokenizer_size(config.model.hf_assets_path)) > shape.vocab_size and not _only_megatron(
+        config
+    ):
+        yield (
+            f"model.vocab_size: the model's vocabulary has {shape.vocab_size} entries, but the tokenizer "
+            f"{config.model.hf_assets_path} has {needed}; set it to at least as many"
+        )
+    if 0 < shape.max_seq_len < config.training.seq_len:
+        yield f"training.seq_len: exceeds the model's context length; set it to at most {shape.max_seq_len}"
+    if shape.tie_embeddings and config.parallelism.pipeline_parallel_degree > 1:
+        yield "parallelism.pipeline_parallel_degree: must be 1 for a model with tied embeddings"
+    if (heads := shape.n_kv_heads or shape.n_heads) % config.parallelism.tensor_parallel_degree:
+        yield f"parallelism.tensor_parallel_degree: must divide the model's {heads} key/value heads"
+
+
+def _only_megatron(config: RunConfig) -> bool:
+    """Megatron corpora need only the ids that occur in them, which the island checks at startup."""
+    from torchtitan_diloco.data.megatron import is_megatron
+
+    return bool(config.data.sources) and all(is_megatron(source.path) for source in config.data.sources)
+
+
+def _tokenizer_size(path: str) -> int:
+    """Return the number of token ids, or 0 if this machine has no readable tokenizer.json."""
+    try:
+        document = json.loads(Path(tokenizer_folder(path), "tokenizer.json").read_bytes())
+        added = (token["id"] + 1 for token in document.get("added_tokens", ()))
+        return max([len(document["model"]["vocab"]), *added])
+    except (UserError, OSError, ValueError, LookupError, TypeError, AttributeError):
+        return 0

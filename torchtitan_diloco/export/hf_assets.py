@@ -1,0 +1,53 @@
+"""Write the config.json that ``transformers`` needs beside exported weights."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.config import hf_config
+from torchtitan_diloco.config.schema.shape import Shape
+from torchtitan_diloco.data.tokenizer import load_tokenizer
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.export.formats import copy_assets
+
+_SPECIAL = ("bos_token", "eos_token", "pad_token")
+
+
+def write_assets(source: Path, folder: Path, shape: Shape, dtype: str) -> list[str]:
+    """Copy the tokenizer and write config.json, which outside Llama and Qwen must come from ``source``. Return notes."""
+    lacking = copy_assets(source, folder, shape.dim, shape.n_layers, shape.vocab_size)
+    original, target = source / hf_config.FILE, folder / hf_config.FILE
+    fields = _optional(original)
+    notes = []
+    if found := hf_config.differences(shape, fields):
+        target.unlink(missing_ok=True)
+        notes.append(f"{original} describes another model and was not copied: {'; '.join(found.values())}")
+    if shape.name:
+        document = hf_config.describe(shape) | _token_ids(source, fields) | {"torch_dtype": dtype}
+        target.write_text(json.dumps(document, indent=2) + "\n")
+    elif lacking:
+        notes.append(lacking)
+    if not source.is_dir():
+        notes.append(f"without a tokenizer, because there is no folder {source} (model.hf_assets_path)")
+    return notes
+
+
+def _optional(file: Path) -> dict[str, Any]:
+    try:
+        return hf_config.read(file)
+    except UserError:
+        return {}
+
+
+def _token_ids(source: Path, fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the special token ids from the tokenizer's own config.json, else from its settings."""
+    ids = {f"{name}_id": fields.get(f"{name}_id") for name in _SPECIAL}
+    if (source / "tokenizer.json").is_file():
+        tokenizer = load_tokenizer(source / "tokenizer.json", "model.hf_assets_path")
+        settings = _optional(source / "tokenizer_config.json")
+        for name in _SPECIAL:
+            if ids[f"{name}_id"] is None and (token := settings.get(name)):
+                ids[f"{name}_id"] = tokenizer.token_to_id(
+                    token["content"] if isinstance(token, dict) else token
+                )
+    return ids
