@@ -11,7 +11,9 @@ from typing import Annotated, Any
 
 import tyro
 
+from torchtitan_diloco.cli.overrides import merge_repeated
 from torchtitan_diloco.data.corpus import Corpus
+from torchtitan_diloco.data.formats import Format
 from torchtitan_diloco.data.megatron import check_megatron, is_megatron, read_index, scan_tokens
 from torchtitan_diloco.data.prepare import Manifest, Progress, Settings, load_manifest, prepare, verify
 from torchtitan_diloco.data.run_audit import audit_run, describe
@@ -31,15 +33,17 @@ class Prepare:
     """
 
     input: tuple[str, ...]
-    """Text, JSONL (.gz allowed) or Parquet files, folders of Hugging Face datasets, in this order; or bundled:kjv."""
+    """Files (may be compressed), folders, quoted globs, hf:DATASET[:CONFIG[:SPLIT]] or bundled:kjv. May be repeated."""
     tokenizer: str
-    """Folder of a Hugging Face tokenizer; or bundled:bpe2048."""
+    """Folder, tokenizer.json or Hub name (OWNER/NAME) of a Hugging Face tokenizer; or bundled:bpe2048."""
     seq_len: int
     """Tokens per sequence (training.seq_len)."""
     output: Path
     """Corpus folder to create."""
     text_key: str = "text"
     """JSONL key or table column that contains the text."""
+    format: Format = "auto"
+    """Input format, detected per file by default. `lines` reads text with one document per line."""
     jobs: int | None = None
     """Tokenizer processes (default: one per core). Input above 16 MiB resumes after an interruption."""
 
@@ -55,6 +59,8 @@ class Prepare:
                 progress=progress,
                 settings=_FLAGS,
                 jobs=self.jobs,
+                input_format=self.format,
+                report=lambda message: print(message, file=sys.stderr),
             )
         print(_summary(self.output, manifest))
 
@@ -186,7 +192,12 @@ Command = (
 
 def main(argv: list[str]) -> int:
     """Runs ``data`` with the arguments after it; returns the exit code. Raises UserError."""
-    command = tyro.cli(Command, prog="torchtitan-diloco data", description=__doc__, args=argv)
+    command = tyro.cli(
+        Command,
+        prog="torchtitan-diloco data",
+        description=__doc__,
+        args=merge_repeated(argv, ("--input", "--host")),
+    )
     with interruptible():
         return command.run() or 0
 
@@ -200,7 +211,8 @@ def _summary(path: Path, manifest: Manifest) -> str:
         "tokens": f"{counts.tokens} ({counts.dropped_tokens} more filled no whole sequence)",
         "documents": str(counts.documents),
         "tokenizer": f"{tokenizer.path} ({tokenizer.vocab_size} entries, sha256 {tokenizer.sha256[:12]})",
-        "sources": ", ".join(f"{record.name} ({record.bytes} bytes)" for record in manifest.sources),
+        "sources": ", ".join(f"{record.name} ({record.bytes} bytes)" for record in manifest.sources[:10])
+        + (f", ... ({len(manifest.sources)} files)" if manifest.sources[10:] else ""),
         "size": f"{sum(record.bytes for record in manifest.files)} bytes in {len(manifest.files)} files",
     }
     return "\n".join(f"{key:<10} {value}" for key, value in rows.items())

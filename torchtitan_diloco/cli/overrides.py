@@ -31,5 +31,22 @@ def split_overrides(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     return own, overrides
 
 
+def merge_repeated(argv: Sequence[str], options: Sequence[str]) -> list[str]:
+    """Rewrite ``--input a --input b`` as ``--input a b``, because tyro keeps only the last occurrence."""
+    groups: list[list[str]] = [[]]
+    for word in argv:
+        if word.startswith("-"):
+            groups.append([])
+        groups[-1].append(word)
+    for option in options:
+        repeats = [group for group in groups if group and group[0].partition("=")[0] == option]
+        if len(repeats) > 1:
+            values = [value for flag, *rest in repeats for value in (*flag.split("=", 1)[1:], *rest)]
+            for group in repeats:
+                group.clear()
+            repeats[0] += [option, *values]
+    return [word for group in groups for word in group]
+
+
 def _is_place(word: str) -> bool:
     return word.lower() not in BOOLEAN and (word.endswith(".toml") or "/" in word or Path(word).exists())

@@ -1,17 +1,20 @@
 """Split input files into chunks of whole documents for parallel, resumable processing."""
 
 import os
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import BinaryIO
 
 import pyarrow as pa
 
-from torchtitan_diloco.data.documents import DocumentReader
 from torchtitan_diloco.data.sources import Sources
 from torchtitan_diloco.data.tables import row_groups
 
 CHUNK_BYTES = 16 << 20
+_LINE_END = re.compile(rb"\n")
+_BLANK_LINE = re.compile(rb"\n[ \t\r]*\n")
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,39 +29,38 @@ class Chunk:
 def cut(sources: Sources, chunk_bytes: int = CHUNK_BYTES) -> list[Chunk]:
     """All documents of all files, in order, in chunks of about ``chunk_bytes``.
 
-    Compressed text and Arrow streams can only be read from the start, so each file is one chunk.
+    Compressed files, JSON arrays, CSV and Arrow are read from the start, so each file is one chunk.
     """
     chunks = []
     for path, record in zip(sources.paths, sources.records, strict=True):
-        if path.suffix == ".parquet":
-            chunks += list(_cut_parquet(path, record.bytes, chunk_bytes))
-        elif path.suffix in (".gz", ".arrow") or record.bytes <= chunk_bytes:
-            chunks.append(Chunk(path, None, record.bytes))
+        with sources.open(path) as reader:
+            kind = None if reader.compression else reader.format
+        if kind == "parquet":
+            chunks += _cut_parquet(path, record.bytes, chunk_bytes)
+        elif kind in ("text", "lines", "jsonl") and record.bytes > chunk_bytes:
+            chunks += _cut_text(path, record.bytes, chunk_bytes, _BLANK_LINE if kind == "text" else _LINE_END)
         else:
-            chunks += list(_cut_text(path, record.bytes, chunk_bytes))
+            chunks.append(Chunk(path, None, record.bytes))
     return chunks
 
 
-def _cut_text(path: Path, size: int, chunk_bytes: int) -> Iterator[Chunk]:
-    with DocumentReader(path) as reader, open(path, "rb") as file:
+def _cut_text(path: Path, size: int, chunk_bytes: int, separator: re.Pattern[bytes]) -> Iterator[Chunk]:
+    with open(path, "rb") as file:
         begin = 0
         while begin < size:
-            end = _next_border(file, begin + chunk_bytes, size, blank=not reader.is_jsonl)
+            end = min(size, _next_border(file, begin + chunk_bytes, separator))
             yield Chunk(path, (begin, end), end - begin)
             begin = end
 
 
-def _next_border(file: object, offset: int, size: int, *, blank: bool) -> int:
-    """Return the first start of a line, or of a line after a blank one, at or after ``offset``."""
-    assert hasattr(file, "seek") and hasattr(file, "readline") and hasattr(file, "tell")
-    if offset >= size:
-        return size
+def _next_border(file: BinaryIO, offset: int, separator: re.Pattern[bytes]) -> int:
+    """Return the end of a separator after ``offset``. Missing one that spans two blocks only lengthens the chunk."""
     file.seek(offset)
-    file.readline()
-    if blank:
-        while (line := file.readline()) and line.strip():
-            pass
-    return min(int(file.tell()), size)
+    while block := file.read(1 << 16):
+        if found := separator.search(block):
+            return offset + found.end()
+        offset += len(block)
+    return offset
 
 
 def _cut_parquet(path: Path, size: int, chunk_bytes: int) -> Iterator[Chunk]:

@@ -1,9 +1,11 @@
 """Check that a prepared corpus matches the requested sequence length, tokenizer and source files."""
 
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.data.inputs import matches
 from torchtitan_diloco.data.manifest import Manifest, sha256_file
 from torchtitan_diloco.data.sources import named_files, source_name
 from torchtitan_diloco.data.stamp import once
@@ -51,9 +53,12 @@ def check_same_source(manifest: Manifest, path: str | Path, prepare_from: str) -
 
 def _is_same_source(manifest: Manifest, prepare_from: str) -> bool:
     place = assets.resolve(prepare_from)
-    if not place.exists():
+    if not place.exists() and not matches(place):
         name = source_name(prepare_from)  # for a folder, the manifest lists its files
-        return all(record.name == name or record.name.startswith(f"{name}/") for record in manifest.sources)
+        return all(
+            f"{record.name}/".startswith(f"{name}/") or fnmatchcase(record.name.partition("/")[0], name)
+            for record in manifest.sources
+        )
     given = list(named_files([prepare_from], Settings().input))
     sizes = [(name, file.stat().st_size if file.exists() else -1) for name, file in given]
     if sizes != [(record.name, record.bytes) for record in manifest.sources]:

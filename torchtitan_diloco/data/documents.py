@@ -1,34 +1,40 @@
-"""Reads documents one by one from a text, JSONL, Parquet or Arrow file, or a part of it, in constant memory."""
+"""Stream the documents of one input file, or of a part of it."""
 
-import gzip
-import io
-import json
-import zlib
+import codecs
+import sys
 from collections.abc import Iterator
+from functools import cached_property
 from pathlib import Path
-from typing import BinaryIO, cast
+from typing import BinaryIO
 
-from torchtitan_diloco.data.tables import TABLE_SUFFIXES, table_documents
+from torchtitan_diloco.data import parsers
+from torchtitan_diloco.data.formats import (
+    DELIMITERS,
+    HEAD_BYTES,
+    JSONL_SUFFIXES,
+    READ_ERRORS,
+    BadInput,
+    Format,
+    decompressed,
+    detect_compression,
+    detect_format,
+)
+from torchtitan_diloco.data.tables import table_texts
 from torchtitan_diloco.errors import UserError
 
-# Only the text of a record is used. Parse integers as floats, since int() rejects very long ones.
-_JSON = json.JSONDecoder(parse_int=float)
-JSONL_SUFFIXES = (".jsonl", ".ndjson", ".json")
+__all__ = ["JSONL_SUFFIXES", "DocumentReader"]
 
 
 class DocumentReader:
-    """The documents of one file, in file order; a context manager.
+    """The non-empty documents of one file, in file order; a context manager. docs/data.md describes the formats.
 
-    ``*.parquet``, and the ``*.arrow`` files of a Hugging Face ``datasets`` folder, hold one document a row, its text in the
-    column `text_key`.
-    ``*.jsonl``, ``*.ndjson`` and ``*.json`` hold one JSON object a line, its text under `text_key`. Every
-    other file is text: a run of lines without a blank one between them is a document, without its last line
-    break. ``.gz`` on top is undone. The encoding is UTF-8. Empty documents are skipped.
+    Args:
+        text_key: JSON key or table column that holds the text.
+        setting: Name of the file's setting in error messages.
+        part: Bytes [begin, end) of a text or JSONL file (see ``chunks``), or row groups of a Parquet file.
+        input_format: Overrides format detection.
 
-    part: bytes [begin, end) of a text or JSONL file (see ``chunks``), or row groups of a Parquet file; None = all of it.
-
-    Raises UserError, naming the file and line (and `setting`, by which the file was given), when it cannot be
-    read.
+    Raises UserError, naming the file and line, when the file cannot be read.
     """
 
     def __init__(
@@ -38,21 +44,44 @@ class DocumentReader:
         text_key: str = "text",
         setting: str = "input",
         part: tuple[int, int] | None = None,
+        input_format: Format = "auto",
     ) -> None:
         self._path, self._text_key, self._setting, self._part = path, text_key, setting, part
-        self._zipped = path.suffix == ".gz"
-        self.is_table = path.name.endswith(TABLE_SUFFIXES)
-        self.is_jsonl = path.name.removesuffix(".gz").endswith(JSONL_SUFFIXES)
+        self._requested = input_format
+        self.skipped = 0
+        """Records read so far whose text was null or empty."""
         try:
             self._raw = open(path, "rb")  # noqa: SIM115 - closed by __exit__
+            self.compression = detect_compression(self._raw.peek(16), path)
         except OSError as error:
             raise UserError(f"{setting}: cannot read {path}: {error.strerror or error}") from error
+        self._stream = decompressed(self._raw, self.compression)
 
     def __enter__(self) -> "DocumentReader":
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._stream.close()
         self._raw.close()
+
+    @cached_property
+    def format(self) -> Format:
+        """The requested or detected format."""
+        try:
+            with open(self._path, "rb") as file, decompressed(file, self.compression) as stream:
+                return detect_format(stream.read(HEAD_BYTES), self._path, self._text_key, self._requested)
+        except BadInput as error:
+            raise self._error(error.line, str(error)) from error
+        except READ_ERRORS as error:
+            raise self._error(1, self._unreadable(error)) from error
+
+    @property
+    def is_table(self) -> bool:
+        return self.format in ("parquet", "arrow")
+
+    @property
+    def is_jsonl(self) -> bool:
+        return self.format == "jsonl"
 
     @property
     def bytes_read(self) -> int:
@@ -60,81 +89,70 @@ class DocumentReader:
         return self._raw.tell()
 
     def __iter__(self) -> Iterator[str]:
+        held = []
+        for piece in self.pieces():
+            held.append(piece)
+            if not isinstance(piece, parsers.Unfinished):
+                yield "".join(held)
+                held = []
+
+    def pieces(self) -> Iterator[str]:
+        """Yield the documents, with long ones of a text file in `Unfinished` pieces to bound memory."""
+        try:
+            if self.format in ("text", "lines"):
+                lines = self._lines(parsers.PIECE_CHARACTERS)
+                yield from parsers.plain_texts(lines, per_line=self.format == "lines")
+                return
+            for text in self._records():
+                if text and not text.isspace():
+                    yield text
+                else:
+                    self.skipped += 1
+        except BadInput as error:
+            raise self._error(error.line, str(error)) from error
+
+    def _records(self) -> Iterator[str | None]:
+        key = self._text_key
         if self.is_table:
-            return table_documents(self._raw, self._path, self._text_key, self._setting, self._part)
-        return self._json_documents() if self.is_jsonl else self._text_documents()
+            if self.compression:
+                raise BadInput(1, f"{self.format} inside {self.compression}; decompress the file first")
+            return table_texts(self._raw, self._path, key, self._setting, self._part, self.format)
+        if self.is_jsonl:
+            return parsers.jsonl_texts(self._lines(), key)
+        if self.format == "json":
+            return parsers.json_texts(self._lines(parsers.PIECE_CHARACTERS), key)
+        delimiters = DELIMITERS if self.format == "csv" else "\t"
+        return parsers.csv_texts(self._lines(), key, delimiters, quoted=self.format != "tsv-unquoted")
+
+    def _lines(self, limit: int = -1) -> Iterator[str]:
+        """Yield lines with their terminators, in strings of about ``limit`` bytes at most."""
+        position, end = self._part or (0, sys.maxsize)
+        # A BOM can only start the file. Decoding line by line keeps the line number of a broken byte right.
+        decoder = codecs.getincrementaldecoder("utf-8" if position else "utf-8-sig")()
+        number = 1
+        try:
+            if self._part:
+                self._stream.seek(position)
+            while position < end and (line := self._stream.readline(limit)):
+                position += len(line)
+                yield decoder.decode(line)
+                number += line.endswith(b"\n")
+            decoder.decode(b"", final=True)
+        except UnicodeDecodeError as error:
+            raise BadInput(number, f"not UTF-8 text ({error.reason}); convert it with iconv") from error
+        except READ_ERRORS as error:
+            raise BadInput(number, self._unreadable(error)) from error
+
+    def _unreadable(self, error: Exception) -> str:
+        if isinstance(error, OSError) and error.strerror:
+            return f"cannot be read ({error.strerror})"
+        return f"damaged {self.compression or 'input'} file ({error})"
 
     def _error(self, line: int, problem: str) -> UserError:
         if self._part is not None:
             with open(self._path, "rb") as file:
                 line += sum(block.count(b"\n") for block in _blocks(file, self._part[0]))
         return UserError(f"{self._setting}: {self._path}:{line}: {problem}")
-
-    def _lines(self) -> Iterator[tuple[int, str]]:
-        """Yield (one-based line number, line without its terminator)."""
-        stream: BinaryIO = self._raw
-        if self._zipped:
-            stream = cast(BinaryIO, io.BufferedReader(gzip.GzipFile(fileobj=self._raw), 1 << 20))
-        number = 0
-        first = 1 if self._part is None or self._part[0] == 0 else 0  # a BOM can only start the file
-        try:
-            # Decoding line by line keeps the line number of a broken byte right.
-            for number, line in enumerate(self._raw_lines(stream), 1):
-                yield number, line.decode("utf-8-sig" if number == first else "utf-8").rstrip("\r\n")
-        except UnicodeDecodeError as error:
-            raise self._error(number, f"not UTF-8 text ({error.reason})") from error
-        except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-            raise self._error(number + 1, f"damaged gzip file ({error})") from error
-        except OSError as error:
-            raise self._error(number + 1, f"cannot be read ({error.strerror or error})") from error
-
-    def _raw_lines(self, stream: BinaryIO) -> Iterator[bytes]:
-        if self._part is None:
-            yield from stream
-            return
-        begin, end = self._part
-        stream.seek(begin)
-        left = end - begin
-        while left > 0 and (line := stream.readline()):
-            left -= len(line)
-            yield line
-
-    def _text_documents(self) -> Iterator[str]:
-        lines: list[str] = []
-        for _, line in self._lines():
-            if line.strip():
-                lines.append(line)
-            elif lines:
-                yield "\n".join(lines)
-                lines = []
-        if lines:
-            yield "\n".join(lines)
-
-    def _json_documents(self) -> Iterator[str]:
-        for number, line in self._lines():
-            if not line.strip():
-                continue
-            try:
-                record = _JSON.decode(line)
-            except json.JSONDecodeError as error:
-                raise self._error(
-                    number, f"not JSON ({error.msg}); one JSON object a line is expected"
-                ) from error
-            except RecursionError as error:
-                raise self._error(
-                    number, "JSON that is nested too deeply; one flat object is expected"
-                ) from error
-            text = record.get(self._text_key) if isinstance(record, dict) else None
-            if not isinstance(text, str):
-                raise self._error(number, f"no text under the key {self._text_key!r} (see --text-key)")
-            try:
-                text.encode("utf-8")
-            except (
-                UnicodeEncodeError
-            ) as error:  # JSON can spell half a surrogate pair, which no tokenizer takes
-                raise self._error(number, f"text that is not Unicode ({error.reason})") from error
-            if text.strip():
-                yield text
 
 
 def _blocks(file: BinaryIO, end: int) -> Iterator[bytes]:

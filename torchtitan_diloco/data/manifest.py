@@ -65,6 +65,8 @@ class Manifest:
     """Files of the corpus folder, without the manifest."""
     sources: tuple[FileRecord, ...] = field(default=())
     """Files the corpus was made from, in order."""
+    input_format: str = "auto"
+    """The requested format. "auto" is not stored, so that release 0.1 can read the manifest."""
 
     @property
     def digest(self) -> str:
@@ -84,7 +86,10 @@ class Manifest:
 
     def to_json(self) -> str:
         """Text of manifest.json; the same for equal manifests."""
-        return json.dumps(asdict(self) | {"digest": self.digest}, indent=2, sort_keys=True) + "\n"
+        record = asdict(self) | {"digest": self.digest}
+        if self.input_format == "auto":
+            del record["input_format"]
+        return json.dumps(record, indent=2, sort_keys=True) + "\n"
 
 
 def sha256_file(path: Path) -> str:
@@ -125,7 +130,7 @@ def _read(kind: Any, value: Any, where: str) -> Any:
 
 def _parse(data: dict[str, Any]) -> Manifest:
     digest = _read(str, data.pop("digest", None), "digest")
-    manifest: Manifest = _read(Manifest, data, "it")
+    manifest: Manifest = _read(Manifest, {"input_format": "auto"} | data, "it")
     if manifest.digest != digest:
         raise ValueError("its digest does not fit its contents")
     # The digest does not cover the file list.

@@ -20,6 +20,10 @@ import numpy.typing as npt
 Tokens = npt.NDArray[np.unsignedinteger]
 
 
+class Continuation(np.ndarray):
+    """Further tokens of the previous document, starting with a repeat of its last token so far."""
+
+
 class Block(NamedTuple):
     """Consecutive rows."""
 
@@ -47,14 +51,15 @@ class Packer:
         return int(self._inputs.size)
 
     def add(self, documents: Iterable[Tokens]) -> list[Block]:
-        """Takes whole documents (BOS and EOS included) and returns the blocks that are full now."""
+        """Takes documents (BOS and EOS included) or their continuations, and returns the blocks that are full now."""
         usable = [document for document in documents if document.size > 1]
         lengths = np.array([document.size - 1 for document in usable], dtype=np.int64)
         starts = self.pending + np.cumsum(lengths) - lengths
+        starts = starts[[not isinstance(document, Continuation) for document in usable]]
         self._inputs = np.concatenate([self._inputs, *(document[:-1] for document in usable)])
         self._labels = np.concatenate([self._labels, *(document[1:] for document in usable)])
         self._starts = np.concatenate([self._starts, starts])
-        self.documents += len(usable)
+        self.documents += len(starts)
         blocks = []
         while self.pending >= self._rows * self._seq_len:
             blocks.append(self._cut(self._rows))

@@ -12,19 +12,19 @@ import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
-import numpy.typing as npt
 
 from torchtitan_diloco.data.chunks import Chunk
 from torchtitan_diloco.data.documents import DocumentReader
+from torchtitan_diloco.data.encoding import Encoder
+from torchtitan_diloco.data.formats import Format
+from torchtitan_diloco.data.packing import Continuation, Tokens
 
 _BATCH_CHARACTERS = 1 << 18  # the library keeps some hundred bytes per token of a batch
-_BATCH_DOCUMENTS = 1024
-_DOCUMENT_TOKENS = 1 << 20  # handed to the packer at once
-
-Tokens = npt.NDArray[np.unsignedinteger]
+_LAYOUT_VERSION = 2
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -37,13 +37,14 @@ class Recipe:
     dtype: str
     text_key: str
     setting: str
+    input_format: Format = "auto"
 
 
 def identity(recipe: Recipe, chunks: Sequence[Chunk], sources: Sequence[str]) -> str:
     """Hash everything that determines the parts' contents. ``sources`` holds the input files' hashes."""
     record = [
         recipe.tokenizer, recipe.prefix, recipe.suffix, recipe.dtype, recipe.text_key,
-        [(chunk.path.name, chunk.part) for chunk in chunks], list(sources),
+        [(chunk.path.name, chunk.part) for chunk in chunks], list(sources), recipe.input_format, _LAYOUT_VERSION,
     ]  # fmt: skip
     return hashlib.sha256(json.dumps(record).encode()).hexdigest()
 
@@ -63,6 +64,8 @@ class Parts:
             unfinished.unlink()
         self.found = sum(self._path(number).exists() for number in range(len(chunks)))
         """Number of parts that already exist."""
+        self.skipped = 0
+        """Null or empty records in the parts read so far."""
 
     def _path(self, number: int) -> Path:
         return self._folder / f"part-{number:06d}.npy"
@@ -84,7 +87,8 @@ class Parts:
                     if future is not None:
                         future.result()
                     done += self._chunks[number].bytes
-                    for documents in _read_part(self._path(number)):
+                    for skipped, documents in _read_part(self._path(number)):
+                        self.skipped += skipped
                         yield done, documents
             except BaseException:
                 pool.shutdown(cancel_futures=True)  # wait for running workers before their folder is removed
@@ -96,25 +100,24 @@ class Parts:
         self._folder.rmdir()
 
 
-def _read_part(path: Path) -> Iterator[list[Tokens]]:
-    """The documents of a part, a few at a time. The file holds two arrays: lengths of the documents, and all tokens."""
+def _read_part(path: Path) -> Iterator[tuple[int, list[Tokens]]]:
+    """Yield (skipped records, documents) of each batch.
+
+    A batch is two arrays: lengths (negative for a `Continuation`) and tokens. The number of skipped records ends the file.
+    """
     with open(path, "rb") as file:
-        lengths = np.load(file)
-        tokens = np.load(file)
-    ends = np.cumsum(lengths)
-    first = 0
-    while first < len(lengths):
-        begin = int(ends[first] - lengths[first])
-        last = int(np.searchsorted(ends, begin + _DOCUMENT_TOKENS, side="right"))
-        last = max(first + 1, min(last, len(lengths)))
-        borders = [begin, *ends[first:last].tolist()]
-        yield [tokens[a:b] for a, b in zip(borders, borders[1:], strict=False)]  # noqa: RUF007
-        first = last
+        while (lengths := np.load(file)).ndim:
+            tokens, ends = np.load(file), np.abs(lengths).cumsum().tolist()
+            documents = [tokens[begin:end] for begin, end in pairwise([0, *ends])]
+            for index in np.flatnonzero(lengths < 0):
+                documents[index] = documents[index].view(Continuation)
+            yield 0, documents
+        yield int(lengths), []
 
 
 # ---- in the worker -------------------------------------------------------------------------------------------------
 
-_worker: "tuple[Recipe, object] | None" = None
+_worker: tuple[Recipe, Encoder] | None = None
 
 
 def _start_worker(recipe: Recipe) -> None:
@@ -125,7 +128,7 @@ def _start_worker(recipe: Recipe) -> None:
     tokenizer = Tokenizer.from_str(recipe.tokenizer)
     tokenizer.no_padding()
     tokenizer.no_truncation()
-    _worker = recipe, tokenizer
+    _worker = recipe, Encoder(tokenizer, recipe.prefix, recipe.suffix, recipe.dtype)
     threading.Thread(target=_end_with_parent, daemon=True).start()
 
 
@@ -139,39 +142,21 @@ def _end_with_parent() -> None:
 
 def _make_part(chunk: Chunk, target: Path) -> None:
     assert _worker is not None
-    recipe, tokenizer = _worker
-    pieces: list[Tokens] = []
-    lengths: list[int] = []
-
-    def encode(texts: list[str]) -> None:
-        ids: list[int] = []
-        for encoding in tokenizer.encode_batch_fast(texts):  # type: ignore[attr-defined]
-            before = len(ids)
-            ids += recipe.prefix
-            ids += encoding.ids
-            ids += recipe.suffix
-            lengths.append(len(ids) - before)
-        pieces.append(np.array(ids, dtype=recipe.dtype))
-
-    batch: list[str] = []
-    characters = 0
-    with DocumentReader(
-        chunk.path, text_key=recipe.text_key, setting=recipe.setting, part=chunk.part
-    ) as reader:
-        for document in reader:
-            batch.append(document)
-            characters += len(document)
-            if characters >= _BATCH_CHARACTERS or len(batch) >= _BATCH_DOCUMENTS:
-                encode(batch)
-                batch, characters = [], 0
-    if batch:
-        encode(batch)
-    tokens = np.concatenate(pieces) if pieces else np.empty(0, dtype=recipe.dtype)
+    recipe, encoder = _worker
+    reader = DocumentReader(
+        chunk.path,
+        text_key=recipe.text_key,
+        setting=recipe.setting,
+        part=chunk.part,
+        input_format=recipe.input_format,
+    )
     temporary = target.with_suffix(".tmp")
     try:
-        with open(temporary, "wb") as file:
-            np.save(file, np.array(lengths, dtype=np.int64))
-            np.save(file, tokens)
+        with reader, open(temporary, "wb") as file:
+            for batch in encoder.batches(reader.pieces(), _BATCH_CHARACTERS):
+                np.save(file, [-ids.size if isinstance(ids, Continuation) else ids.size for ids in batch])
+                np.save(file, np.concatenate(batch))
+            np.save(file, reader.skipped)
         os.replace(temporary, target)
     except BaseException:
         temporary.unlink(missing_ok=True)

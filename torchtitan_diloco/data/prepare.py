@@ -9,11 +9,14 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import get_args
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.data.atomic import appearing_folder, exclusive
 from torchtitan_diloco.data.chunks import CHUNK_BYTES, cut, workers_for
 from torchtitan_diloco.data.compatibility import Settings, check_fits, check_same_source
+from torchtitan_diloco.data.formats import Format
+from torchtitan_diloco.data.inputs import is_saved_dataset
 from torchtitan_diloco.data.manifest import (
     FILE_NAME,
     FORMAT_VERSION,
@@ -30,8 +33,9 @@ from torchtitan_diloco.data.manifest import (
 from torchtitan_diloco.data.missing_corpus import holds_corpus_files, remedy
 from torchtitan_diloco.data.packing import Packer, Tokens
 from torchtitan_diloco.data.parts import Parts, Recipe, identity
-from torchtitan_diloco.data.sources import Sources
+from torchtitan_diloco.data.sources import BATCH_CHARACTERS, Sources
 from torchtitan_diloco.data.tokenizer import CorpusTokenizer, tokenizer_sha256
+from torchtitan_diloco.data.tokenizer_files import locate_tokenizer
 from torchtitan_diloco.data.writer import MAX_SEQ_LEN, CorpusWriter, rows_per_block
 from torchtitan_diloco.errors import Absent, UserError
 
@@ -61,6 +65,7 @@ class _Job:
     settings: Settings
     progress: Callable[[Progress], None] | None = field(default=None)
     jobs: int | None = None
+    report: Callable[[str], None]
 
 
 def prepare(
@@ -73,16 +78,19 @@ def prepare(
     progress: Callable[[Progress], None] | None = None,
     settings: Settings | None = None,
     jobs: int | None = None,
+    input_format: Format = "auto",
+    report: Callable[[str], None] = logger.info,
 ) -> Manifest:
     """Tokenises and packs `inputs` into the folder `output`, in memory that does not grow with the number of documents.
 
     Args:
-        inputs: text, JSONL, Parquet files (see DocumentReader), Hugging Face ``datasets`` folders, or ``bundled:NAME``;
-            documents in this order.
-        tokenizer_dir: folder of a Hugging Face tokenizer, or ``bundled:NAME``. seq_len: inputs per sequence;
-        rows hold one token more (see packing). output: folder to make. If it is there and was made from the
-        same files with the same tokenizer, seq_len and text
-            key, nothing is done. If another process is making it, that one is waited for.
+        inputs: files (see DocumentReader), folders, glob patterns, ``hf:DATASET`` or ``bundled:NAME``, in order.
+        tokenizer_dir: folder, file or Hub name of a Hugging Face tokenizer, or ``bundled:NAME``.
+        seq_len: inputs per sequence; rows hold one token more (see packing).
+        output: folder to make. Nothing is done if it was already made from the same files and arguments. If another
+            process is making it, the call waits.
+        input_format: overrides format detection for all files.
+        report: receives messages about detected formats and skipped records.
         progress: called periodically.
         settings: names of the arguments in messages.
         jobs: processes that tokenise; None = as many as there are cores. Their output survives a kill, and is
@@ -98,16 +106,22 @@ def prepare(
         raise UserError(f"--jobs: must be at least 1, not {jobs}; leave it out for one per core")
     if not 1 <= seq_len <= MAX_SEQ_LEN:
         raise UserError(f"{settings.seq_len}: must be at least 1 and at most {MAX_SEQ_LEN}, not {seq_len}")
+    if input_format not in get_args(Format):
+        raise UserError(f"--format: must be one of {', '.join(get_args(Format))}, not {input_format!r}")
+    if (located := locate_tokenizer(tokenizer_dir, settings.tokenizer)) != str(tokenizer_dir):
+        report(f'to train with this tokenizer, set model.hf_assets_path = "{located}"')
+        tokenizer_dir = located
     target = Path(output)
     _require_apart(inputs, target, settings)
     job = _Job(
-        sources=Sources.find(inputs, text_key, settings.input),
+        sources=Sources.find(inputs, text_key, settings.input, input_format),
         tokenizer_dir=str(tokenizer_dir),
         tokenizer_sha256=tokenizer_sha256(assets.resolve(tokenizer_dir), setting=settings.tokenizer),
         seq_len=seq_len,
         settings=settings,
         progress=progress,
         jobs=jobs,
+        report=report,
     )
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -169,6 +183,8 @@ def _require_apart(inputs: Sequence[str | Path], target: Path, settings: Setting
         path = assets.resolve(given).resolve()
         if path == output:
             raise UserError(f"{settings.output}: {target} is the input itself; give another folder")
+        if path in output.parents and path.is_dir() and not is_saved_dataset(path):
+            raise UserError(f"{settings.output}: {target} lies inside the input {given}; give another folder")
         if output in path.parents:
             raise UserError(f"{settings.output}: the input {given} lies inside {target}; give another folder")
 
@@ -193,6 +209,12 @@ def _existing(target: Path, job: _Job) -> Manifest:
             f"{job.settings.output}: {target} holds another corpus (other input, tokenizer or sequence length); "
             "remove it or give another folder"
         )
+    if found.input_format != job.sources.input_format:
+        raise UserError(
+            f"{job.settings.output}: {target} was prepared with --format {found.input_format}; "
+            "remove it or give another folder"
+        )
+    job.report(f"{target} is up to date")
     return found
 
 
@@ -208,8 +230,14 @@ def _documents(
     """Yield (input bytes processed, documents) in order. Small inputs use no workers or resumable parts."""
     chunks = cut(job.sources)
     if len(chunks) == 1 or job.sources.size <= CHUNK_BYTES:
-        for done, batch in job.sources.batches():
-            yield done, tokenizer.encode(batch)
+        encoder, done, skipped = tokenizer.encoder(), 0, 0
+        for path, record in zip(job.sources.paths, job.sources.records, strict=True):
+            with job.sources.open(path) as reader:
+                for batch in encoder.batches(reader.pieces(), BATCH_CHARACTERS):
+                    yield done + reader.bytes_read, batch
+            done, skipped = done + record.bytes, skipped + reader.skipped
+            yield done, []
+        _report_skipped(job, skipped)
         return
     recipe = Recipe(
         tokenizer=tokenizer.to_json(),
@@ -218,6 +246,7 @@ def _documents(
         dtype=str(tokenizer.dtype),
         text_key=job.sources.text_key,
         setting=job.settings.input,
+        input_format=job.sources.input_format,
     )
     key = identity(recipe, chunks, [record.sha256 for record in job.sources.records])
     parts = Parts(parts_folder, recipe, chunks, key)
@@ -229,10 +258,20 @@ def _documents(
         parts.remove()  # parts are kept only after an interruption
         raise
     parts.remove()
+    _report_skipped(job, parts.skipped)
+
+
+def _report_skipped(job: _Job, count: int) -> None:
+    if count:
+        job.report(f"skipped {count} record(s) with null or empty text")
 
 
 def _fill(folder: Path, job: _Job, parts_folder: Path) -> Manifest:
     """Writes everything into the empty `folder`."""
+    formats = job.sources.formats()
+    job.report("reading " + ", ".join(f"{count} file(s) as {name}" for name, count in formats.items()))
+    for path in job.sources.empty_files():
+        job.report(f"warning: {path} holds no documents")
     tokenizer = CorpusTokenizer(assets.resolve(job.tokenizer_dir), setting=job.settings.tokenizer)
     packer = Packer(job.seq_len, rows_per_block(job.seq_len, tokenizer.dtype), tokenizer.dtype)
 
@@ -250,6 +289,8 @@ def _fill(folder: Path, job: _Job, parts_folder: Path) -> Manifest:
             f"{job.settings.input}: {packer.documents} documents with {packer.pending} tokens to predict in "
             f"{', '.join(record.name for record in job.sources.records)}, fewer than one sequence of {job.seq_len}"
         )
+    if packer.documents == len(job.sources.paths) and all(name.startswith("text") for name in formats):
+        job.report("each file is one document; for one document per line, give --format lines")
     names = writer.close()
     manifest = Manifest(
         format_version=FORMAT_VERSION,
@@ -275,6 +316,7 @@ def _fill(folder: Path, job: _Job, parts_folder: Path) -> Manifest:
             for name in names
         ),
         sources=job.sources.records,
+        input_format=job.sources.input_format,
     )
     (folder / FILE_NAME).write_text(manifest.to_json(), encoding="utf-8")
     return manifest

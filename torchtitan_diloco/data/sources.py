@@ -1,13 +1,16 @@
 """Locate and hash a corpus's input files, and read them in bounded batches."""
 
+import os
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.data.documents import DocumentReader
+from torchtitan_diloco.data.formats import Format
+from torchtitan_diloco.data.inputs import dataset_files, folder_files, is_dataset_name, is_pattern, matches
 from torchtitan_diloco.data.manifest import FileRecord, sha256_file
-from torchtitan_diloco.data.tables import datasets_files
 from torchtitan_diloco.errors import UserError
 
 BATCH_CHARACTERS = 1 << 20
@@ -22,10 +25,13 @@ class Sources:
     records: tuple[FileRecord, ...]
     text_key: str
     setting: str
+    input_format: Format = "auto"
 
     @classmethod
-    def find(cls, inputs: Sequence[str | Path], text_key: str, setting: str) -> "Sources":
-        """Resolve ``bundled:NAME`` and hash every file. Raises UserError for an unreadable file."""
+    def find(
+        cls, inputs: Sequence[str | Path], text_key: str, setting: str, input_format: Format = "auto"
+    ) -> "Sources":
+        """Expand the inputs and hash every file. Raises UserError for an unreadable file."""
         if not inputs:
             raise UserError(f"{setting}: no input file given")
         paths, records = [], []
@@ -38,7 +44,34 @@ class Sources:
                 raise UserError(f"{setting}: cannot read {path}: {error.strerror}") from error
             paths.append(path)
             records.append(record)
-        return cls(paths=tuple(paths), records=tuple(records), text_key=text_key, setting=setting)
+        return cls(
+            paths=tuple(paths),
+            records=tuple(records),
+            text_key=text_key,
+            setting=setting,
+            input_format=input_format,
+        )
+
+    def open(self, path: Path) -> DocumentReader:
+        """Return a reader of one of the files."""
+        return DocumentReader(
+            path, text_key=self.text_key, setting=self.setting, input_format=self.input_format
+        )
+
+    def formats(self) -> Counter[str]:
+        """Count the files by format and compression. Raises UserError for an unsupported or ambiguous file."""
+        found: Counter[str] = Counter()
+        for path in self.paths:
+            with self.open(path) as reader:
+                found[f"{reader.format} ({reader.compression})" if reader.compression else reader.format] += 1
+        return found
+
+    def empty_files(self) -> Iterator[Path]:
+        """Yield the files without documents, such as a failed download leaves."""
+        for path in self.paths:
+            with self.open(path) as reader:
+                if next(reader.pieces(), None) is None:
+                    yield path
 
     @property
     def size(self) -> int:
@@ -51,7 +84,7 @@ class Sources:
         for path, record in zip(self.paths, self.records, strict=True):
             batch: list[str] = []
             characters = 0
-            with DocumentReader(path, text_key=self.text_key, setting=self.setting) as reader:
+            with self.open(path) as reader:
                 for document in reader:
                     batch.append(document)
                     characters += len(document)
@@ -63,18 +96,30 @@ class Sources:
 
 
 def named_files(inputs: Sequence[str | Path], setting: str) -> Iterator[tuple[str, Path]]:
-    """(name, path) of every file; a Hugging Face ``datasets`` folder stands for its Arrow files.
-
-    Raises UserError naming ``setting`` for another folder.
-    """
+    """Yield (name in the manifest, path) of every file. Raises UserError for an input that stands for no files."""
     for given in inputs:
-        path = assets.resolve(given)
-        if path.is_dir():
-            yield from ((f"{path.name}/{file.name}", file) for file in datasets_files(path, setting))
-        else:
-            yield source_name(given), path
+        try:
+            files = _expand(given, setting)
+        except OSError as error:
+            raise UserError(f"{setting}: cannot read {error.filename}: {error.strerror}") from error
+        if not files:
+            raise UserError(f"{setting}: no data files found at {given}")
+        yield from files
+
+
+def _expand(given: str | Path, setting: str) -> list[tuple[str, Path]]:
+    if is_dataset_name(given):
+        return [(f"{given}/{file.name}", file) for file in dataset_files(str(given), setting)]
+    if is_pattern(given):
+        return [
+            named for match in matches(given) if match != Path(given) for named in _expand(match, setting)
+        ]
+    path = assets.resolve(given)
+    if path.is_dir():
+        return [(f"{path.name}/{os.path.relpath(file, path)}", file) for file in folder_files(path, setting)]
+    return [(source_name(given), path)]
 
 
 def source_name(given: str | Path) -> str:
-    """Return the name used in the manifest: ``bundled:NAME`` unchanged, or a file's base name."""
-    return str(given) if str(given).startswith(assets.PREFIX) else Path(given).name
+    """Return the name used in the manifest: ``bundled:NAME`` and ``hf:NAME`` unchanged, or a file's base name."""
+    return str(given) if str(given).startswith(assets.PREFIX) or is_dataset_name(given) else Path(given).name

@@ -1,4 +1,4 @@
-"""Documents of tabular files: Parquet, and the Arrow streams of a Hugging Face ``datasets`` folder."""
+"""Documents of tabular files: Parquet, and Arrow IPC files and streams."""
 
 import json
 from collections.abc import Iterator
@@ -11,6 +11,7 @@ import pyarrow.parquet as pq
 from torchtitan_diloco.errors import UserError
 
 TABLE_SUFFIXES = (".parquet", ".arrow")
+_TEXT_TYPES = ("string", "large_string", "string_view", "binary", "large_binary", "binary_view", "null")
 _ROWS = 1024  # read at once
 
 
@@ -21,50 +22,54 @@ def table_documents(
 
     Raises UserError naming the file when it cannot be read or has no such column of text.
     """
+    texts = table_texts(file, path, text_key, setting, part, path.suffix.removeprefix("."))
+    return (text for text in texts if text and text.strip())
+
+
+def table_texts(
+    file: BinaryIO, path: Path, text_key: str, setting: str, part: tuple[int, int] | None, kind: str
+) -> Iterator[str | None]:
+    """As `table_documents`, including null and empty texts. ``kind`` is "parquet" or "arrow"."""
     row = 0
     try:
-        if path.suffix == ".parquet":
-            parquet = pq.ParquetFile(file)
+        if kind == "parquet":
+            parquet = pq.ParquetFile(file, buffer_size=1 << 20, pre_buffer=False)
             _check(parquet.schema_arrow, path, text_key, setting)
             if part is not None:  # rows are counted from the start of the file
                 row = sum(parquet.metadata.row_group(i).num_rows for i in range(part[0]))
             groups = None if part is None else list(range(*part))
             batches = parquet.iter_batches(batch_size=_ROWS, row_groups=groups, columns=[text_key])
         else:
-            reader = pa.ipc.open_stream(file)
-            _check(reader.schema, path, text_key, setting)
-            batches = iter(reader)
+            schema, batches = _open_ipc(file)
+            _check(schema, path, text_key, setting)
         for batch in batches:
-            column = batch.column(batch.schema.get_field_index(text_key))
-            try:
-                texts = column.to_pylist()
-            except UnicodeDecodeError:
-                number = row + next(i for i, value in enumerate(column, 1) if not _is_unicode(value))
-                raise UserError(f"{setting}: {path}, row {number}: not UTF-8 text") from None
-            for text in texts:
+            for value in batch.column(text_key):
                 row += 1
-                if text is None:
-                    raise UserError(
-                        f"{setting}: {path}, row {row}: no text in the column {text_key!r}; leave such rows out"
-                    )
-                if text.strip():
-                    yield text
+                text = value.as_py()
+                yield text.decode() if isinstance(text, bytes) else text
+    except UnicodeDecodeError:
+        raise UserError(f"{setting}: {path}, row {row}: not UTF-8 text") from None
     except (pa.ArrowException, OSError) as error:
         raise UserError(f"{setting}: {path} is damaged ({error})") from error
 
 
-def _is_unicode(value: pa.Scalar) -> bool:
-    try:
-        value.as_py()
-    except UnicodeDecodeError:
-        return False
-    return True
+def _open_ipc(file: BinaryIO) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
+    start = file.tell()
+    random_access = file.read(6) == b"ARROW1"
+    file.seek(start)
+    if random_access:
+        reader = pa.ipc.open_file(file)
+        return reader.schema, map(reader.get_batch, range(reader.num_record_batches))
+    stream = pa.ipc.open_stream(file)
+    return stream.schema, iter(stream)
 
 
 def _check(schema: pa.Schema, path: Path, text_key: str, setting: str) -> None:
     index = schema.get_field_index(text_key)
     kind = schema.field(index).type if index >= 0 else None
-    if kind is None or not (pa.types.is_string(kind) or pa.types.is_large_string(kind)):
+    if isinstance(kind, pa.DictionaryType):
+        kind = kind.value_type
+    if str(kind) not in _TEXT_TYPES:
         columns = ", ".join(f"{field.name} ({field.type})" for field in schema)
         raise UserError(
             f"{setting}: {path} has no column {text_key!r} with text (see --text-key); it has {columns}"

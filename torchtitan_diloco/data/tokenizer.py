@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
+from torchtitan_diloco.data.encoding import Encoder
+from torchtitan_diloco.data.tokenizer_files import VOCABULARY_FILES, infer_eos_id, read_config
 from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.titan.utils import tokenizer_class
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
-# Files that TorchTitan's HuggingFaceTokenizer takes a vocabulary from; the first one alone if it is there.
-VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "vocab.txt", "merges.txt")
 SPECIAL_KEYS = tuple(f"{name}_token" for name in ("bos", "eos", "pad", "unk", "sep", "cls", "mask"))
 
 
@@ -31,18 +31,13 @@ def tokenizer_sha256(folder: Path, *, setting: str = "model.hf_assets_path") -> 
             f"{setting}: no tokenizer.json in {folder}; give a folder that holds a Hugging Face tokenizer"
         )
     used = present[:1] if present[0] == "tokenizer.json" else present
-    config_file = folder / "tokenizer_config.json"
     try:
         content = {name: hashlib.sha256((folder / name).read_bytes()).hexdigest() for name in used}
-        config = json.loads(config_file.read_text(encoding="utf-8")) if config_file.is_file() else {}
     except OSError as error:
         raise UserError(
             f"{setting}: cannot read the tokenizer in {folder}: {error.strerror or error}"
         ) from error
-    except (ValueError, RecursionError) as error:
-        raise UserError(f"{setting}: {config_file} is not JSON ({error})") from error
-    if not isinstance(config, dict):
-        raise UserError(f"{setting}: {config_file} is not a JSON object")
+    config = read_config(folder / "tokenizer_config.json", setting)
     special = {key: config[key] for key in (*SPECIAL_KEYS, "added_tokens_decoder") if config.get(key)}
     return hashlib.sha256(json.dumps([content, special], sort_keys=True).encode()).hexdigest()
 
@@ -77,7 +72,10 @@ class CorpusTokenizer:
             self._wrapper = tokenizer_class()(tokenizer_path=str(folder))
         except Exception as error:  # the tokenizers library raises plain Exception for a damaged file
             raise UserError(f"{setting}: the tokenizer in {folder} cannot be loaded: {error}") from error
-        if self._wrapper.eos_id is None:
+        eos_id = self._wrapper.eos_id
+        if eos_id is None:
+            eos_id = infer_eos_id(folder, self._wrapper.tokenizer, setting)
+        if eos_id is None:
             raise UserError(
                 f"{setting}: the tokenizer in {folder} has no end-of-text token; "
                 'set "eos_token" in its tokenizer_config.json'
@@ -87,12 +85,17 @@ class CorpusTokenizer:
         self._tokenizer.no_padding()
         self._tokenizer.no_truncation()
         self.bos_id: int | None = self._wrapper.bos_id
-        self.eos_id: int = self._wrapper.eos_id
+        self.eos_id: int = eos_id
         self.vocab_size: int = max(self._tokenizer.get_vocab().values()) + 1
         """Largest id plus one: vocabularies may have holes."""
         self.dtype: npt.DTypeLike = np.dtype(np.uint16 if self.vocab_size <= 1 << 16 else np.uint32)
         self._prefix = [self.bos_id] if self.bos_id is not None and not self._wrapper.hf_adds_bos else []
-        self._suffix = [] if self._wrapper.hf_adds_eos else [self.eos_id]
+        adds_eos = self._wrapper.hf_adds_eos or self._tokenizer.encode("").ids[-1:] == [eos_id]
+        self._suffix = [] if adds_eos else [self.eos_id]
+
+    def encoder(self) -> Encoder:
+        """Return a streaming encoder that gives the same ids as `encode`."""
+        return Encoder(self._tokenizer, self._prefix, self._suffix, self.dtype)
 
     def encode(self, texts: Sequence[str]) -> list[npt.NDArray[np.unsignedinteger]]:
         """One array of ids per text, BOS and EOS included, in the corpus' dtype."""

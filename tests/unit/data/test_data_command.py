@@ -116,5 +116,5 @@ def test_a_signal_ends_a_preparation_with_a_word_and_nothing_left(
         assert dispatch(command) == 130
     finally:
         signal.signal(signal.SIGINT, interrupt)
-    assert capsys.readouterr().err == "interrupted\n"
+    assert capsys.readouterr().err == "reading 1 file(s) as text\ninterrupted\n"
     assert not os.listdir(tmp_path / "out") and signal.getsignal(signal.SIGTERM) is before

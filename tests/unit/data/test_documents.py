@@ -76,16 +76,13 @@ def test_a_number_that_is_not_the_text_may_be_of_any_length(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("part", [None, (1, 2)])
-@pytest.mark.parametrize(
-    "bad, problem", [(None, "no text in the column 'text'"), (b"\xff", "not UTF-8 text")]
-)
-def test_a_row_of_a_table_without_text_is_named(
-    tmp_path: Path, part: tuple[int, int] | None, bad: bytes | None, problem: str
-) -> None:
-    rows = pa.array([b"one", b"", b"two", bad], pa.binary()).cast(pa.string(), safe=False).view(pa.string())
+def test_a_row_of_a_table_that_is_not_utf8_is_named(tmp_path: Path, part: tuple[int, int] | None) -> None:
+    rows = (
+        pa.array([b"one", None, b"two", b"\xff"], pa.binary()).cast(pa.string(), safe=False).view(pa.string())
+    )
     pq.write_table(pa.table({"text": rows}), tmp_path / "a.parquet", row_group_size=2)
     with (
-        pytest.raises(UserError, match=f"--input: .*a.parquet, row 4: {problem}"),
+        pytest.raises(UserError, match=r"--input: .*a.parquet, row 4: not UTF-8 text"),
         DocumentReader(tmp_path / "a.parquet", setting="--input", part=part) as reader,
     ):
         list(reader)

@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -115,16 +116,11 @@ def test_documents_are_taken_in_pieces_of_bounded_size(
 ) -> None:
     """So memory does not grow with the number of documents."""
     (tmp_path / "input.txt").write_text("\n\n".join(numbered_documents(2000)))
-    monkeypatch.setattr(sources, "BATCH_CHARACTERS", 2000)
-    sizes, encode = [], prepare_module.CorpusTokenizer.encode
-
-    def spy(self: object, texts: list[str]) -> object:
-        sizes.append(sum(map(len, texts)))
-        return encode(self, texts)
-
-    monkeypatch.setattr(prepare_module.CorpusTokenizer, "encode", spy)
-    prepare([tmp_path / "input.txt"], tokenizer_dir, SEQ_LEN, tmp_path / "corpus")
-    assert len(sizes) > 10 and max(sizes) < 2100
+    monkeypatch.setattr(prepare_module, "BATCH_CHARACTERS", 2000)
+    seen: list[prepare_module.Progress] = []
+    prepare([tmp_path / "input.txt"], tokenizer_dir, SEQ_LEN, tmp_path / "corpus", progress=seen.append)
+    read = [0, *(state.bytes_read for state in seen)]
+    assert len(read) > 10 and max(after - before for before, after in pairwise(read)) < 2500
 
 
 def test_preparing_again_does_nothing_and_other_contents_are_refused(
@@ -306,7 +302,7 @@ def test_a_source_edited_at_its_size_is_another_and_is_hashed_once(
             16,
             r"data\.sources\.prepare_from: cannot read .*absent\.txt: No such file",
         ),
-        (["."], "plain", 16, r"data\.sources\.prepare_from: .* is not a file"),
+        (["."], "plain", 16, r"data\.sources\.path: .* lies inside the input"),
         ([], "plain", 16, r"data\.sources\.prepare_from: no input file"),
         (["bundled:iliad"], "plain", 16, r"bundled:iliad.*there are bundled:bpe2048, bundled:kjv"),
         (

@@ -1,0 +1,137 @@
+"""Detect the compression and format of an input file from its first bytes and its name."""
+
+import csv
+import gzip
+import io
+import json
+import lzma
+import re
+import zlib
+from itertools import islice
+from pathlib import Path
+from typing import BinaryIO, Literal, cast
+
+import pyarrow as pa
+
+Format = Literal["auto", "text", "lines", "jsonl", "json", "csv", "tsv", "tsv-unquoted", "parquet", "arrow"]
+
+HEAD_BYTES = 1 << 16
+JSONL_SUFFIXES = (".jsonl", ".ndjson", ".json")
+DELIMITERS = ",\t;|"
+BARE_CR = "lines end with a carriage return alone; save the file with LF line endings"
+READ_ERRORS = (OSError, EOFError, zlib.error, lzma.LZMAError, pa.ArrowException)
+
+_COMPRESSION_MAGIC = {
+    "gzip": rb"\x1f\x8b",
+    "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",  # pzstd starts with a skippable frame
+    "bz2": rb"BZh[1-9](1AY&SY|\x17rE8P)",
+    "xz": rb"\xfd7zXZ\x00",
+    "lz4": rb"\x04\x22\x4d\x18",
+}
+_COMPRESSION_SUFFIXES = {
+    ".gz": "gzip",
+    ".zst": "zstd",
+    ".zstd": "zstd",
+    ".bz2": "bz2",
+    ".xz": "xz",
+    ".lz4": "lz4",
+}
+_UNSUPPORTED = {
+    rb".{257}ustar(\x00|  \x00)": "a tar archive; extract it and give the folder",
+    rb"PK\x03\x04": "a zip archive or Office file; extract it and give the folder, or save it as CSV",
+    rb"%PDF-\d": "a PDF file; extract its text first",
+    rb"version https://git-lfs": "a Git LFS pointer; fetch the data with `git lfs pull`",
+    rb"\xff\xfe|\xfe\xff": "not UTF-8 text but UTF-16; convert it with `iconv -f utf-16 -t utf-8`",
+}
+
+
+class BadInput(ValueError):
+    """A problem at a one-based line. DocumentReader adds the setting and the file."""
+
+    def __init__(self, line: int, problem: str) -> None:
+        super().__init__(problem)
+        self.line = line
+
+
+def detect_compression(head: bytes, path: Path) -> str | None:
+    """Return the codec of a file that starts with ``head``, or None."""
+    by_content = (name for name, magic in _COMPRESSION_MAGIC.items() if re.match(magic, head))
+    return next(by_content, _COMPRESSION_SUFFIXES.get(path.suffix.lower()))
+
+
+def decompressed(file: BinaryIO, compression: str | None) -> BinaryIO:
+    """Wrap ``file`` in a decompressor. Reading raises one of `READ_ERRORS` if the file is damaged or truncated."""
+    if compression is None:
+        return file
+    if compression == "gzip":
+        stream: object = gzip.GzipFile(fileobj=file)
+    elif compression == "xz":
+        stream = lzma.LZMAFile(file)  # noqa: SIM115 - the caller closes it
+    else:
+        stream = pa.CompressedInputStream(file, compression)
+    return io.BufferedReader(cast(io.RawIOBase, stream), HEAD_BYTES)
+
+
+def format_suffix(path: Path) -> str:
+    """Return the lowercase extension, ignoring that of the compression."""
+    inner = Path(path.stem) if path.suffix.lower() in _COMPRESSION_SUFFIXES else path
+    return inner.suffix.lower()
+
+
+def detect_format(head: bytes, path: Path, text_key: str, requested: Format = "auto") -> Format:
+    """Return the format of a file whose decompressed contents start with ``head``.
+
+    Raises BadInput if the format is unsupported or ambiguous.
+    """
+    suffix = format_suffix(path)
+    for magic, problem in _UNSUPPORTED.items():
+        if re.match(magic, head, re.DOTALL):
+            raise BadInput(1, problem)
+    if requested != "auto":
+        return requested
+    if head.startswith((b"ARROW1\0\0", b"\xff\xff\xff\xff")):
+        return "arrow"
+    if head.startswith(b"PAR1\x15") or suffix == ".parquet":
+        return "parquet"
+    if suffix == ".arrow":
+        return "arrow"
+    if head.count(0) > 1 + len(head) // 20:
+        raise BadInput(1, "not UTF-8 text but binary data or UTF-16; convert it to UTF-8")
+    text = head.decode("utf-8-sig", "replace").lstrip("\r\n")
+    if "\n" not in text and "\r" in text.rstrip():
+        raise BadInput(1, BARE_CR)
+    found = _json_format(text.lstrip(), suffix) or _delimited_format(text, suffix, text_key)
+    return found or "text"
+
+
+def _json_format(text: str, suffix: str) -> Format | None:
+    named = suffix in JSONL_SUFFIXES
+    if re.match(r'\[\s*\{\s*"', text) or (named and re.match(r'\[\s*["\]]', text)):
+        return "json"
+    if re.match(r'\{\s*"', text):
+        try:
+            _, end = json.JSONDecoder(parse_int=float).raw_decode(text)
+        except (ValueError, RecursionError):  # longer than the head, or malformed
+            return "json" if re.match(r"\{\s*\n", text) else "jsonl"
+        if named or text[end:].lstrip()[:1] in ("", "{"):  # otherwise prose that starts with an example
+            return "json" if "\n" in text[:end] else "jsonl"
+    return "jsonl" if named else None
+
+
+def _delimited_format(text: str, suffix: str, text_key: str) -> Format | None:
+    for delimiter in DELIMITERS:
+        rows = list(islice(csv.reader(io.StringIO(text, newline=""), delimiter=delimiter), 20))
+        complete = rows[: max(2, len(rows) - 1)]  # the head may end inside the last row
+        if len(rows) < 2 or len(rows[0]) < 2 or any(len(row) != len(rows[0]) for row in complete):
+            continue
+        prose = any(name.startswith(" ") for name in rows[0])
+        if text_key in rows[0] and not prose:
+            return "tsv" if delimiter == "\t" else "csv"
+        header = all(name.isidentifier() for name in rows[0])
+        tabbed = delimiter == "\t" and suffix != ".txt" and all(rows[0])
+        if len(rows) > 2 and (header or tabbed) and suffix not in (".csv", ".tsv"):
+            raise BadInput(
+                1,
+                f"looks like a table without a column {text_key!r}; give --text-key, or --format text or lines",
+            )
+    return "csv" if suffix == ".csv" else "tsv" if suffix == ".tsv" else None

@@ -1,0 +1,71 @@
+"""Find a tokenizer by folder, file or Hugging Face Hub name, and its end-of-text token if it declares none."""
+
+import json
+import os
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from torchtitan_diloco import assets
+from torchtitan_diloco.errors import Absent, UserError
+
+if TYPE_CHECKING:
+    from tokenizers import Tokenizer
+
+# Files that TorchTitan's HuggingFaceTokenizer takes a vocabulary from; the first one alone if it is there.
+VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "vocab.txt", "merges.txt")
+_CONFIG_FILES = ("tokenizer_config.json", "special_tokens_map.json", "config.json")
+_USUAL_EOS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]")
+
+
+def locate_tokenizer(given: str | Path, setting: str) -> str:
+    """Return the tokenizer's folder or ``bundled:NAME``. OWNER/NAME is downloaded unless OWNER is a local folder."""
+    path = assets.resolve(given)
+    if os.path.isfile(path):
+        if path.name not in VOCABULARY_FILES:
+            raise UserError(
+                f"{setting}: TorchTitan finds a tokenizer by its file name; save {path} as tokenizer.json in a folder "
+                "(convert a SentencePiece model with transformers first)"
+            )
+        return str(path.parent)
+    if not re.fullmatch(r"\w[\w.-]*/[\w.-]+", str(given)) or os.path.exists(path.parent):
+        return str(given)
+    from huggingface_hub import snapshot_download
+
+    try:
+        return str(snapshot_download(str(given), allow_patterns=[*VOCABULARY_FILES, *_CONFIG_FILES]))
+    except Exception as error:  # the exception classes depend on the hub client's HTTP library
+        reason = str(error).strip().partition("\n")[0]
+        raise Absent(
+            f"{setting}: {given} is not a folder, and cannot be downloaded from the Hugging Face Hub: {reason}"
+        ) from error
+
+
+def read_config(file: Path, setting: str) -> dict[str, Any]:
+    """Return the JSON object in ``file``, or {} if there is no such file."""
+    try:
+        config = json.loads(file.read_text(encoding="utf-8")) if file.is_file() else {}
+    except OSError as error:
+        raise UserError(
+            f"{setting}: cannot read the tokenizer in {file.parent}: {error.strerror or error}"
+        ) from error
+    except (ValueError, RecursionError) as error:
+        raise UserError(f"{setting}: {file} is not JSON ({error})") from error
+    if not isinstance(config, dict):
+        raise UserError(f"{setting}: {file} is not a JSON object")
+    return config
+
+
+def infer_eos_id(folder: Path, tokenizer: "Tokenizer", setting: str) -> int | None:
+    """Return the end-of-text id from the folder's other files, or that of the only added token with a usual name."""
+    declared, special, model = (read_config(folder / name, setting) for name in _CONFIG_FILES)
+    if "eos_token" in declared:  # explicitly null
+        return None
+    vocabulary: dict[str, int] = tokenizer.get_vocab()
+    token = special.get("eos_token")
+    if token:
+        return vocabulary.get(str(token.get("content") if isinstance(token, dict) else token))
+    if model.get("eos_token_id") in vocabulary.values():
+        return int(model["eos_token_id"])
+    usual = [i for i, added in tokenizer.get_added_tokens_decoder().items() if added.content in _USUAL_EOS]
+    return usual[0] if len(usual) == 1 else None
