@@ -4,6 +4,7 @@ This module has no slow imports.
 """
 
 import contextlib
+import io
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
@@ -45,6 +46,12 @@ class BestEffortStream:
             self._lost = True
             # Buffered output would fail again in the flush at exit.
             to_nowhere(self._stream)
+
+
+def escape_unencodable_output() -> None:
+    """Print characters that the locale cannot encode as escapes, as stderr does."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")
 
 
 def to_nowhere(stream: TextIO) -> None:

@@ -8,12 +8,14 @@ from typing import Any
 
 import tomli
 
+from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.dump import to_toml
 from torchtitan_diloco.config.parsing.deferred import Deferred
 from torchtitan_diloco.config.parsing.expansion import expand_paths
 from torchtitan_diloco.config.parsing.fault_tolerance import SECTION, read_fault_tolerance
 from torchtitan_diloco.config.parsing.islands import KEY, Island, read_islands
 from torchtitan_diloco.config.parsing.layers import Layer, Where, combine, origin, place
+from torchtitan_diloco.config.parsing.limits import MAX_DEPTH, MAX_FILE_BYTES, too_deep
 from torchtitan_diloco.config.parsing.overrides import parse_overrides, take_config_file
 from torchtitan_diloco.config.parsing.reader import Reader
 from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
@@ -27,6 +29,7 @@ from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, 
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, ConfigError, Problems
 from torchtitan_diloco.config.validation.rules import WORLD, broken_ranges, broken_relations
 from torchtitan_diloco.config.validation.warnings import notes
+from torchtitan_diloco.errors import UserError
 
 __all__ = ["ConfigError", "Resolved", "agreement", "load_config", "take_config_file", "to_toml"]
 
@@ -92,7 +95,14 @@ class _Loader:
 
     def read_file(self) -> None:
         try:
-            text = Path(self.file).read_bytes().decode("utf-8-sig").replace("\r\n", "\n")
+            with open(self.file, "rb") as file:
+                content = file.read(MAX_FILE_BYTES + 1)
+            if len(content) > MAX_FILE_BYTES:
+                self.problems.add(
+                    None, "", f"is larger than {MAX_FILE_BYTES >> 10} KiB, the limit for a configuration"
+                )
+                return
+            text = content.decode("utf-8-sig").replace("\r\n", "\n")
         except UnicodeDecodeError:
             self.problems.add(None, "", "is not UTF-8 text")
             return
@@ -102,6 +112,9 @@ class _Loader:
             return
         try:
             document = tomli.loads(text)
+            if too_deep(document):
+                self.problems.add(None, "", f"nests tables or arrays more than {MAX_DEPTH} levels deep")
+                return
             lines = key_lines(text)
         except (ValueError, RecursionError) as e:
             self.problems.add_syntax_error(text, e)
@@ -143,6 +156,8 @@ class _Loader:
                 continue
             if override.key in _ADDING:
                 value = [*self.command.values.get(override.key, ()), *value]
+            elif isinstance(value, list) and self.command.values.get(override.key, value) != value:
+                self.notes.append(f"--{override.key} is repeated; only the last list is used")
             if override.key == KEY:
                 self.command.where[KEY] = COMMAND_LINE
                 self.add_islands(value, {}, COMMAND_LINE)
@@ -234,10 +249,28 @@ class _Loader:
             else:
                 for key, value in base_values(run.job.base).items():
                     self.base.put(key, value, f"base {run.job.base}")
+        model_of_base = (self.base.values.get("model.name"), self.base.values.get("model.flavor"))
+        self.read_hf_config(run)
         run = combine((self.base, *layers))
+        if (run.model.name, run.model.flavor) == model_of_base:
+            return  # a user's own model is not in the catalog
         for key, message in unknown_model(run.model.name, run.model.flavor):
             if not self.bad(layers).intersection(("model.name", "model.flavor")):
                 self.problems.add(place(key, layers), key, message)
+
+    def read_hf_config(self, run: RunConfig) -> None:
+        """Add the shape from model.hf_config. A saved configuration lists every key, so it does not need the file."""
+        if not run.model.hf_config:
+            return
+        if all(f"model.{key}" in self.written.values for key in hf_config.KEYS):
+            self.notes.append("model.hf_config: is not read, because [model] sets the whole shape")
+            return
+        expand_paths(run)
+        try:
+            for key, value in hf_config.model_settings(Path(run.model.hf_config)).items():
+                self.base.put(key, value, "model.hf_config")
+        except UserError as e:
+            self.problems.add(place("model.hf_config", self.layers(None)), "model.hf_config", str(e))
 
     # ---- rules
 

@@ -277,11 +277,11 @@ ONE_MISTAKE = {
         "transport.exchange_timeout_s (90.0 s); raise one of them",
     ),
     "retired key": (
-        "[model]\nprint_after_conversion = true",
-        "FILE:2: model.print_after_conversion: gone in TorchTitan 0.3: remove it",
+        "[optimizer]\nearly_step_in_backward = true",
+        "FILE:2: optimizer.early_step_in_backward: gone in TorchTitan 0.3: remove it",
     ),
     "retired value": (
-        '[activation_checkpoint]\nselective_ac_option = "2"',
+        '[activation_checkpoint]\nselective_ac_option = "layer"',
         'FILE:2: activation_checkpoint.selective_ac_option: gone in TorchTitan 0.3: only "op" exists',
     ),
     "retired section": (

@@ -107,10 +107,10 @@ def test_the_old_diloco_configuration_becomes_ours() -> None:
     assert (c.island.id, c.transport.kind, c.transport.exchange_timeout_s) == (1, "gloo", 30.0)
 
 
-def test_all_defaults_of_v02_written_out_load_but_for_the_one_that_trains_differently(tmp_path: Path) -> None:
+def test_all_defaults_of_v02_written_out_load(tmp_path: Path) -> None:
     text = (Path(__file__).parent / "v02" / "all_defaults.toml").read_text()
     file = tmp_path / "all.toml"
-    file.write_text(text.replace('selective_ac_option = "2"', 'selective_ac_option = "op"'))
+    file.write_text(text)
     notes = [note for note in load_config(file).notes if "is not used" in note]
     assert len(notes) == 6
     assert notes[-1].endswith('is not used: "quantize.grouped_mm.mx" is not in model.converters')

@@ -48,7 +48,7 @@ HUB_PATHS = (
     "syncer.worker_secret",
 )
 SLURM_PATHS = ("slurm.image", "slurm.python")
-PATHS = (*ISLAND_PATHS, *HUB_PATHS, *SLURM_PATHS)
+PATHS = (*ISLAND_PATHS, *HUB_PATHS, *SLURM_PATHS, "model.hf_config")
 """All settings that hold paths. The dump folder is first, because `ISLAND_OUTPUTS` are looked up below it."""
 _SOURCE_PATHS = ("path", "prepare_from")
 
@@ -149,7 +149,13 @@ def require_expanded(config: RunConfig, keys: Collection[str] | None = None) -> 
 
 def _try_expand(path: str) -> str:
     try:
-        return expand(path)
+        expanded = expand(path)
+        os.fsencode(expanded)
+        return expanded
+    except UnicodeEncodeError as error:
+        kept = Unexpanded(path)
+        kept.reason = f"the locale limits file names to {error.encoding}; set PYTHONUTF8=1"
+        return kept
     except (Undefined, UnsupportedSyntax) as error:
         kept = Unexpanded(path) if isinstance(error, Undefined) else Malformed(path)
         kept.reason = str(error)

@@ -1,5 +1,6 @@
 """Reads parsed TOML into a `Layer`, reporting every key that is unknown, wrong, retired or not allowed there."""
 
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -15,6 +16,7 @@ from torchtitan_diloco.config.schema.legacy import (
     NAME_MODULES,
     RENAMED_MODULES,
     RETIRED,
+    SUBSTITUTES,
     Moved,
 )
 from torchtitan_diloco.config.validation.errors import Problems
@@ -109,7 +111,7 @@ class Reader:
             self.layer.put(key, self.tables(table, value, here), self.at(here))
         else:
             try:
-                checked = check_value(keys()[key], value)
+                checked = check_value(keys()[key], self.substitute(here, value) or value)
                 if key in NAME_MODULES and checked is not None:
                     checked = self.renamed_modules(here, checked)
                 # Normalize v0.2's default [] to None, so that rules, islands and trainers agree.
@@ -167,7 +169,17 @@ class Reader:
 
     # ---- settings removed or moved in TorchTitan 0.3
 
+    def substitute(self, here: KeyPath, value: Any) -> str | None:
+        """Return the equivalent of an unsupported value and note it, or return None."""
+        pattern, used = SUBSTITUTES.get(dotted(here[len(self.root) :]), ("", None))
+        if not (used and isinstance(value, str) and re.fullmatch(pattern, value)):
+            return None
+        self.note(here, f'is read as "{used}" instead of "{value}"; speed and memory use may differ')
+        return used
+
     def retired(self, key: str, here: KeyPath, value: Any) -> None:
+        if self.substitute(here, value):
+            return
         if any(type(v) is type(value) and v == value for v in HARMLESS.get(key, ())):
             self.note(here, "has no effect: TorchTitan 0.3 has no such setting")
         elif depends_on_others(key, value):
@@ -194,6 +206,7 @@ class Reader:
     def moved(self, here: KeyPath, value: Any, to: Moved) -> None:
         """Take the value of a key with an old name."""
         old = dotted(here)
+        value = self.substitute(here, value) or value
         try:
             value = check_value(Kind(base=to.base), value) if to.base else value
             if to.only and value not in to.only:

@@ -12,6 +12,8 @@ _SAME_SECTION = 0.15
 
 
 def _likeness(a: str, b: str) -> float:
+    if len(a) > 3 * len(b):  # cannot be close enough, and is slow to compare
+        return 0.0
     return SequenceMatcher(None, _plain(a), _plain(b)).ratio()
 
 

@@ -5,6 +5,7 @@ from typing import Any, Literal
 
 _TENSORWISE = "remove it; it belongs to tensorwise scaling, which TorchTitan 0.3 has replaced by rowwise"
 _METHODS = "a package adds methods with @register_semi_sync instead"
+_FT_CONFIG = "torchtitan.components.ft.config"  # only declared the [fault_tolerance] keys
 
 RETIRED: dict[str, str] = {
     "job.config_file": "give the file on the command line: --job.config_file FILE.toml",
@@ -44,24 +45,32 @@ RETIRED: dict[str, str] = {
 """Full key or section -> the remedy."""
 
 HARMLESS: dict[str, tuple[Any, ...]] = {
-    "job.custom_config_module": ("",),
-    "model.print_after_conversion": (False,),
+    "job.custom_config_module": ("", _FT_CONFIG),
+    "model.print_after_conversion": (False, True),
     "optimizer.early_step_in_backward": (False,),
     "parallelism.disable_loss_parallel": (False,),
     "parallelism.expert_tensor_parallel_degree": (1,),
     "parallelism.context_parallel_rotate_method": ("allgather",),
     "checkpoint.enable_ft_dataloader_checkpoints": (True,),
     "activation_checkpoint.selective_ac_option": ("op",),
-    "activation_checkpoint.early_stop": (False,),
+    "activation_checkpoint.early_stop": (False, True),
     "quantize.linear.float8.enable_fsdp_float8_all_gather": (False,),
     "quantize.linear.float8.precompute_float8_dynamic_scale_for_fsdp": (False,),
     "quantize.linear.mx.filter_fqns": ([],),
     "memory_estimation.enable": (False,),
     "memory_estimation.disable_fake_mode": (False,),
     "experimental.custom_import": ("",),
-    "experimental.custom_args_module": ("",),
+    "experimental.custom_args_module": ("", _FT_CONFIG),
 }
-"""Retired keys with values that match current behaviour, as in v0.2.2's examples: accepted with a note."""
+"""Retired keys with values that do not change the result: accepted with a note."""
+
+SUBSTITUTES: dict[str, tuple[str, str]] = {
+    "activation_checkpoint.selective_ac_option": (r"[1-9][0-9]*", "op"),
+    "model.name": ("llama3_ft", "llama3"),
+    "fault_tolerance.process_group": ("nccl", "gloo"),
+    "parallelism.context_parallel_rotate_method": ("alltoall", "allgather"),
+}
+"""Key -> a pattern of values that affect only speed and memory, and the value used instead, with a note."""
 
 OLD_VALUES: dict[str, tuple[str, ...]] = {
     "quantize.linear.float8.recipe_name": ("tensorwise",),

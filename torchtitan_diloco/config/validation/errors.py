@@ -10,6 +10,7 @@ CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 _SECRETS = re.compile(r"""(://)[^\s"']*@|(?<![^\s"'(\[,])[^\s"':/@]+:[^\s"'/@]+@""")
 COMMAND_LINE = "command line"
 DEFAULT = "default"
+MAX_PROBLEMS = 50
 
 
 def without_secrets(text: str) -> str:
@@ -43,7 +44,10 @@ class Problems:
     found: list[tuple[bool, int, str]] = field(default_factory=list)
 
     def add(self, where: int | str | None, key: str, message: str) -> None:
-        """``where``: a line number, `COMMAND_LINE`, or None for the file as a whole."""
+        """``where``: a line number, `COMMAND_LINE`, or None for the file as a whole.
+
+        Raises ConfigError beyond `MAX_PROBLEMS`, since finding a suggestion for each unknown key is slow.
+        """
         if where == COMMAND_LINE:
             prefix, order = COMMAND_LINE, 0
         elif isinstance(where, int):
@@ -55,6 +59,8 @@ class Problems:
         text = CONTROL.sub(
             lambda m: repr(m[0])[1:-1], text
         )  # one problem is one line, whatever the file holds
+        if len(self.found) >= MAX_PROBLEMS:
+            raise ConfigError([*self._lines(), f"{self.file}: stopped after {MAX_PROBLEMS} errors"])
         self.found.append((where == COMMAND_LINE, order, text))
 
     def add_syntax_error(self, text: str, error: Exception) -> None:
@@ -69,5 +75,7 @@ class Problems:
     def raise_if_any(self) -> None:
         """Raise `ConfigError` with the problems in the order of the file's lines, then those of the command line."""
         if self.found:
-            unique = dict.fromkeys(text for _, _, text in sorted(self.found, key=lambda f: f[:2]))
-            raise ConfigError(list(unique))
+            raise ConfigError(self._lines())
+
+    def _lines(self) -> list[str]:
+        return list(dict.fromkeys(text for _, _, text in sorted(self.found, key=lambda f: f[:2])))
