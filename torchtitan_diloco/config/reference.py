@@ -246,7 +246,8 @@ def _retired() -> str:
     return (
         "## Keys that TorchTitan 0.3 cannot honour\n\nAn error with the remedy, unless the value matches current "
         "behaviour or nothing uses it: a `[quantize]` table whose name is not in `model.converters`, the overlap of a "
-        "pipeline that is not there.\n\n" + _table("Key", "Accepted", "Otherwise", rows=rows())
+        "pipeline that is not there. [migrate.md](migrate.md) lists values that are replaced by an equivalent, and "
+        "the limits on file size.\n\n" + _table("Key", "Accepted", "Otherwise", rows=rows())
     )
 
 
