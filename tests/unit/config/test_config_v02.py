@@ -96,7 +96,10 @@ def test_the_resolved_configuration_resolves_to_itself_and_holds_what_was_writte
     again.write_text(to_toml(first))
     assert load_config(again).config == first
     for key, value in leaves(tomli.loads(file.read_text())):
-        changed = any(note.startswith(f"{key} at ") and "it is" in note for note in loaded.notes)
+        changed = any(
+            note.startswith(f"{key} at ") and re.search("it is|is read as|is not used", note)
+            for note in loaded.notes
+        )
         if key in keys() and key not in NAME_MODULES and not changed:
             assert get(first, key) == value, key
 

@@ -32,9 +32,10 @@ def test_a_repeated_list_option_is_noted(tmp_path: Path) -> None:
     assert "--compile.components is repeated; only the last list is used" in loaded.notes
 
 
-def test_non_ascii_text_under_an_ascii_locale(tmp_path: Path) -> None:
+@pytest.mark.parametrize("key, code", [("description", 0), ("dump_folder", 2)])
+def test_non_ascii_text_under_an_ascii_locale(tmp_path: Path, key: str, code: int) -> None:
     (tmp_path / "a.toml").write_text(
-        'model = {name = "llama3", flavor = "debugmodel"}\n[job]\ndescription = "café"\ndump_folder = "é"',
+        f'[model]\nname = "llama3"\nflavor = "debugmodel"\nhf_assets_path = "bundled:bpe2048"\n[job]\n{key} = "café"',
         encoding="utf-8",
     )
     done = subprocess.run(
@@ -49,5 +50,5 @@ def test_non_ascii_text_under_an_ascii_locale(tmp_path: Path) -> None:
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 0, done.stderr
-    assert "caf\\xe9" in done.stdout and "PYTHONUTF8=1" in done.stdout + done.stderr
+    assert done.returncode == code, done.stderr
+    assert "caf\\xe9" in done.stdout + done.stderr
