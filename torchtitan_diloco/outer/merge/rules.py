@@ -36,7 +36,7 @@ class MergeContext:
 
 def dot(a: torch.Tensor, b: torch.Tensor) -> float:
     """Inner product of all elements, summed in chunks to stay accurate for large tensors."""
-    chunks = zip(a.reshape(-1).split(DOT_CHUNK), b.reshape(-1).split(DOT_CHUNK), strict=True)
+    chunks = zip(torch.split(a.reshape(-1), DOT_CHUNK), torch.split(b.reshape(-1), DOT_CHUNK), strict=True)
     return sum(torch.stack([torch.dot(x, y) for x, y in chunks]).tolist(), 0.0)
 
 
