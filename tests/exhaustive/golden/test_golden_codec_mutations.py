@@ -12,6 +12,7 @@ from tests.golden.turns import Stuck
 from tests.helpers.codec_faults import CODEC_FAULTS
 from tests.helpers.codec_forms import by_torch
 from tests.helpers.faults import Fault, plant
+from torchtitan_diloco.net import outer_factory
 from torchtitan_diloco.outer.codec import codec
 from torchtitan_diloco.semi_sync import compression, streaming_loop
 
@@ -51,8 +52,8 @@ USE = [
     Fault("noise of another slot", compression, "slot, fragment, self._island)", "slot + 1, fragment, self._island)",
           "int8 with noise"),
     Fault("noise of another run", compression, "noise_seed(self._run_id,", "noise_seed('',", "int8 with noise"),
-    Fault("block of the settings not used", compression, "block=config.block", "block=None", "block"),
-    Fault("rounding of the settings not used", compression, "rounding=config.rounding", "rounding=\"nearest\"",
+    Fault("block of the settings not used", outer_factory, "block=config.block", "block=None", "block"),
+    Fault("rounding of the settings not used", outer_factory, "rounding=config.rounding", "rounding=\"nearest\"",
           "int8 with noise"),
     Fault("weighted and added with one rounding less", codec,
           "decoded, factor)\n            (target.add_ if add else target.copy_)(decoded[:count])",
