@@ -36,6 +36,6 @@ def test_an_island_that_was_lost_before_the_end_takes_the_final_state_of_the_oth
     assert f"island 1 is done at step {STEPS}" in again.output
     digest = again.digests(0)[3]
     assert re.search(rf"^ +1 done +{STEPS} .* {digest[:10]} @ 3 *$", again.output, re.MULTILINE), again.output
-    assert "anchors are equal at slot 3" in again.output
+    assert "global parameters match at slot 3" in again.output
     for island in (0, 1):
         assert event_schema.problems(again.events(island)) == []

@@ -65,7 +65,7 @@ def _more(run: LocalRun, slots: int) -> None:
 
 def test_the_run_succeeds(hubbed: Hubbed) -> None:
     assert hubbed.code == 0, hubbed.run.output + hubbed.run.errors
-    assert "anchors are equal" in hubbed.run.output
+    assert "global parameters match" in hubbed.run.output
     assert hubbed.left == 0
 
 

@@ -55,7 +55,7 @@ def test_parameters_match_after_every_slot_and_the_table_reports_it(run: LocalRu
     assert list(digests) == [0, 1] and len(set(digests.values())) == 2
     for island in (0, 1):
         assert run.says_done(island, STEPS, STEPS * 4 * 128, 1, digests[1]), run.output
-    assert "anchors are equal at slot 1" in run.output and run.errors == ""
+    assert "global parameters match at slot 1" in run.output and run.errors == ""
 
 
 def test_events_match_the_schema_and_a_round_aggregates_its_steps(run: LocalRun) -> None:

@@ -157,10 +157,13 @@ def print_closing(console: Console, islands: Sequence[Island], agreement: Agreem
         )
     console.print(table)
     if agreement.slot is not None and agreement.equal:
-        say(console, f"anchors are equal at slot {agreement.slot}{_agreement_scope(all_held, agreement)}")
+        say(
+            console,
+            f"global parameters match at slot {agreement.slot}{_agreement_scope(all_held, agreement)}",
+        )
     elif agreement.slot is not None:
         held = ", ".join(f"island {i}: {digest[:SHORT]}" for i, digest in sorted(agreement.digests.items()))
-        say(console, f"anchors DIFFER at slot {agreement.slot}: {held}", style="bold red")
+        say(console, f"global parameters DIFFER at slot {agreement.slot}: {held}", style="bold red")
     for line in _held_out_lines(islands):
         say(console, line)
     say(console, f"run folder: {folder}")

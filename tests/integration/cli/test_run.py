@@ -31,7 +31,7 @@ def test_a_run_ends_with_exit_code_0_a_closing_table_and_a_complete_run_folder(s
     assert run.end() == 0, run.output
     row = re.search(r"^ *0 +done +(.*)$", run.output, re.MULTILINE)
     assert row and row[1].split()[:5] == ["10", "1,000", "4.0000", "0.7273", "5"], run.output
-    assert "anchors are equal at slot 5" in run.output
+    assert "global parameters match at slot 5" in run.output
     assert f"run folder: {run.folder}" in run.output
     assert {p.name for p in run.folder.iterdir()} == {
         ".lock",
@@ -185,7 +185,7 @@ def test_a_fatal_island_stops_the_run_with_its_reason_and_is_not_restarted(start
 def test_islands_that_end_with_different_anchors_make_the_run_fail(start_run: Start) -> None:
     run = start_run(digest={"1": "cd" * 32})
     assert run.end() == 1, run.output
-    assert "anchors DIFFER at slot 5: island 0: ababababab, island 1: cdcdcdcdcd" in run.output
+    assert "global parameters DIFFER at slot 5: island 0: ababababab, island 1: cdcdcdcdcd" in run.output
 
 
 def test_nothing_is_left_three_seconds_after_the_launcher_is_killed(start_run: Start) -> None:

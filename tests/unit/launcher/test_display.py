@@ -14,11 +14,11 @@ from torchtitan_diloco.observe.reading import anchor_agreement
 @pytest.mark.parametrize(
     ("slots", "said"),
     [
-        ([range(6), range(6)], "anchors are equal at slot 5\n"),
-        ([range(6), range(8)], "anchors are equal at slot 5, the last that all of them hold\n"),
+        ([range(6), range(6)], "global parameters match at slot 5\n"),
+        ([range(6), range(8)], "global parameters match at slot 5, the last that all of them hold\n"),
         (
             [range(6), range(6), range(0)],
-            "anchors are equal at slot 5, the last that islands 0, 1 hold\n",
+            "global parameters match at slot 5, the last that islands 0, 1 hold\n",
         ),
     ],
 )
