@@ -33,7 +33,7 @@ def values(kind: Kind) -> st.SearchStrategy[Any]:
     return st.none() | found if kind.optional else found
 
 
-NAMES = {"job.base", "model.name", "model.flavor", *SHIPPED}
+NAMES = {"job.base", "model.hf_config", "model.name", "model.flavor", *SHIPPED}
 """Keys whose value must be known to TorchTitan or a registry."""
 
 

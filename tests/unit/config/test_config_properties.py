@@ -61,6 +61,7 @@ def test_every_key_is_written_and_loaded(key: str, tmp_path: Path, monkeypatch: 
 
 def load_config_unruled(tmp_path: Path, text: str, monkeypatch: pytest.MonkeyPatch) -> RunConfig:
     monkeypatch.setattr("torchtitan_diloco.config.load.broken_relations", lambda *_: ())
+    monkeypatch.setattr("torchtitan_diloco.config.hf_config.model_settings", lambda _: {})
     monkeypatch.setattr("torchtitan_diloco.config.load.unknown_model", lambda *_: ())
     monkeypatch.setattr("torchtitan_diloco.config.load.unknown_base", lambda _: "")
     for module in ("load", "validation.warnings"):

@@ -69,6 +69,7 @@ def test_a_path_expands_as_in_bash_and_survives_being_stored(path: str) -> None:
 @pytest.mark.parametrize("key", PATHS)
 def test_every_path_setting_is_expanded_and_checked(key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torchtitan_diloco.config.load.broken_relations", lambda *_: ())
+    monkeypatch.setattr("torchtitan_diloco.config.hf_config.model_settings", lambda _: {})
     config = load(*setting(key, "$SCRATCH/x")).config
     assert {path for _, path in path_items(config, [key])} == {"/scratch/a b/x"}
     with pytest.raises(ConfigError, match=f"{key}.*control characters"):

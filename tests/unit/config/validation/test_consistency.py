@@ -8,6 +8,7 @@ from tests.helpers.config_values import changed
 from torchtitan_diloco.config.load import agreement, load_config
 from torchtitan_diloco.config.schema.fields import keys, put
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.shape import SHAPE_KEYS
 from torchtitan_diloco.errors import UserError
 
 REPO = Path(__file__).parents[4]
@@ -58,6 +59,7 @@ def test_islands_agree_on_what_defines_the_run_and_not_on_what_is_local(tmp_path
         "transport.kind",
         "transport.streams",
     }
+    shared |= {f"model.{key}" for key in SHAPE_KEYS}
     for key in set(keys()) - {"model.hf_assets_path"}:
         config = RunConfig()
         put(config, key, changed(key))
