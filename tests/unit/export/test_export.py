@@ -31,6 +31,7 @@ from torchtitan_diloco.checkpoint.commit_marker import (
     write_marker,
 )
 from torchtitan_diloco.checkpoint.outer import write_outer
+from torchtitan_diloco.config.hf_config import LLAMA3_ROPE
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
@@ -356,6 +357,7 @@ def test_config_json_describes_the_model_whatever_the_tokenizer_folder_holds(
     shutil.copytree(resolve("bundled:bpe2048"), assets)
     run = make_run(tmp_path / "run", "llama3", str(assets), fragments=1)
     same = {"hidden_size": 256, "num_hidden_layers": 2, "vocab_size": 2048, "num_attention_heads": 16}
+    same["rope_scaling"] = {"rope_type": "llama3", "factor": 8.0, **LLAMA3_ROPE}
     others = {"heads": same | {"num_attention_heads": 4}, "gpt2": {"model_type": "gpt2", "n_embd": 768}}
     for name, described in {"none": None, "same": same, **others}.items():
         if described:

@@ -63,6 +63,7 @@ OURS = (
     "semi_sync.",
     "island.",
     "islands",
+    "model.hf_config",
     "checkpoint.load",
     "checkpoint.allow_missing",
     "checkpoint.slow_save_s",
@@ -91,6 +92,7 @@ CONTEXT: dict[str, dict[str, Any]] = {
         "activation_checkpoint.mode": "memory_budget",
         "compile.enable": True,
     },
+    "model.head_dim": {"model.name": "qwen3"},
     "debug.spmd_typechecking": {"activation_checkpoint.mode": "none"},
     "training.steps": {"lr_scheduler.total_steps": None},
 }
@@ -98,6 +100,7 @@ CONTEXT: dict[str, dict[str, Any]] = {
 VALUES: dict[str, Any] = {
     "model.name": "qwen3",
     "model.flavor": "1B",
+    "model.dim": 64,
     "optimizer.name": "Adam",
     "checkpoint.load_step": 4,
     "activation_checkpoint.mode": "full",
