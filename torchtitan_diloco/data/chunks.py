@@ -31,7 +31,7 @@ def cut(sources: Sources, chunk_bytes: int = CHUNK_BYTES) -> list[Chunk]:
 
     Compressed files, JSON arrays, CSV and Arrow are read from the start, so each file is one chunk.
     """
-    chunks = []
+    chunks: list[Chunk] = []
     for path, record in zip(sources.paths, sources.records, strict=True):
         with sources.open(path) as reader:
             kind = None if reader.compression else reader.format
