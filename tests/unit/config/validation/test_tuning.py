@@ -1,0 +1,39 @@
+"""``validate`` warns about high outer momentum where the quality study found it harmful."""
+
+import json
+
+import pytest
+
+from benchmarks.quality_study.arms import SWEEP_ISLANDS
+from benchmarks.quality_study.report import RESULTS, order
+from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.config.validation.tuning import HARMFUL_MOMENTUM
+
+
+@pytest.mark.parametrize(
+    "text, warns",
+    [
+        ("sync_every = 20", True),
+        ("sync_every = 21", False),
+        ("sync_every = 5\nouter.momentum = 0.8", True),
+        ("sync_every = 20\nouter.momentum = 0.8", False),
+        ("sync_every = 5\nouter.momentum = 0.5", False),
+        ("sync_every = 5\nouter.lr = 0.1", False),
+        ('sync_every = 5\nmerge.method = "iso_c"', False),
+        ('sync_every = 5\nmethod = "local_sgd"', False),
+        ('sync_every = 5\nmethod = "none"', False),
+    ],
+)
+def test_validate_warns_about_high_momentum_with_a_short_interval(text, warns, tmp_path, capsys):
+    file = tmp_path / "run.toml"
+    file.write_text(f'[model]\nname = "llama3"\n[semi_sync]\nnum_islands = 2\n{text}')
+    assert dispatch(["validate", str(file)]) == 0
+    assert ("note: semi_sync.outer.momentum" in "".join(capsys.readouterr())) == warns
+
+
+@pytest.mark.parametrize("islands", SWEEP_ISLANDS)
+@pytest.mark.parametrize("interval, momentum", HARMFUL_MOMENTUM)
+def test_the_committed_results_support_the_warning(islands, interval, momentum):
+    arms = json.loads(RESULTS.read_text())["arms"]
+    warned, advised = (arms[f"sweep/{islands}/{interval}/{m}"]["losses"] for m in (momentum, 0.5))
+    assert order(warned, advised) == "worse"
