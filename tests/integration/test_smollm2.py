@@ -1,0 +1,42 @@
+"""A published model warm-starts, trains on two islands, and exports with the same loss as in transformers."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.harness.events import events
+from tests.helpers import round_trip
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+DOWNLOAD = f"""
+from huggingface_hub import snapshot_download
+print(snapshot_download({MODEL!r}, allow_patterns=["config.json", "tokenizer*.json", "model.safetensors"]))
+"""
+
+
+@pytest.fixture
+def model() -> Path:
+    """Download in a subprocess, so that the other tests stay offline."""
+    online = os.environ | {"HF_HUB_OFFLINE": "0"}
+    try:
+        done = subprocess.run(
+            [sys.executable, "-c", DOWNLOAD], env=online, capture_output=True, text=True, timeout=180
+        )
+    except subprocess.TimeoutExpired:
+        pytest.skip(f"{MODEL} cannot be downloaded within 180 s")
+    if done.returncode:
+        pytest.skip(f"{MODEL} cannot be downloaded: {done.stderr.strip()[-300:]}")
+    return Path(done.stdout.strip())
+
+
+@pytest.mark.timeout(1200)
+def test_round_trip(tmp_path: Path, model: Path) -> None:
+    file = round_trip.write_config(tmp_path, model, islands=2)
+    subprocess.run([sys.executable, "-m", "torchtitan_diloco", "run", str(file)], check=True)
+    assert [event["participants"] for event in events(tmp_path / "run/island-0", "round")] == [[0, 1]] * 2
+    round_trip.check_losses(file, model)
+    shutil.rmtree(tmp_path)  # several GB
