@@ -15,7 +15,7 @@ TOML = """
 job = {{dump_folder = "{folder}", name = "run"}}
 model = {{hf_config = "{model}", hf_assets_path = "{model}"}}
 checkpoint = {{enable = true, initial_load_path = "{model}", initial_load_in_hf = true}}
-training = {{local_batch_size = 1, seq_len = 16, steps = 4}}
+training = {{local_batch_size = 1, seq_len = 16, steps = 4, mixed_precision_param = "float32"}}
 optimizer.lr = 1e-4
 lr_scheduler.warmup_steps = 1
 activation_checkpoint.mode = "none"
