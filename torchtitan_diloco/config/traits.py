@@ -5,6 +5,8 @@ The tables are separate from the implementations so that commands can read them 
 
 from dataclasses import dataclass
 
+from torchtitan_diloco.outer.registry import is_replaced_method
+
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class MethodTraits:
@@ -71,7 +73,7 @@ TRANSPORTS = {
 
 
 def method_traits(name: str) -> MethodTraits:
-    return METHODS.get(name, MethodTraits())
+    return METHODS[name] if name in METHODS and not is_replaced_method(name) else MethodTraits()
 
 
 def transport_traits(name: str) -> TransportTraits:

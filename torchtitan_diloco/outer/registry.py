@@ -7,6 +7,8 @@ as an entry point: group ``torchtitan_diloco.`` + the setting, name = the regist
     custom = "my_package.custom"     # holds @register_semi_sync("custom")
 """
 
+import sys
+from functools import cache
 from importlib.metadata import entry_points
 from typing import Literal
 
@@ -41,6 +43,9 @@ Shape = Literal["constant", "linear", "cosine"]
 EXTENSIBLE = frozenset({METHOD, TRANSPORT, WIRE, MERGE})
 """Settings whose names third parties can add to."""
 
+_FREE_IN_0_1 = ("decoupled", "gossip")
+"""Built-in methods whose names a plug-in for release 0.1 may use. The plug-in takes precedence."""
+
 _added: dict[str, set[str]] = {setting: set() for setting in EXTENSIBLE}
 
 
@@ -55,6 +60,17 @@ def is_known(setting: str, name: str) -> bool:
         return True
     # Scanning the installed packages is slow, so do it only for unknown names.
     return setting in EXTENSIBLE and (name in _added[setting] or name in _declared(setting))
+
+
+def is_replaced_method(name: str) -> bool:
+    """Whether a plug-in replaces the built-in method of this name."""
+    return name in _FREE_IN_0_1 and (name in _added[METHOD] or name in _declared_methods(*sys.path))
+
+
+@cache
+def _declared_methods(*search_path: str) -> set[str]:
+    """Scan the installed packages once per search path."""
+    return _declared(METHOD)
 
 
 def load_declared(setting: str, name: str) -> None:

@@ -20,7 +20,7 @@ from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.fragments import Fragment
-from torchtitan_diloco.outer.registry import METHOD, add, load_declared
+from torchtitan_diloco.outer.registry import METHOD, add, is_replaced_method, load_declared
 from torchtitan_diloco.semi_sync.data_assignment import SampleFeed
 
 
@@ -157,7 +157,8 @@ def register_semi_sync(name: str) -> Callable[[type[SemiSync]], type[SemiSync]]:
 
     def register(cls: type[SemiSync]) -> type[SemiSync]:
         _METHODS[name] = cls
-        add(METHOD, name)
+        if not cls.__module__.startswith(f"{__package__}."):
+            add(METHOD, name)
         return cls
 
     return register
@@ -165,7 +166,7 @@ def register_semi_sync(name: str) -> Callable[[type[SemiSync]], type[SemiSync]]:
 
 def method_class(name: str) -> type[SemiSync]:
     """Look up a method. Raises UserError, listing the registered methods, if it is unknown."""
-    if name not in _METHODS:
+    if name not in _METHODS or is_replaced_method(name):
         load_declared(METHOD, name)
     if name not in _METHODS:
         raise UserError(
