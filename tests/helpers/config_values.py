@@ -5,6 +5,7 @@ from typing import Any
 from hypothesis import strategies as st
 
 from torchtitan_diloco.config.schema.fields import Kind, get, keys, kinds, put
+from torchtitan_diloco.config.schema.outer import MergeGroup
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
 from torchtitan_diloco.outer.registry import SHIPPED
 
@@ -63,6 +64,8 @@ def changed(key: str) -> Any:
         assert kind.item is not None
         if key == "islands":
             return [IslandTable(id=0, name="n", site="s", nodes=2, ranks=4, settings={"training.gc_freq": 9})]
+        if kind.item.table is MergeGroup:
+            return [MergeGroup(match="m", method="rda")]
         if kind.item.base == "choice":
             return [kind.item.choices[-1]]
         return {"table": [DataSource(path="p", weight=2.0, prepare_from="q")], "list": [["m"]]}.get(
