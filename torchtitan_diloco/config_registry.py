@@ -6,12 +6,16 @@ apply on top, with the names that TorchTitan 0.3 gives them, which are not alway
 
 import re
 import sys
+from collections.abc import Callable
 from dataclasses import dataclass, fields
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.schema.fields import keys
+from torchtitan_diloco.config.validation.consistency import comparable
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
@@ -34,7 +38,9 @@ class FlaggedConfig(DiLoCoTrainer.Config):
         folder = Path(getattr(self, "dump_folder"))  # noqa: B009
         if re.fullmatch(r"island-\d+", folder.name):
             setattr(self, "dump_folder", str(folder.parent / f"island-{self.island.id}"))  # noqa: B010
-        self.agreement = {key: _setting(self, key, value) for key, value in self.agreement.items()}
+        # A flag may set a key that was omitted at its default.
+        agreed = dict.fromkeys(key for key in keys() if key.startswith("semi_sync.")) | self.agreement
+        self.agreement = comparable({key: _setting(self, key, value) for key, value in agreed.items()})
 
 
 def _setting(config: Any, key: str, otherwise: Any) -> Any:
@@ -65,3 +71,11 @@ def quickstart() -> FlaggedConfig:
 def llama3_8b() -> FlaggedConfig:
     """Llama 3 8B across several GPU clusters."""
     return _shipped("llama3_8b")
+
+
+def __getattr__(name: str) -> Callable[[], FlaggedConfig]:
+    """Provide the config function of any other recipe."""
+    recipe = CONFIGS / f"{name}.toml"
+    if not recipe.exists() or load_config(recipe).config.islands:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return partial(_shipped, name)

@@ -18,7 +18,7 @@ def parse(tmp_path, monkeypatch):
 def test_the_registry_holds_every_recipe_without_island_tables():
     recipes = config_registry.CONFIGS.glob("*.toml")
     shipped = {path.stem for path in recipes if not load_config(path).config.islands}
-    assert shipped == {"quickstart", "llama3_8b"}
+    assert shipped >= {"quickstart", "llama3_8b", "decoupled", "rda_hybrid"}
     assert all(callable(getattr(config_registry, name)) for name in shipped)
 
 
@@ -49,3 +49,9 @@ def test_missing_input_is_reported_in_one_line(parse, capsys):
     assert stopped.value.code == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("error: ") and "assets/hf/Llama-3.1-8B" in line
+
+
+def test_a_flag_for_a_key_that_is_omitted_at_its_default_reaches_the_other_islands(parse):
+    key = "semi_sync.merge.ties_density"
+    assert key not in parse().agreement
+    assert parse(f"--{key}", "0.5").agreement[key] == 0.5

@@ -39,8 +39,8 @@ PLANTED: list[Planted[tuple[Schedule, str]]] = [
             (NO_FAULT, "merged something else than what it counted")),
     Planted("a decision before all headers are there", protocol,
             "if any(member not in heard for member in offer.epoch.members):\n            return []\n"
-            "        roll = call_roll({m.island: heard[m].header for m in offer.epoch.members})",
-            "roll = call_roll({m.island: a.header for m, a in heard.items()})",
+            "        roll = select_participants({m.island: heard[m].header for m in offer.epoch.members})",
+            "roll = select_participants({m.island: a.header for m, a in heard.items()})",
             (NO_FAULT, "two digests")),
     Planted("a slot in which an island is behind is over for it", protocol,
             "return min([*self.offers, *self.behind, slot])", "return min([*self.offers, slot])",

@@ -10,6 +10,7 @@ from tests.helpers.documents import numbered_documents
 from tests.helpers.saved import train
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.prepare import prepare
+from torchtitan_diloco.titan import dataloader
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
@@ -21,13 +22,13 @@ def test_no_sample_is_read_twice_though_the_position_is_lost(
     (tmp_path / "input.txt").write_text("\n\n".join(numbered_documents(100)))
     prepare([tmp_path / "input.txt"], tokenizer_dir, 16, tmp_path / "corpus")
     read: list[int] = []
-    original = CorpusDataLoader._read
+    original = dataloader.read_mixed
 
-    def reading(self: CorpusDataLoader, source: Any, ids: Any) -> Any:
+    def reading(samples: Any, source: Any, ids: Any) -> Any:
         read.extend(ids.tolist())
-        return original(self, source, ids)
+        return original(samples, source, ids)
 
-    monkeypatch.setattr(CorpusDataLoader, "_read", reading)
+    monkeypatch.setattr(dataloader, "read_mixed", reading)
 
     def go(steps: int, **options: Any) -> None:
         loader = CorpusDataLoader.Config(sources=[DataSource(path=str(tmp_path / "corpus"))], shards=4)

@@ -103,6 +103,16 @@ def _reason(table: dict[str, str], key: str) -> str | None:
     return table.get(key) or table.get(key.partition(".")[0])
 
 
+def comparable(values: dict[str, Any]) -> dict[str, Any]:
+    """Convert settings to the JSON values that islands compare, applying ``OMITTED_AT_DEFAULT``."""
+    defaults = RunConfig()
+    return {
+        key: json.loads(json.dumps(value, default=asdict))
+        for key, value in values.items()
+        if not (key.startswith(OMITTED_AT_DEFAULT) and value == get(defaults, key))
+    }
+
+
 def agreement(config: RunConfig) -> dict[str, Any]:
     """Flat key -> JSON value of all that must be equal on every island of a run; sorted, so its JSON can be hashed.
 
@@ -111,13 +121,7 @@ def agreement(config: RunConfig) -> dict[str, Any]:
     Raises:
         UserError: the tokenizer is missing.
     """
-    defaults = RunConfig()
-    values = {
-        key: json.loads(json.dumps(get(config, key), default=asdict))
-        for key in keys()
-        if must_agree(key)
-        and not (key.startswith(OMITTED_AT_DEFAULT) and get(config, key) == get(defaults, key))
-    }
+    values = comparable({key: get(config, key) for key in keys() if must_agree(key)})
     values["model.tokenizer"] = tokenizer_digest(config.model.hf_assets_path)
     return dict(sorted(values.items()))
 

@@ -48,7 +48,7 @@ def test_an_unknown_name_is_refused_with_those_there_are(tmp_path: Path, setting
 def test_the_name_that_was_meant_is_given_and_the_line(tmp_path: Path) -> None:
     (found,) = problems(tmp_path, '[semi_sync]\nmethod = "dilco"\n')
     assert found.startswith(
-        'FILE:2: semi_sync.method: must be "none", "sync", "local_sgd", "diloco" or a name'
+        'FILE:2: semi_sync.method: must be "none", "sync", "local_sgd", "diloco", "decoupled", "gossip" or a name'
     )
     assert found.endswith('got "dilco"; did you mean "diloco"?')
 
