@@ -53,5 +53,5 @@ def test_missing_input_is_reported_in_one_line(parse, capsys):
 
 def test_a_flag_for_a_key_that_is_omitted_at_its_default_reaches_the_other_islands(parse):
     key = "semi_sync.merge.ties_density"
-    assert key not in parse().agreement
-    assert parse(f"--{key}", "0.5").agreement[key] == 0.5
+    assert key not in parse("--config", "quickstart").agreement
+    assert parse("--config", "quickstart", f"--{key}", "0.5").agreement[key] == 0.5
