@@ -82,7 +82,7 @@ def route_to(url: str) -> str:
     proxy = named.get(parts.scheme) or named.get("all")
     if not proxy or is_loopback(host) or proxy_bypass(host):
         return url
-    return f"{url} (by way of the proxy at {proxy.rpartition('//')[2].rpartition('@')[2].rstrip('/')})"
+    return f"{url} (via the proxy at {proxy.rpartition('//')[2].rpartition('@')[2].rstrip('/')})"
 
 
 def as_header(run_id: str) -> str:
