@@ -52,6 +52,7 @@ class Offer:
     began: float
     withdrawn: bool = False
     merged: Upload | None = None  # possibly incomplete
+    retrying: bool = False  # a request failed, so the hub may not have the header
 
 
 HUB_SOURCE = -1
@@ -442,8 +443,15 @@ class HubTransport(Transport):
         return waiting.more(self._traffic.progress(waiting.slot) or self._state.progress())
 
     def _run(self, offer: Offer) -> None:
+        def attempt() -> Outcome:
+            try:
+                return self._carry(offer)
+            except (Unreachable, RequestError):
+                offer.retrying = True
+                raise
+
         with self._reporting_faults():
-            outcome = self._retry(lambda: self._carry(offer), None)
+            outcome = self._retry(attempt, None)
             self._note(None)
             self._finish(offer, outcome)
 
@@ -473,7 +481,12 @@ class HubTransport(Transport):
             elif reply["status"] == "unknown":
                 if self._is_forgotten(offer):
                     return Outcome(slot, "withdrawn")
+                if self._would_overtake(offer):
+                    self._check()
+                    self._pause(RETRY_S)
+                    continue
                 reply = self._ask("POST", f"/slots/{slot}/header", offer.header.to_json())
+                offer.retrying = False
             elif reply["status"] == "open":
                 target = tuple(int(i) for i in reply["islands"]) or "the hub"
                 why = f"{reply['phase']} of slot {slot}, through the hub at {self._url}"
@@ -489,6 +502,13 @@ class HubTransport(Transport):
                 reply = self._ask("GET", f"/slots/{slot}/outcome", wait_s=POLL_S, wait=int(POLL_S))
             else:
                 return self._outcome(offer, reply)
+
+    def _would_overtake(self, offer: Offer) -> bool:
+        """Whether an earlier slot is backing off. A restarted hub would skip it if this one committed first."""
+        ordered = offer.outer_step is not None  # decoupled submissions are independent
+        return ordered and any(
+            o.retrying and o.header.slot < offer.header.slot for o in list(self._offers.values())
+        )
 
     def _is_forgotten(self, offer: Offer) -> bool:
         return offer.outer_step is None and offer.header.slot not in self._offers
