@@ -53,7 +53,8 @@ def test_the_documented_examples_work(folder: Path, capsys: pytest.CaptureFixtur
             else:
                 assert {"data": data.main, "validate": validate.main}[command](arguments) == 0, line
                 shown = capsys.readouterr()
-                assert "warning" not in shown.out and shown.err == "", line
+                errors = re.sub(r"reading \d+ file\(s\) as .*\n", "", shown.err)  # the detected format
+                assert "warning" not in shown.out and errors == "", line
             done.append((command, arguments[0]))
     assert {what for command, what in done if command == "data"} == {"prepare", "inspect", "verify", "audit"}
     assert "run" in dict(done)

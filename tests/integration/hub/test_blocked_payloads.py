@@ -32,7 +32,7 @@ def test_one_slot_waits_for_an_island_whose_payload_does_not_pass(make_hub, way:
         together([lambda: well.run(12)], 60)
         assert time.monotonic() - began < 4 * WAIT_S  # and not as long for each slot
         assert [outcome.participants for outcome in well.outcomes[-8:]] == [(0,)] * 8
-        assert "answers 413" in str(cut.transport.waiting())
+        assert "returned 413" in str(cut.transport.waiting())
         refusing.clear()
         deadline = time.monotonic() + 60
         while well.outcomes[-1].participants != (0, 1):
