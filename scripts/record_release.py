@@ -1,9 +1,10 @@
-"""Record the interface and stored files of a release in tests/unit/compat/released/.
+"""Record the interface and stored files of a release in tests/unit/compat/released/COMMIT/.
 
-    mkdir ../release && git archive 3be8548 | tar -x -C ../release
-    .venv/bin/python scripts/record_release.py ../release
+    mkdir ../release && git archive 0724af7 | tar -x -C ../release
+    .venv/bin/python scripts/record_release.py 0724af7 ../release
 
-The code of that checkout produces everything, so this script uses the import paths of the release.
+The code of that checkout produces everything, so this script uses the import paths of the first release. Add the commit to
+`interface.RELEASES` afterwards.
 
 api.json maps each module to its public names. A string is a function's parameters (see `interface.parameters`), and an
 object is a class. "(values)" lists constants, fields and properties, "()" is the constructor, and "(abstract)" lists the
@@ -31,7 +32,7 @@ from typing import Any, TypeVar
 from unittest import mock
 
 ROOT = Path(__file__).resolve().parent.parent
-OUTPUT = ROOT / "tests/unit/compat/released"
+RELEASED = ROOT / "tests/unit/compat/released"
 CONFIG = """\
 model = { name = "llama3", flavor = "debugmodel", hf_assets_path = "tokenizer" }
 data = { shards = 2, sources = [{ path = "corpus", prepare_from = "text.txt" }] }
@@ -48,12 +49,12 @@ semi_sync = { sync_every = 4, fragments = 2, codec = { wire = "bf16", error_feed
 """
 
 
-def write(name: str, content: dict[str, Any]) -> None:
+def write(output: Path, name: str, content: dict[str, Any]) -> None:
     """Write compact JSON with one top-level entry a line."""
     lines = (
         f"{json.dumps(key)}:{json.dumps(value, separators=(',', ':'))}" for key, value in content.items()
     )
-    (OUTPUT / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    (output / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 def definitions(scope: ast.AST) -> Iterator[tuple[str, ast.AST]]:
@@ -100,7 +101,7 @@ def describe(owner: Any, scope: ast.AST) -> dict[str, Any]:
     return found
 
 
-def record_interface(release: Path) -> None:
+def record_interface(release: Path, output: Path) -> None:
     from tests.unit.compat import interface
     from torchtitan_diloco.cli import COMMANDS
     from torchtitan_diloco.config.schema import RunConfig
@@ -116,15 +117,15 @@ def record_interface(release: Path) -> None:
             module = importlib.import_module(name)
             assert module.__file__ == str(file), f"{name} was not imported from the release"
             api[name] = describe(module, ast.parse(file.read_text()))
-    write("api", api)
-    write("commands", {command: interface.flags(command) for command in COMMANDS})
-    write("run_settings", interface.settings(RunConfig))
-    write("site_settings", interface.settings(Site))
-    write("routes", interface.routes(Path("worker")))
+    write(output, "api", api)
+    write(output, "commands", {command: interface.flags(command) for command in COMMANDS})
+    write(output, "run_settings", interface.settings(RunConfig))
+    write(output, "site_settings", interface.settings(Site))
+    write(output, "routes", interface.routes(Path("worker")))
     sites = sorted(file.stem for file in release.glob("torchtitan_diloco/sites/*.toml"))
-    write("names", {"sites": sites, "choices": SHIPPED})
+    write(output, "names", {"sites": sites, "choices": SHIPPED})
     schema = runpy.run_path(str(release / "tests/helpers/event_schema.py"))
-    write("events", {kind: [*schema["COMMON"], *fields] for kind, fields in schema["KINDS"].items()})
+    write(output, "events", {kind: [*schema["COMMON"], *fields] for kind, fields in schema["KINDS"].items()})
 
 
 def write_inputs(vocab: int) -> None:
@@ -160,8 +161,8 @@ def store_runs() -> None:
     Path("token").touch(0o600)
     Path("token").write_text(scenario.TOKEN)
     with (
-        scenario.hub("spooled", spools=[Path("spool")], access=scenario.access()),
         mock.patch.object(Outbox, "remove"),
+        scenario.hub("spooled", spools=[Path("spool")], access=scenario.access()),
     ):
         scenario.train(
             "tiny.toml", "spooled", "--job.name", "spooled", "--training.steps", "4", "--transport.kind", "spool",
@@ -171,13 +172,13 @@ def store_runs() -> None:
         raise SystemExit("the run failed")
 
 
-def archive(release: Path) -> None:
+def archive(release: Path, output: Path) -> None:
     """Pack the stored files, without logs and locks. Fail if one names this machine."""
     local = "|".join(
         re.escape(str(word)) for word in (socket.gethostname(), Path.cwd(), ROOT, release, sys.prefix)
     )
     patterns = ("tiny.toml", "text.txt", "tokenizer/*", "corpus/**/*", "spool/**/*", "outputs/tiny/**/*")
-    with zipfile.ZipFile(OUTPUT / "stored.zip", "w") as packed:
+    with zipfile.ZipFile(output / "stored.zip", "w") as packed:
         for file in sorted(file for pattern in patterns for file in Path().glob(pattern) if file.is_file()):
             if re.search(r"\.(log|lock)$|/(logs|stacks)/|/lease", str(file)):
                 continue
@@ -188,7 +189,7 @@ def archive(release: Path) -> None:
             packed.writestr(zipfile.ZipInfo(str(file)), content, zipfile.ZIP_DEFLATED)
 
 
-def record_values() -> None:
+def record_values(output: Path) -> None:
     """Record what the release reads from the archive, and how it trains on from there."""
     from tests.unit.compat import scenario
 
@@ -196,10 +197,10 @@ def record_values() -> None:
     values = {}
     runs = (scenario.resume, scenario.train_with_plugin, scenario.train_with_minimal_method)
     for function in (*scenario.READERS.values(), *runs):
-        with scratch(), zipfile.ZipFile(OUTPUT / "stored.zip") as packed:
+        with scratch(), zipfile.ZipFile(output / "stored.zip") as packed:
             packed.extractall()
             values[function.__name__] = function()
-    write("values", values)
+    write(output, "values", values)
 
 
 @contextlib.contextmanager
@@ -212,6 +213,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
+    parser.add_argument("commit", help="short hash, which names the output folder")
     parser.add_argument("release", type=Path, help="checkout of the released commit")
     parser.add_argument(
         "--keep-archive", action="store_true", help="record values from the existing stored.zip"
@@ -220,16 +222,23 @@ def main() -> None:
     release = options.release.resolve()
     if not (release / "torchtitan_diloco").is_dir():
         parser.error(f"{release} has no torchtitan_diloco/; give a checkout of the release")
-    sys.path[:0] = [str(release), str(ROOT)]
-    os.environ.update(PYTHONPATH=os.pathsep.join(sys.path[:2]), OMP_NUM_THREADS="1", GLOO_SOCKET_IFNAME="lo")
-    OUTPUT.mkdir(exist_ok=True)
+    output = RELEASED / options.commit
+    output.mkdir(exist_ok=True)
     with scratch():
-        os.environ["XDG_CACHE_HOME"] = os.path.abspath("cache")
-        record_interface(release)
+        (imports := Path("imports").absolute()).mkdir()
+        (imports / "tests").symlink_to(ROOT / "tests")  # hides the release's own scenarios
+        sys.path[:0] = [str(imports), str(release)]
+        os.environ.update(
+            PYTHONPATH=os.pathsep.join(sys.path[:2]),
+            OMP_NUM_THREADS="1",
+            GLOO_SOCKET_IFNAME="lo",
+            XDG_CACHE_HOME=os.path.abspath("cache"),
+        )
+        record_interface(release, output)
         if not options.keep_archive:
             store_runs()
-            archive(release)
-        record_values()
+            archive(release, output)
+        record_values(output)
 
 
 if __name__ == "__main__":

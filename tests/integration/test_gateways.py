@@ -172,7 +172,7 @@ def test_a_decoupled_run_replays_bit_for_bit_on_other_gateway_counts(runs):
 def test_a_checkpoint_of_the_release_resumes_on_several_gateways(runs):
     folders = {gateways: runs.folder / str(gateways) for gateways in (1, 2)}
     for gateways, folder in folders.items():
-        with zipfile.ZipFile(RELEASED / "stored.zip") as archive:
+        with zipfile.ZipFile(RELEASED / "3be8548/stored.zip") as archive:
             archive.extractall(folder)
         run_id = json.loads((folder / scenario.RUN / "run.json").read_text())["run_id"]
         url = runs.servers.enter_context(scenario.hub(run_id, folder / scenario.RUN / "syncer"))

@@ -1,11 +1,12 @@
 """Describes the interface of the importable package as JSON, for scripts/record_release.py and for the tests.
 
-Everything in this folder uses the import paths of release 0.1 on purpose. Do not update them when modules move.
+Everything in this folder uses the import paths of the releases on purpose. Do not update them when modules move.
 """
 
 import dataclasses
 import inspect
 import json
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, get_args
 from unittest import mock
@@ -23,11 +24,13 @@ from torchtitan_diloco.hub.service import Service
 from torchtitan_diloco.hub.worker import WorkerService
 
 RELEASED = Path(__file__).parent / "released"
+RELEASES = ("3be8548", "0724af7")
+"""Released commits, oldest first. Each has a folder in ``RELEASED``."""
 REQUIRED = "<required>"
 
 
-def recorded(name: str) -> Any:
-    return json.loads((RELEASED / f"{name}.json").read_text())
+def recorded(release: str, name: str) -> Any:
+    return json.loads((RELEASED / release / f"{name}.json").read_text())
 
 
 def plain(value: Any) -> Any:
@@ -93,10 +96,21 @@ def flags(command: str) -> dict[str, dict[str, Any]]:
     return plain(found)
 
 
+def _hub_service() -> None:
+    if not find_spec("torchtitan_diloco.hub.reports"):  # 3be8548 has neither monitoring nor gossip
+        Service(Hub(Rules()), "run", print)
+        return
+    from torchtitan_diloco.hub.reports import Reports
+    from torchtitan_diloco.net.inbox import Inbox
+
+    relay = Inbox(60)
+    Reports(Service(Hub(Rules()), "run", print, Access(), relay), "run", "run", None, (), relay).serve()
+
+
 def routes(folder: Path) -> dict[str, list[str]]:
     """Return server -> its routes, as "METHOD /path"."""
     servers = {
-        "hub": lambda: Service(Hub(Rules()), "run", print),
+        "hub": _hub_service,
         "worker": lambda: WorkerService("run", folder, "s" * 32, Access()),
         "island": lambda: ControlServer("127.0.0.1", 0, "run", {}, print, print).close(),
     }

@@ -1,4 +1,4 @@
-"""Commands, settings, routes, events and Python names of release 0.1 still exist. Additions are allowed.
+"""Commands, settings, routes, events and Python names of every release still exist. Additions are allowed.
 
 A failure means that users' programs would break: change the package, not the files in released/.
 """
@@ -13,54 +13,69 @@ from typing import Any
 import pytest
 
 from tests.helpers.event_schema import COMMON, KINDS
-from tests.unit.compat.interface import REQUIRED, flags, parameters, recorded, routes, settings
+from tests.unit.compat.interface import RELEASES, REQUIRED, flags, parameters, recorded, routes, settings
 from torchtitan_diloco.config.schema import RunConfig
+from torchtitan_diloco.outer.names import is_known
 from torchtitan_diloco.sites.load import site_names
 from torchtitan_diloco.sites.schema import Site
 from torchtitan_diloco.train import import_trainer
 
-API = recorded("api")
+API = {release: recorded(release, "api") for release in RELEASES}
+each_release = pytest.mark.parametrize("release", RELEASES)
 
 
-@pytest.mark.parametrize("command", recorded("commands"))
-def test_flags_and_their_defaults_remain(command: str) -> None:
+@pytest.mark.parametrize("release, command", [(r, c) for r in RELEASES for c in recorded(r, "commands")])
+def test_flags_and_their_defaults_remain(release: str, command: str) -> None:
     current = flags(command)
-    for subcommand, old in recorded("commands")[command].items():
+    for subcommand, old in recorded(release, "commands")[command].items():
         new = current[subcommand]
         assert old.keys() <= new.keys()
         for flag, default in new.items():
             assert old[flag] in (default, REQUIRED) if flag in old else default != REQUIRED, flag
 
 
+@each_release
 @pytest.mark.parametrize("name, table", [("run_settings", RunConfig), ("site_settings", Site)])
-def test_toml_keys_keep_their_defaults_and_accepted_values(name: str, table: type) -> None:
-    old, new = recorded(name), settings(table)
+def test_toml_keys_keep_their_defaults_and_accepted_values(release: str, name: str, table: type) -> None:
+    old, new = recorded(release, name), settings(table)
     for key, (default, accepted) in old.items():
         assert default in (new[key][0], REQUIRED), key
         assert set(accepted) <= set(new[key][1]), key
 
 
-def test_site_profiles_remain() -> None:
-    assert set(recorded("names")["sites"]) <= set(site_names())
+@each_release
+def test_site_profiles_remain(release: str) -> None:
+    assert set(recorded(release, "names")["sites"]) <= set(site_names())
 
 
-def test_routes_remain(tmp_path: Path) -> None:
+@each_release
+def test_shipped_methods_transports_and_codecs_keep_their_names(release: str) -> None:
+    for setting, names in recorded(release, "names")["choices"].items():
+        assert [name for name in names if not is_known(setting, name)] == []
+
+
+@each_release
+def test_routes_remain(release: str, tmp_path: Path) -> None:
     current = routes(tmp_path)
-    for server, old in recorded("routes").items():
+    for server, old in recorded(release, "routes").items():
         assert set(old) <= set(current[server]), server
 
 
-def test_the_event_schema_keeps_its_fields() -> None:
+@each_release
+def test_the_event_schema_keeps_its_fields(release: str) -> None:
     """Other tests hold real runs to this schema."""
-    for kind, fields in recorded("events").items():
+    for kind, fields in recorded(release, "events").items():
         assert set(fields) <= {*COMMON, *KINDS[kind]}, kind
 
 
-@pytest.mark.parametrize("package", sorted({name.rpartition(".")[0] or name for name in API}))
-def test_python_names_remain(package: str) -> None:
+@pytest.mark.parametrize(
+    "release, package", sorted({(r, name.rpartition(".")[0] or name) for r in API for name in API[r]})
+)
+def test_python_names_remain(release: str, package: str) -> None:
     import_trainer()
-    modules = [name for name in API if (name.rpartition(".")[0] or name) == package]
-    found = [line for name in modules for line in breaks(name, importlib.import_module(name), API[name])]
+    api = API[release]
+    modules = [name for name in api if (name.rpartition(".")[0] or name) == package]
+    found = [line for name in modules for line in breaks(name, importlib.import_module(name), api[name])]
     assert not found, "\n".join(found)
 
 

@@ -1,4 +1,4 @@
-"""Files stored by release 0.1, and plug-ins written for it, give the values that they gave with the release."""
+"""Files stored by each release, and plug-ins written for it, give the values that they gave with that release."""
 
 import subprocess
 import sys
@@ -11,26 +11,27 @@ from typing import Any
 import pytest
 
 from tests.unit.compat import scenario
-from tests.unit.compat.interface import RELEASED, plain, recorded
+from tests.unit.compat.interface import RELEASED, RELEASES, plain, recorded
 from torchtitan_diloco.cli.local.earlier import Plan, decide, require_same_data
 from torchtitan_diloco.cli.local.folder import RunFolder
 from torchtitan_diloco.cli.local.launch import prepare_data
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.exchange.transport import register_transport
 from torchtitan_diloco.outer.codec.registry import register_codec
-from torchtitan_diloco.outer.names import add, is_known
+from torchtitan_diloco.outer.names import add
 from torchtitan_diloco.semi_sync.method import register_semi_sync
 
-VALUES = recorded("values")
 TRAINING_TOLERANCE = 3e-3
 """Kernels round differently from one processor to another. One inner step moves a parameter by about 2e-2."""
 
 
-@pytest.fixture(autouse=True)
-def stored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with zipfile.ZipFile(RELEASED / "stored.zip") as archive:
+@pytest.fixture(autouse=True, params=RELEASES)
+def values(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Unpack a release's files into the working directory, and return the values that it recorded."""
+    with zipfile.ZipFile(RELEASED / request.param / "stored.zip") as archive:
         archive.extractall(tmp_path)
     monkeypatch.chdir(tmp_path)
+    return recorded(request.param, "values")
 
 
 @pytest.fixture
@@ -64,8 +65,8 @@ def assert_contains(new: Any, old: Any, tolerance: float = 1e-9, path: str = "")
 
 
 @pytest.mark.parametrize("name", scenario.READERS)
-def test_stored_files_read_as_they_did(name: str) -> None:
-    assert_contains(plain(scenario.READERS[name]()), VALUES[name])
+def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
+    assert_contains(plain(scenario.READERS[name]()), values[name])
 
 
 def test_a_hub_answers_stored_spool_messages_with_the_same_results() -> None:
@@ -86,32 +87,27 @@ def test_a_hub_answers_stored_spool_messages_with_the_same_results() -> None:
                 assert (down / result.name).read_bytes() == result.read_bytes()
 
 
-def test_the_launcher_continues_a_stored_run() -> None:
+def test_the_launcher_continues_a_stored_run(values: Any) -> None:
     config, folder = load_config("tiny.toml", ["--training.steps", "12"]).config, RunFolder(scenario.RUN)
     try:
         decision = decide(folder, config, fresh=False)
     finally:
         folder.close()
-    assert decision.plan is Plan.CONTINUE and decision.earlier.run_id == VALUES["run_json"]["run_id"]
+    assert decision.plan is Plan.CONTINUE and decision.earlier.run_id == values["run_json"]["run_id"]
     require_same_data(decision.earlier, prepare_data(config, {0: 1}))
 
 
-def test_a_stored_run_resumes_with_the_same_losses_and_parameters() -> None:
+def test_a_stored_run_resumes_with_the_same_losses_and_parameters(values: Any) -> None:
     result = scenario.resume()
     assert list(result["losses"]) == [9, 10, 11, 12]
-    assert_contains(plain(result), VALUES["resume"], TRAINING_TOLERANCE)
+    assert_contains(plain(result), values["resume"], TRAINING_TOLERANCE)
 
 
 @pytest.mark.usefixtures("plugin")
 @pytest.mark.parametrize("name", ["train_with_plugin", "train_with_minimal_method"])
-def test_plugins_registered_by_entry_point_train_as_they_did(name: str) -> None:
+def test_plugins_registered_by_entry_point_train_as_they_did(name: str, values: Any) -> None:
     assert "acme_method" not in sys.modules
-    assert_contains(plain(getattr(scenario, name)()), VALUES[name], TRAINING_TOLERANCE)
-
-
-def test_shipped_methods_transports_and_codecs_keep_their_names() -> None:
-    for setting, names in recorded("names")["choices"].items():
-        assert [name for name in names if not is_known(setting, name)] == []
+    assert_contains(plain(getattr(scenario, name)()), values[name], TRAINING_TOLERANCE)
 
 
 def test_queued_jobs_can_still_run_their_helper_modules() -> None:

@@ -65,7 +65,7 @@ def test_separate_models_are_averaged_and_equal_names_are_told_apart():
 
 
 def test_a_run_of_the_release_is_read_and_not_modified(capsys):
-    with zipfile.ZipFile(Path(__file__).parents[1] / "compat/released/stored.zip") as stored:
+    with zipfile.ZipFile(Path(__file__).parents[1] / "compat/released/3be8548/stored.zip") as stored:
         stored.extractall()
     files = lambda: {path: path.stat().st_mtime_ns for path in Path("outputs").rglob("*")}
     before = files()
