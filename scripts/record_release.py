@@ -33,6 +33,7 @@ from unittest import mock
 
 ROOT = Path(__file__).resolve().parent.parent
 RELEASED = ROOT / "tests/unit/compat/released"
+FILES = ("tiny.toml", "text.txt", "tokenizer/*", "corpus/**/*", "spool/**/*", "outputs/tiny/**/*")
 CONFIG = """\
 model = { name = "llama3", flavor = "debugmodel", hf_assets_path = "tokenizer" }
 data = { shards = 2, sources = [{ path = "corpus", prepare_from = "text.txt" }] }
@@ -172,13 +173,12 @@ def store_runs() -> None:
         raise SystemExit("the run failed")
 
 
-def archive(release: Path, output: Path) -> None:
+def archive(release: Path, target: Path, patterns: tuple[str, ...]) -> None:
     """Pack the stored files, without logs and locks. Fail if one names this machine."""
     local = "|".join(
         re.escape(str(word)) for word in (socket.gethostname(), Path.cwd(), ROOT, release, sys.prefix)
     )
-    patterns = ("tiny.toml", "text.txt", "tokenizer/*", "corpus/**/*", "spool/**/*", "outputs/tiny/**/*")
-    with zipfile.ZipFile(output / "stored.zip", "w") as packed:
+    with zipfile.ZipFile(target, "w") as packed:
         for file in sorted(file for pattern in patterns for file in Path().glob(pattern) if file.is_file()):
             if re.search(r"\.(log|lock)$|/(logs|stacks)/|/lease", str(file)):
                 continue
@@ -196,9 +196,16 @@ def record_values(output: Path) -> None:
     sys.path.append(str(scenario.PLUGIN))
     values = {}
     runs = (scenario.resume, scenario.train_with_plugin, scenario.train_with_minimal_method)
-    for function in (*scenario.READERS.values(), *runs):
-        with scratch(), zipfile.ZipFile(output / "stored.zip") as packed:
-            packed.extractall()
+    functions = [*scenario.READERS.values(), *runs]
+    if (output / "formats.zip").exists():
+        from tests.unit.compat import formats
+
+        functions += [*formats.READERS.values(), formats.resume_sharded, formats.resume_gossip]
+    for function in functions:
+        with scratch():
+            for file in output.glob("*.zip"):
+                with zipfile.ZipFile(file) as packed:
+                    packed.extractall()
             values[function.__name__] = function()
     write(output, "values", values)
 
@@ -216,7 +223,7 @@ def main() -> None:
     parser.add_argument("commit", help="short hash, which names the output folder")
     parser.add_argument("release", type=Path, help="checkout of the released commit")
     parser.add_argument(
-        "--keep-archive", action="store_true", help="record values from the existing stored.zip"
+        "--keep-archive", action="store_true", help="record values from the existing archives"
     )
     options = parser.parse_args()
     release = options.release.resolve()
@@ -237,7 +244,12 @@ def main() -> None:
         record_interface(release, output)
         if not options.keep_archive:
             store_runs()
-            archive(release, output)
+            archive(release, output / "stored.zip", FILES)
+            if options.commit != "3be8548":
+                from tests.unit.compat import formats
+
+                formats.store()
+                archive(release, output / "formats.zip", formats.FILES)
         record_values(output)
 
 

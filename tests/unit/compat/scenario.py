@@ -105,7 +105,7 @@ def train(file: Path | str, run_id: str, *overrides: str) -> dict[str, Any]:
             with contextlib.closing(config.build()) as trainer:
                 trainer.train()
                 weights = {
-                    name: _sample(p.full_tensor() if hasattr(p, "full_tensor") else p)
+                    name: sample(p.full_tensor() if hasattr(p, "full_tensor") else p)
                     for name, p in trainer.model_parts[0].named_parameters()
                 }
         finally:
@@ -151,7 +151,7 @@ def train_with_minimal_method() -> dict[str, Any]:
     )  # fmt: skip
 
 
-def _sample(tensor: torch.Tensor) -> list[float]:
+def sample(tensor: torch.Tensor) -> list[float]:
     flat = tensor.detach().flatten().double()
     return [flat[0].item(), flat[-1].item(), flat.norm().item()]
 
@@ -165,18 +165,18 @@ def checkpoint() -> dict[str, Any]:
     return _fields(seal, "step number states readers") | {
         "damage": broken(CHECKPOINT, seal.files, seal.files),
         "outer": description,
-        "tensors": {name: _sample(tensor) for name, tensor in tensors.items()},
+        "tensors": {name: sample(tensor) for name, tensor in tensors.items()},
     }
 
 
-def hub_state() -> dict[str, Any]:
-    with contextlib.closing(FileStore(RUN / "syncer")) as store:
+def hub_state(run: Path = RUN) -> dict[str, Any]:
+    with contextlib.closing(FileStore(run / "syncer")) as store:
         found = store.load()
     return {
         "state": {key: value for key, value in found.state.describe().items() if key != "format"},
         "slots": [record.slot for record in found.records],
         "tensors": {
-            name: _sample(tensor) for name, tensor in {**found.state.tensors(), **found.residuals}.items()
+            name: sample(tensor) for name, tensor in {**found.state.tensors(), **found.residuals}.items()
         },
     }
 

@@ -1,0 +1,86 @@
+"""The stored formats that came after 3be8548 read as they did, and runs that were stopped midway finish."""
+
+import json
+import zipfile
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from tests.unit.compat import formats, scenario
+from tests.unit.compat.interface import RELEASED, RELEASES, plain, recorded
+from tests.unit.compat.test_released_runs import TRAINING_TOLERANCE, assert_contains
+from torchtitan_diloco.data.prepare import ensure_prepared
+from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.data.stamp import Stamp, open_corpus, verify_once
+
+DECOUPLED = Path("outputs/decoupled")
+
+
+@pytest.fixture(autouse=True, params=RELEASES[1:])
+def values(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    for name in ("stored.zip", "formats.zip"):
+        with zipfile.ZipFile(RELEASED / request.param / name) as archive:
+            archive.extractall(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[3]), prepend=":")
+    return recorded(request.param, "values")
+
+
+@pytest.mark.parametrize("name", formats.READERS)
+def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
+    assert values[name]
+    assert_contains(plain(formats.READERS[name]()), values[name])
+
+
+def test_stamps_beside_a_corpus_still_spare_its_checks(values: Any) -> None:
+    # Unpacking gave the files other inodes and times. Their sizes tell them apart.
+    stats = {file.stat().st_size: file.stat() for file in (Path("text.txt"), *Path("corpus").iterdir())}
+    for file in Path(".torchtitan_diloco").iterdir():
+        stamp = json.loads(file.read_text())
+        stamp["key"][1] = [[stats[n].st_ino, n, stats[n].st_mtime_ns] for _, n, _ in stamp["key"][1]]
+        file.write_text(json.dumps(stamp))
+    with mock.patch.object(Stamp, "write") as checked_again:
+        assert ensure_prepared("corpus", "text.txt", "tokenizer", 16) == verify_once("corpus")
+        assert len(open_corpus(Path("corpus"))) == values["corpus"]["sequences"]
+    checked_again.assert_not_called()
+
+
+@pytest.mark.parametrize("name", ["resume_sharded", pytest.param("resume_gossip", marks=pytest.mark.slow)])
+def test_a_stored_run_resumes_with_the_same_losses(name: str, values: Any) -> None:
+    assert_contains(plain(getattr(formats, name)()), values[name], TRAINING_TOLERANCE)
+
+
+def assert_continued_to_the_end(island: int) -> None:
+    def split(kind: str) -> list[list[dict[str, Any]]]:
+        found = formats.events("decoupled", island, kind)
+        return [[e for e in found if (e["incarnation"] == found[0]["incarnation"]) == old] for old in (1, 0)]
+
+    before, after = split("inner")
+    assert after[0]["step"] > formats.STOP and after[-1]["loss"] < before[-1]["loss"]
+    assert after[0]["loss"] < (before[0]["loss"] + before[-1]["loss"]) / 2, "it started from random weights"
+    before, after = split("round")
+    assert after[0]["round"] > before[-1]["round"]
+    assert {e["fragment"] for e in after if e["committed"] and island in e["participants"]} == {0, 1}
+    assert formats.events("decoupled", island, "end") and not formats.events("decoupled", island, "error")
+    assert audit_run([DECOUPLED]).problems == []
+
+
+def test_one_island_finishes_a_stopped_decoupled_run() -> None:
+    run_id = formats.run_id("decoupled")
+    with scenario.hub(run_id, DECOUPLED / "syncer") as url:
+        scenario.train(DECOUPLED / "config.toml", run_id, "--transport.urls", url, "--island.id", "0")
+    assert_continued_to_the_end(0)
+
+
+@pytest.mark.slow
+def test_both_islands_finish_a_stopped_decoupled_run_with_one_model() -> None:
+    assert formats.launch("decoupled") == 0
+    for island in (0, 1):
+        assert_continued_to_the_end(island)
+    first, second = (
+        {e["fragment"]: e["digest"] for e in formats.events("decoupled", i, "round") if e["committed"]}
+        for i in (0, 1)
+    )
+    assert first == second
