@@ -2,8 +2,10 @@
 
 import ipaddress
 import logging
+import os
 import socket
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -87,6 +89,33 @@ def interface_towards(host: str) -> str:
         local = _local_towards(host, 9)  # any port works: no packet is sent
     except OSError:
         return ""
+    return _interface_of(local)
+
+
+def interface_between_nodes(master: str) -> str:
+    """Return the interface by which a torchrun worker reaches its other nodes, or "" if ``master`` has no route.
+
+    On the head node ``master`` may resolve to 127.0.1.1. There, choose the interface on which the other nodes reached
+    torchrun, or else the first one that is up. Loopback remains only for nodes that share a machine.
+    """
+    try:
+        candidates = [_local_towards(master, 9)]
+    except OSError:
+        return ""
+    with suppress(psutil.Error):
+        connections = psutil.Process(os.getppid()).net_connections("tcp")
+        ports = {one.laddr.port for one in connections if one.status == psutil.CONN_LISTEN}
+        accepted = [one for one in connections if one.raddr and one.laddr.port in ports]
+        candidates += [one.laddr.ip.removeprefix("::ffff:") for one in accepted]
+    if master not in ("localhost", "127.0.0.1", "::1"):
+        up = {name for name, status in psutil.net_if_stats().items() if status.isup}
+        for name, found in psutil.net_if_addrs().items():
+            with suppress(UserError):
+                candidates += [_address_of(name, found)] if name in up else []
+    return _interface_of(min(candidates, key=_is_loopback))
+
+
+def _interface_of(local: str) -> str:
     held = ((name, entry.address) for name, found in psutil.net_if_addrs().items() for entry in found)
     return next((name for name, address in held if address.split("%")[0] == local), "")
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from torchtitan_diloco.address import interface_towards
+from torchtitan_diloco.address import interface_between_nodes
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
 from torchtitan_diloco.config.timeouts import timeouts
@@ -67,7 +67,7 @@ def choose_interface() -> None:
     """
     several = int(os.environ.get("GROUP_WORLD_SIZE", "1")) > 1  # nodes, as torchrun counts them
     if several and not os.environ.get("GLOO_SOCKET_IFNAME"):
-        os.environ["GLOO_SOCKET_IFNAME"] = interface_towards(os.environ["MASTER_ADDR"])
+        os.environ["GLOO_SOCKET_IFNAME"] = interface_between_nodes(os.environ["MASTER_ADDR"])
 
 
 def find_lighthouse(resolved: Resolved) -> None:
