@@ -7,15 +7,12 @@ from typing import Any
 import torch
 from torchtitan.components.optimizer import OptimizersContainer
 
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.outer.fragments import LAYER
 
 
 class MuonOptimizers(OptimizersContainer):
-    """Split each parameter group, configured with AdamW's arguments, between the two optimizers.
-
-    FSDP's parameters are DTensors, so the Newton-Schulz iteration orthogonalizes whole matrices and not their shards.
-    """
+    """Split each parameter group, configured with AdamW's arguments, between the two optimizers."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(OptimizersContainer.Config):
@@ -23,7 +20,7 @@ class MuonOptimizers(OptimizersContainer):
 
     @staticmethod
     def _resolve_optimizer_factory(name: str) -> Any:
-        return torch.optim.Muon if name == "Muon" else OptimizersContainer._resolve_optimizer_factory(name)
+        return Muon if name == "Muon" else OptimizersContainer._resolve_optimizer_factory(name)
 
     @staticmethod
     def _build_param_groups(*arguments: Any) -> tuple[dict[str, list[Any]], dict[str, list[str]]]:
@@ -46,8 +43,6 @@ class MuonOptimizers(OptimizersContainer):
 
 
 def _optimizer_for(name: str, parameter: torch.Tensor) -> str:
-    if parameter.ndim > 2:
-        raise UserError(
-            f'optimizer.name: "Muon" cannot update the {parameter.ndim}-D parameter {name}; use "AdamW"'
-        )
-    return "Muon" if parameter.ndim == 2 and LAYER.search(name) else "AdamW"
+    # The experts' weights and biases are stacked along a first dimension.
+    matrices = "experts" in name if parameter.ndim == 3 else parameter.ndim == 2
+    return "Muon" if matrices and LAYER.search(name) and "bias" not in name.rpartition(".")[2] else "AdamW"

@@ -89,8 +89,6 @@ def test_an_unusable_config_json_is_refused(file: Path, content: str | dict, mes
         ("optimizer.name=Muon semi_sync.merge.method=fisher", "no Adam moments"),
         ('optimizer.name=Muon semi_sync.merge.rules=[{"match":"wo","method":"fisher"}]', "no Adam moments"),
         ("optimizer.name=Muon semi_sync.optimizer_state.exp_avg=1", "no Adam moments"),
-        ("optimizer.name=Muon parallelism.tensor_parallel_degree=2", "sharded by FSDP"),
-        ("optimizer.name=Muon model.name=deepseek_v3", "expert weights"),
         ("job.base=absent_module:config", "PYTHONPATH"),
         ("job.base=json:absent", "no attribute 'absent'"),
         ("job.base=builtins:dict", "must return a Trainer.Config"),

@@ -1,4 +1,4 @@
-"""Muon updates the layers' matrices, resumes exactly, and does not depend on FSDP's sharding."""
+"""Muon updates the layers' matrices, resumes exactly, and does not depend on the sharding."""
 
 import shutil
 from pathlib import Path
@@ -6,12 +6,15 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from torch.distributed.tensor import Shard, distribute_tensor
+from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+from torch.distributed.tensor.debug import CommDebugMode
+from torch.distributed.tensor.placement_types import _StridedShard
 from torchtitan.trainer import Trainer
 
 from tests.helpers import evaluated, tiny
 from tests.helpers.world import facts, run_cases
 from torchtitan_diloco.config.schema.run import ModelConfig, OptimizerConfig, RunConfig
+from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.titan.translate import trainer_config
 
 MUON = [
@@ -30,7 +33,7 @@ def test_embeddings_output_and_norms_stay_with_adamw() -> None:
     assert {
         type(o): {name.split(".")[-2] for name in o.param_groups[0]["param_names"]} for o in optimizers
     } == {
-        torch.optim.Muon: {"wqkv", "wo", "w1", "w2", "w3"},
+        Muon: {"wqkv", "wo", "w1", "w2", "w3"},
         torch.optim.AdamW: {"tok_embeddings", "lm_head", "norm", "attention_norm", "ffn_norm"},
     }
 
@@ -45,38 +48,71 @@ def test_a_resumed_run_ends_with_the_same_weights(tmp_path: Path) -> None:
     assert (resumed["weights"], resumed["logged"]) == (whole["weights"], whole["logged"][4:])
 
 
-def sharding_errors() -> list[float]:
-    """Return the relative difference between the sharded and the unsharded update, for a tall and a wide matrix."""
+SHARDINGS = [
+    ((49, 32), [Replicate(), Shard(0)]),
+    ((3, 16), [Shard(0), Shard(0)]),  # one rank holds nothing
+    ((31, 64), [Shard(0), Shard(1)]),
+    ((16, 8), [_StridedShard(0, split_factor=2), Shard(0)]),
+    ((8, 8), [Replicate(), Replicate()]),
+    ((4, 8, 6), [Shard(0), Shard(0)]),
+    ((3, 7, 10), [Shard(1), Shard(0)]),
+]
+
+
+def compare_with_whole_matrices() -> dict[str, float]:
+    """Take two steps with sharded tensors, and with PyTorch's Muon on each whole matrix."""
     dist.init_process_group("gloo")
     torch.manual_seed(0)
-    mesh, errors = dist.init_device_mesh("cpu", (2,)), []
-    for gradient in (torch.randn(49, 32), torch.randn(31, 64)):
-        gradients = gradient, distribute_tensor(gradient, mesh, [Shard(0)])
-        whole, sharded = map(torch.zeros_like, gradients)
-        whole.grad, sharded.grad = gradients
-        torch.optim.Muon([whole, sharded]).step()
-        errors.append(float((sharded.full_tensor() - whole).norm() / whole.norm()))
-    return errors
+    mesh = dist.init_device_mesh("cpu", (2, 2))
+
+    def draw() -> tuple[list[torch.Tensor], list[torch.Tensor]]:
+        drawn = [(torch.randn(shape), placements) for shape, placements in SHARDINGS]
+        shards = [distribute_tensor(t.clone(), mesh, p, src_data_rank=None) for t, p in drawn]
+        return shards, [matrix for t, _ in drawn for matrix in t.view(-1, *t.shape[-2:])]
+
+    sharded, whole = draw()
+    ours, reference = Muon(sharded, lr=0.1), torch.optim.Muon(whole, lr=0.1)
+    for _ in range(2):
+        for tensors, gradients in zip((sharded, whole), draw(), strict=True):
+            for tensor, gradient in zip(tensors, gradients, strict=True):
+                tensor.grad = gradient
+        reference.step()
+        with CommDebugMode() as collectives:
+            ours.step()
+    difference = torch.cat([t.full_tensor().ravel() for t in sharded]) - torch.cat([t.ravel() for t in whole])
+    return {"error": float(difference.abs().max()), "collectives": collectives.get_total_counts()}
 
 
 @pytest.mark.slow
-def test_two_ranks(tmp_path: Path) -> None:
+def test_sharded_updates_equal_those_of_whole_matrices(tmp_path: Path) -> None:
+    run_cases(
+        tmp_path, {"update": {"size": 4, "call": "tests.unit.titan.test_muon:compare_with_whole_matrices"}}
+    )
+    for rank in facts(tmp_path, "update"):
+        assert rank["error"] < 1e-6
+        assert 0 < rank["collectives"] <= 6  # eight of the twelve matrices span several ranks
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_every_layout_learns(tmp_path: Path) -> None:
+    experts = ["--model.name=deepseek_v3"]
     layouts = {
-        "fsdp": [],
-        "ddp": ["--parallelism.data_parallel_replicate_degree=2"],
-        "pipeline": ["--parallelism.pipeline_parallel_degree=2", "--validation.enable=false"],
+        "ddp": (2, [*MUON, "--parallelism.data_parallel_replicate_degree=2"]),
+        "pipeline": (4, [*MUON, "--parallelism.pipeline_parallel_degree=2"]),
+        "tensor": (4, [*MUON, "--parallelism.tensor_parallel_degree=2", "--model.ffn_dim=48"]),
+        "experts": (2, [*MUON[:2], *experts]),
     }
-    cases = {"update": {"size": 2, "call": "tests.unit.titan.test_muon:sharding_errors"}}
-    for name, options in layouts.items():
-        run = str(evaluated.write_run(tmp_path / name, layers=2))
-        cases[name] = {
-            "size": 2,
+    cases = {
+        name: {
+            "size": size,
             "call": "tests.helpers.evaluated:train",
-            "run": run,
-            "overrides": MUON + options,
+            "run": str(evaluated.write_run(tmp_path / name, layers=2)),
+            "overrides": [*options, "--validation.enable=false"],
         }
+        for name, (size, options) in layouts.items()
+    }
     run_cases(tmp_path, cases, 120)
-    assert max(facts(tmp_path, "update")[0]) < 0.05  # the iteration runs in bfloat16
     for name in layouts:
         logged = facts(tmp_path, name)[-1]["logged"]
-        assert logged[-1][0] < logged[0][0] - 0.5
+        assert logged[-1][0] < logged[0][0] - 0.5, name

@@ -4,7 +4,6 @@ import json
 from collections.abc import Iterator
 from pathlib import Path
 
-from torchtitan_diloco.config.schema.catalog import flavor_shape, is_user_base
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
@@ -16,17 +15,11 @@ def broken_muon(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
     if config.optimizer.name != "Muon":
         return
     sync, moments = config.semi_sync, "has no Adam moments"
-    flavor = None if is_user_base(config.job.base) else flavor_shape(config.model.name, config.model.flavor)
     conflicts = {
         "semi_sync.merge.method": (sync.merge.method == "fisher", moments),
         "semi_sync.merge.rules": (any(group.method == "fisher" for group in sync.merge.rules), moments),
         **{f"semi_sync.optimizer_state.{name}": (True, moments) for name in sync.optimizer_state.periods},
         "optimizer.implementation": (config.optimizer.implementation == "fused_opt_states_bf16", moments),
-        "parallelism.tensor_parallel_degree": (
-            config.parallelism.tensor_parallel_degree > 1,
-            "supports only matrices that are whole or sharded by FSDP",
-        ),
-        "model.flavor": (bool(flavor and flavor.experts), "cannot update stacked expert weights"),
     }
     for key, (conflict, why) in conflicts.items():
         if conflict:

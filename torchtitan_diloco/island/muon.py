@@ -1,0 +1,96 @@
+"""``torch.optim.Muon`` for sharded matrices and stacked experts."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from functools import cache, partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.tensor import DTensor
+from torch.optim._muon import _adjust_lr, _zeropower_via_newtonschulz
+
+from torchtitan_diloco.island.matrix_owners import Matrix, MatrixOwners
+from torchtitan_diloco.island.parameters import local_part
+
+
+class Muon(torch.optim.Muon):
+    """Orthogonalizes each matrix on one rank. The update and the state equal those of PyTorch's Muon on whole matrices.
+
+    On DTensors, PyTorch's Muon communicates in every product of the Newton-Schulz iteration. A 3-D parameter is a stack of
+    matrices, which are orthogonalized separately.
+    """
+
+    def __init__(self, params: Iterable[Any], **options: Any) -> None:
+        super().__init__([torch.empty(0, 0)], **options)  # the base class refuses stacks
+        self.param_groups.clear()
+        params = list(params)
+        for group in params if isinstance(params[0], dict) else [{"params": params}]:
+            self.add_param_group(group)
+        self._plans: dict[tuple[int, ...], list[tuple[list[torch.Tensor], MatrixOwners]]] = {}
+
+    @torch.no_grad()
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Update the parameters. All ranks that share a parameter call this together."""
+        with torch.enable_grad():
+            loss = closure() if closure else None
+        for group in self.param_groups:
+            parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
+            key = tuple(map(id, parameters))
+            if key not in self._plans:
+                self._plans[key] = _plan(parameters)
+            for members, owners in self._plans[key]:
+                self._update(group, members, owners)
+        return loss
+
+    def _update(self, group: dict[str, Any], parameters: list[torch.Tensor], owners: MatrixOwners) -> None:
+        lr, momentum = float(group["lr"]), group["momentum"]
+        for parameter in parameters:
+            if "momentum_buffer" not in self.state[parameter]:
+                self.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
+        weights = [local_part(parameter) for parameter in parameters]
+        gradients = [_local_gradient(parameter) for parameter in parameters]
+        buffers = [local_part(self.state[parameter]["momentum_buffer"]) for parameter in parameters]
+        torch._foreach_lerp_(buffers, gradients, 1 - momentum)
+        torch._foreach_mul_(weights, 1 - lr * group["weight_decay"])
+
+        def direction(matrix: Matrix) -> torch.Tensor:
+            gradient, buffer = gradients[matrix.tensor][matrix.index], buffers[matrix.tensor][matrix.index]
+            return gradient.lerp(buffer, momentum) if group["nesterov"] else buffer
+
+        options = {name: group[name] for name in ("ns_coefficients", "ns_steps", "eps")}
+        for matrix, update in owners.map(partial(_zeropower_via_newtonschulz, **options), direction):
+            weight = weights[matrix.tensor][matrix.index]
+            rate = _adjust_lr(lr, group["adjust_lr_fn"], torch.Size(matrix.shape))
+            weight.add_(update.to(weight.device), alpha=-rate)
+
+
+def _local_gradient(parameter: torch.Tensor) -> torch.Tensor:
+    gradient: Any = parameter.grad
+    if isinstance(parameter, DTensor) and gradient.placements != parameter.placements:
+        gradient = gradient.redistribute(placements=parameter.placements)
+    return local_part(gradient)
+
+
+def _plan(parameters: list[torch.Tensor]) -> list[tuple[list[torch.Tensor], MatrixOwners]]:
+    """Group the parameters by the ranks that share them, and assign owners within each group."""
+    shared: dict[tuple[int, ...], list[torch.Tensor]] = defaultdict(list)
+    for parameter in parameters:
+        ranks = parameter.device_mesh.mesh.flatten().tolist() if isinstance(parameter, DTensor) else []
+        shared[tuple(sorted(ranks))].append(parameter)
+    return [
+        (members, MatrixOwners(members, _group_of(ranks), torch.bfloat16))
+        for ranks, members in shared.items()
+    ]
+
+
+def _group_of(ranks: tuple[int, ...]) -> dist.ProcessGroup | None:
+    if len(ranks) <= 1:
+        return None
+    return dist.group.WORLD if len(ranks) == dist.get_world_size() else _subgroup(dist.group.WORLD, ranks)
+
+
+@cache
+def _subgroup(world: dist.ProcessGroup, ranks: tuple[int, ...]) -> Any:
+    """Create the group of a pipeline stage, once per ``world``. The other stages do not take part."""
+    return dist.new_group(list(ranks), use_local_synchronization=True)
