@@ -20,12 +20,14 @@ from torchtitan.components.checkpointer.dcp import AsyncMode
 from torchtitan.tools import filesystem
 
 from torchtitan_diloco.checkpoint.disk_space import space_shortage
+from torchtitan_diloco.checkpoint.fused_weights import keep_qkv_sharded
 from torchtitan_diloco.checkpoint.outer import Allocate, OuterParts, State
 from torchtitan_diloco.checkpoint.saving import Ranks, Save, Saving
 from torchtitan_diloco.checkpoint.selection import Choice, choose, require_none_before
 from torchtitan_diloco.checkpoint.staging import KeptCopy, local
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.titan.checkpoint_group import checkpoint_group
 from torchtitan_diloco.titan.warm_start import WarmStart
 
 logger = logging.getLogger(__name__)
@@ -65,6 +67,7 @@ class IslandCheckpointManager(WarmStart):
         self._saved = (0, 0)  # step and heal count of the last save
         self._step = 0  # last step passed to ``save``, or the loaded step
         self._last = False
+        keep_qkv_sharded(arguments["model_parts"])
         super().__init__(config, **arguments)
         if not self.enable:
             return
@@ -84,8 +87,8 @@ class IslandCheckpointManager(WarmStart):
             event=lambda event, **fields: self.trace.event(event, **fields) if self.trace else None,
         )
         self._finisher = ThreadPoolExecutor(1, "checkpoint")
-        if self.async_mode == AsyncMode.ASYNC:
-            self.stager = KeptCopy()
+        if self.async_mode != AsyncMode.DISABLED:
+            self.stager = KeptCopy(pinned=self.async_mode == AsyncMode.ASYNC_WITH_PINNED_MEM)
 
     # ---- saving ----------------------------------------------------------------------------------------------------
 
@@ -143,30 +146,30 @@ class IslandCheckpointManager(WarmStart):
             last=self._last,
         )
         self._saving.begin(save)
-        written: Future[Any] = Future()
+        if async_mode != AsyncMode.DISABLED:
+            durable = self._save_in_background(state_dict, save)
+            staged: Future[None] = Future()
+            staged.set_result(None)
+            return durable if async_mode == AsyncMode.ASYNC else AsyncSaveResponse(staged, durable)
+        written: Future[None] = Future()
         try:
-            if async_mode == AsyncMode.ASYNC:  # uses a custom stager
-                upstream: Any = dcp.async_save(
-                    state_dict,
-                    checkpoint_id=str(save.folder),
-                    process_group=self.pg,
-                    async_stager=self.stager,
-                )
-            else:
-                upstream = super().dcp_save(
-                    state_dict, str(save.folder), async_mode, enable_garbage_collection, to_hf
-                )
+            with checkpoint_group(self.pg):
+                super().dcp_save(state_dict, str(save.folder), async_mode, enable_garbage_collection, to_hf)
+            written.set_result(None)
         except CheckpointException as error:  # raised on all ranks
             written.set_exception(error)
-        else:
-            if isinstance(upstream, AsyncSaveResponse):
-                durable = self._finisher.submit(self._saving.finish, save, upstream.upload_completion)
-                return AsyncSaveResponse(upstream.staging_completion, durable)
-            if isinstance(upstream, Future):
-                return self._finisher.submit(self._saving.finish, save, upstream)
-            written.set_result(upstream)
         self._saving.finish(save, written)
+        self._ranks.tell(None)  # wait here for rank 0's pruning, not in the next step's collectives
         return None
+
+    def _save_in_background(self, state_dict: dict[str, Any], save: Save) -> Future[None]:
+        """Stage the state and write it on a thread. DCP's child process would die of a job-wide SIGTERM."""
+        # Copying ahead would make the writer's thread create a context on GPU 0.
+        writer = dcp.FileSystemWriter(save.folder, per_thread_copy_ahead=0)
+        written: Any = dcp.async_save(
+            state_dict, storage_writer=writer, process_group=self.pg, async_stager=self.stager
+        )
+        return self._finisher.submit(self._saving.finish, save, written)
 
     def _purge_stale_checkpoints(self) -> None:
         """Defer pruning, since a save in progress may still fail."""
@@ -273,7 +276,8 @@ class IslandCheckpointManager(WarmStart):
     def dcp_load(self, state_dict: dict[str, Any], checkpoint_id: str, *arguments: Any, **named: Any) -> None:
         """Load the DCP files. Raises UserError on all ranks if the model, optimizer or data does not match."""
         try:
-            super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
+            with checkpoint_group(self.pg):
+                super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
         except CheckpointException as error:
             rank, (reason, _) = min(error.failures.items(), key=lambda failure: failure[0])
             what = (str(reason).strip() or type(reason).__name__).splitlines()[0]

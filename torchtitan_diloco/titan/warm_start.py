@@ -71,7 +71,7 @@ class WarmStart(CheckpointManager):
             raise UserError(
                 f"{PATH}: {checkpoint_id} is damaged, or not of the model that [model] names ({what})"
             ) from error
-        if loader is not None and (why := go_on_reading(loader, checkpoint_id, held)):
+        if loader is not None and (why := go_on_reading(loader, checkpoint_id, held, self._ranks.group)):
             logger.warning("%s: the data is read from its beginning, since %s", PATH, why)
 
     def _require_names(self, state_dict: Mapping[str, torch.Tensor]) -> None:
@@ -144,7 +144,7 @@ def names_in(folder: str) -> set[str]:
         raise UserError(f"{PATH}: {folder}/.metadata cannot be read ({error})") from error
 
 
-def go_on_reading(loader: Any, folder: str, held: set[str]) -> str:
+def go_on_reading(loader: Any, folder: str, held: set[str], group: Any = None) -> str:
     """Restore a data loader's position from a checkpoint. Return "" on success, else the reason. Call on all ranks."""
     there = {name.partition(".")[2] for name in held if name.startswith(f"{DATALOADER}.")}
     state = loader.state_dict()
@@ -157,7 +157,7 @@ def go_on_reading(loader: Any, folder: str, held: set[str]) -> str:
     assign = getattr(loader, "assign", None)
     begin: dict[str, int] = loader.positions() if assign else {}
     try:
-        dcp.load({DATALOADER: loader}, checkpoint_id=folder)
+        dcp.load({DATALOADER: loader}, checkpoint_id=folder, process_group=group)
     except UserError as error:  # saved for a different corpus or sample order
         return str(error)
     if assign is not None:

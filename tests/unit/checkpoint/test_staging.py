@@ -1,10 +1,13 @@
 """An asynchronous save writes a snapshot that later training does not change."""
 
+import shutil
+from pathlib import Path
+
 import torch
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.tensor import DTensor, Shard, distribute_tensor
+from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 
-from tests.helpers import tiny
+from tests.helpers import evaluated, tiny
 from torchtitan_diloco.checkpoint.staging import KeptCopy, local
 
 
@@ -38,3 +41,25 @@ def test_each_save_has_the_values_of_its_moment_in_the_memory_of_the_last() -> N
         state["weight"] = torch.nn.Parameter(torch.ones(5))
         assert torch.equal(stager.stage(state)["weight"], torch.ones(5))
         stager.close()
+
+
+def test_any_view_is_staged() -> None:
+    with tiny.single_rank():
+        torch.distributed.init_process_group("gloo")
+        whole = torch.arange(12.0).reshape(4, 3)
+        for base in (whole, distribute_tensor(whole, init_device_mesh("cpu", (1,)), [Replicate()])):
+            views = [base[2:], base.T, base[:, 1], base[1].expand(2, 3), base[:0], base[3, 2]]
+            staged = KeptCopy().stage({str(number): view for number, view in enumerate(views)})
+            for copy, view in zip(staged.values(), views, strict=True):
+                assert torch.equal(local(copy), local(view))
+
+
+def test_an_asynchronous_save_of_one_kv_head_resumes_exactly(tmp_path: Path) -> None:
+    run = evaluated.write_run(tmp_path / "run", semi_sync='method = "none"')
+    options = ["--model.dim=32", "--model.n_heads=2", "--model.n_kv_heads=1", "--checkpoint.async_mode=async"]
+    with tiny.single_rank():
+        whole = evaluated.train(run=str(run), overrides=options)
+    shutil.rmtree(run / "island-0/checkpoint/step-7")
+    with tiny.single_rank():
+        resumed = evaluated.train(run=str(run), overrides=options)
+    assert (resumed["weights"], resumed["logged"]) == (whole["weights"], whole["logged"][4:])
