@@ -1,6 +1,7 @@
 """The torchrun target: ``torchrun ... -m torchtitan_diloco.train --job.config_file FILE.toml [--section.key value ...]``."""
 
 from torchtitan_diloco.island.lifecycle.drain import listen
+from torchtitan_diloco.titan.version import require_supported_pair
 
 if __name__ == "__main__":
     listen()  # a signal would otherwise kill the process during TorchTitan's ten-second import
@@ -150,6 +151,7 @@ def import_trainer() -> None:
     On a CPU, TorchTitan 0.3.0 never calls FlexAttention (see ``titan.cpu.attention``) but still wraps it in ``torch.compile``
     at import, which would make torch 2.14.1 load its compiler.
     """
+    require_supported_pair()
     with quick_imports():
         import torch
 
@@ -169,7 +171,8 @@ def train(trainer_config: Any) -> None:
     """Build and run the trainer as TorchTitan's own entry point does."""
     import torch
     from torchtitan.observability import structured_logger
-    from torchtitan.tools.logging import init_logger
+
+    from torchtitan_diloco.titan.api import init_logger
 
     init_logger()
     logging.getLogger("torchtitan_diloco").setLevel(logging.INFO)

@@ -46,8 +46,10 @@ RANK = {
     "_compat": 0,
 }
 SIDE = {"assets", "data", "checkpoint", "config", "observe"}
-# The two modules through which lower layers may ask TorchTitan.
-TITAN_FOR_ALL = (f"{PACKAGE}.titan.utils", f"{PACKAGE}.titan.generate_catalog")
+# The modules through which lower layers may ask TorchTitan.
+TITAN_FOR_ALL = tuple(
+    f"{PACKAGE}.titan.{name}" for name in ("utils", "generate_catalog", "tensors", "version")
+)
 FAST = (
     "config",
     "observe",

@@ -13,6 +13,7 @@ from safetensors import SafetensorError, safe_open
 from torch.distributed.checkpoint.api import CheckpointException
 
 from torchtitan_diloco.checkpoint import commit_marker
+from torchtitan_diloco.checkpoint.dcp_metadata import accept_newer_metadata
 from torchtitan_diloco.checkpoint.outer import parts_by_tensor
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
@@ -89,6 +90,7 @@ def newest(run: Path, config: RunConfig, island: int | None, step: int | None) -
 @contextmanager
 def reading(checkpoint: Checkpoint) -> Iterator[None]:
     """Context for using torch's distributed checkpoints in one process. Turns their failures into UserError."""
+    accept_newer_metadata()
     try:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", message="torch.distributed is")

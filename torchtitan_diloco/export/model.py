@@ -9,6 +9,7 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 
 from torchtitan_diloco.checkpoint.commit_marker import broken
+from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Anchors, Checkpoint
@@ -16,6 +17,8 @@ from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.outer.fragments import TensorSpec, fingerprint
 from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.titan.model import run_model
+from torchtitan_diloco.titan.tensors import canonical_layout
+from torchtitan_diloco.titan.version import V04
 from torchtitan_diloco.titan.warm_start import unknown_to_hf
 
 Part = dict[str, torch.Tensor]
@@ -33,14 +36,20 @@ class BlankModel:
         self.spec = run_model(config)
         with torch.device("meta"):
             self._model: nn.Module = self.spec.model.build()
+        if V04:
+            from torchtitan_diloco.titan.v04.stored_state import StoredFormat
+
+            self._format = StoredFormat([self._model])
         parameters = list(canonical_tensors([self._model]))
         self.specs = [TensorSpec(name, tuple(tensor.shape), tensor.dtype) for name, tensor in parameters]
         """The parameters by their canonical names."""
         self.blank: Part = self._model.state_dict()
         """TorchTitan's state dict, on the meta device."""
-        names = {id(tensor): name for name, tensor in parameters}
+        names = {(id(t.source), t.half): t.name for t in canonical_layout([self._model])}
         # Tied parameters are one, under the name that comes first.
-        self._names = {p: [names[id(t)] for _, t in canonical_tensors([b])] for p, b in self._blocks()}
+        self._names = {
+            p: [names[id(t.source), t.half] for t in canonical_layout([b])] for p, b in self._blocks()
+        }
 
     def _blocks(self) -> Iterator[tuple[str, nn.Module]]:
         """Yield (prefix, module) for each layer and each other top-level module."""
@@ -71,19 +80,23 @@ class BlankModel:
         """Yield the global parameters in float32, block by block. TorchTitan's hooks split fused tensors."""
         for prefix, block in self._blocks():
             block.to_empty(device="cpu")
-            for name, (_, tensor) in zip(self._names[prefix], canonical_tensors([block]), strict=True):
-                anchors.read_into(name, tensor)
+            for name, tensor in zip(self._names[prefix], canonical_layout([block]), strict=True):
+                values = tensor.of(tensor.source).contiguous()
+                anchors.read_into(name, values)
+                tensor.write(tensor.source, values)
             yield block.state_dict(prefix=prefix)
             block.to("meta")
 
     def loaded(self, checkpoint: Checkpoint) -> Iterator[Part]:
         """Yield the island's saved parameters block by block, for checkpoints without anchors."""
+        stored_keys(str(checkpoint.folder), "RUN")
         for prefix, _ in self._blocks():
             part = {
                 n: torch.empty_like(t, device="cpu") for n, t in self.blank.items() if n.startswith(prefix)
             }
-            dcp.load(part, checkpoint_id=str(checkpoint.folder), no_dist=True)
-            yield part
+            stored = self._format.store(part) if V04 else part
+            dcp.load(stored, checkpoint_id=str(checkpoint.folder), no_dist=True)
+            yield self._format.restore(stored, part) if V04 else stored
 
     def adapter(self) -> Any:
         """Return a fresh instance of TorchTitan's Hugging Face state dict adapter."""

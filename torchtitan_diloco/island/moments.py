@@ -6,7 +6,7 @@ import torch
 from torch.optim import Optimizer
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.parameters import Held, IslandParameters, Shard, local_part
+from torchtitan_diloco.island.parameters import Held, IslandParameters, Shard
 from torchtitan_diloco.outer.moments import EXP_AVG, EXP_AVG_SQ, MOMENTS
 from torchtitan_diloco.titan.utils import init_optim_state
 
@@ -50,12 +50,12 @@ class IslandMoment(IslandParameters):
 
     def _moments(self, shard: Shard) -> dict[str, tuple[torch.Tensor, torch.Tensor]]:
         """Return a view of each of the shard's moments, with its bias correction."""
-        adam = self._adam.get(self._local[shard.piece.spec.name])
+        adam = self._adam.get(self._local[shard.piece.spec.name].source)
         if adam is None:
             return {}
         state, betas = adam
         return {
-            name: (shard.of_local.of(local_part(state[name])), 1 - beta ** state["step"].clamp(min=1))
+            name: (self._view(shard, state[name]), 1 - beta ** state["step"].clamp(min=1))
             for name, beta in zip(MOMENTS, betas, strict=True)
         }
 
@@ -72,7 +72,7 @@ class IslandMoment(IslandParameters):
                 if not (moments := self._moments(shard)):
                     continue
                 moment, correction = moments[self._name]
-                moment.copy_(values, non_blocking=True)
+                moment.copy_(values.view_as(moment), non_blocking=True)
                 (moment.square_() if self._name == EXP_AVG_SQ else moment).mul_(correction)
                 # Keep v >= m^2. Otherwise an embedding row that only other islands have trained would move by m / eps.
                 (m, m_correction), (v, v_correction) = moments[EXP_AVG], moments[EXP_AVG_SQ]

@@ -12,6 +12,7 @@ from torch.optim._muon import _adjust_lr, _zeropower_via_newtonschulz
 
 from torchtitan_diloco.island.matrix_owners import Matrix, MatrixOwners
 from torchtitan_diloco.island.parameters import local_part
+from torchtitan_diloco.outer.fragments import LAYER
 
 
 class Muon(torch.optim.Muon):
@@ -38,10 +39,18 @@ class Muon(torch.optim.Muon):
             parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
             key = tuple(map(id, parameters))
             if key not in self._plans:
-                self._plans[key] = _plan(parameters)
+                self._plans[key] = _plan(parameters, self.matrices)
             for members, owners in self._plans[key]:
                 self._update(group, members, owners)
         return loss
+
+    def matrices(self, parameter: torch.Tensor) -> list[torch.Tensor]:
+        """Return the 2-D or 3-D tensors that a parameter consists of, for their shapes and sharding."""
+        return [parameter]
+
+    def views(self, parameter: torch.Tensor, shard: torch.Tensor) -> list[torch.Tensor]:
+        """Split a local shard of the parameter, its gradient or its momentum into views, one for each of `matrices`."""
+        return [shard]
 
     def _update(self, group: dict[str, Any], parameters: list[torch.Tensor], owners: MatrixOwners) -> None:
         lr, momentum = float(group["lr"]), group["momentum"]
@@ -53,6 +62,10 @@ class Muon(torch.optim.Muon):
         buffers = [local_part(self.state[parameter]["momentum_buffer"]) for parameter in parameters]
         torch._foreach_lerp_(buffers, gradients, 1 - momentum)
         torch._foreach_mul_(weights, 1 - lr * group["weight_decay"])
+        weights, gradients, buffers = (
+            [view for pair in zip(parameters, shards, strict=True) for view in self.views(*pair)]
+            for shards in (weights, gradients, buffers)
+        )
 
         def direction(matrix: Matrix) -> torch.Tensor:
             gradient, buffer = gradients[matrix.tensor][matrix.index], buffers[matrix.tensor][matrix.index]
@@ -65,6 +78,30 @@ class Muon(torch.optim.Muon):
             weight.add_(update.to(weight.device), alpha=-rate)
 
 
+def split_group(group: dict[str, Any], dimensions: dict[str, int]) -> dict[str, dict[str, Any]]:
+    """Split one of AdamW's parameter groups into one each for "Muon" and "AdamW", given each parameter's ``dimensions``."""
+    muon = {
+        "lr": group["lr"],
+        "weight_decay": group["weight_decay"],
+        "momentum": group["betas"][0],
+        "adjust_lr_fn": "match_rms_adamw",  # lets both optimizers share one learning rate
+    }
+    members: dict[str, dict[str, torch.Tensor]] = defaultdict(dict)
+    for name, parameter in zip(group["param_names"], group["params"], strict=True):
+        members[_optimizer_for(name, dimensions[name])][name] = parameter
+    return {
+        optimizer: (muon if optimizer == "Muon" else group)
+        | {"params": [*named.values()], "param_names": [*named]}
+        for optimizer, named in members.items()
+    }
+
+
+def _optimizer_for(name: str, ndim: int) -> str:
+    # The experts' weights and biases are stacked along a first dimension.
+    matrices = "experts" in name if ndim == 3 else ndim == 2
+    return "Muon" if matrices and LAYER.search(name) and "bias" not in name.rpartition(".")[2] else "AdamW"
+
+
 def _local_gradient(parameter: torch.Tensor) -> torch.Tensor:
     gradient: Any = parameter.grad
     if isinstance(parameter, DTensor) and gradient.placements != parameter.placements:
@@ -72,14 +109,21 @@ def _local_gradient(parameter: torch.Tensor) -> torch.Tensor:
     return local_part(gradient)
 
 
-def _plan(parameters: list[torch.Tensor]) -> list[tuple[list[torch.Tensor], MatrixOwners]]:
+def _plan(
+    parameters: list[torch.Tensor], matrices: Callable[[torch.Tensor], list[torch.Tensor]]
+) -> list[tuple[list[torch.Tensor], MatrixOwners]]:
     """Group the parameters by the ranks that share them, and assign owners within each group."""
     shared: dict[tuple[int, ...], list[torch.Tensor]] = defaultdict(list)
     for parameter in parameters:
         ranks = parameter.device_mesh.mesh.flatten().tolist() if isinstance(parameter, DTensor) else []
         shared[tuple(sorted(ranks))].append(parameter)
     return [
-        (members, MatrixOwners(members, _group_of(ranks), torch.bfloat16))
+        (
+            members,
+            MatrixOwners(
+                [part for member in members for part in matrices(member)], _group_of(ranks), torch.bfloat16
+            ),
+        )
         for ranks, members in shared.items()
     ]
 

@@ -1,8 +1,8 @@
 """The island's parameters as whole, named float32 tensors: gathered to the gateway, scattered from it.
 
 Works for whatever layout the trainer chose (FSDP2, HSDP, TP, PP, together or alone, and one rank), because each rank
-merely states which box of which tensor it holds. Names are canonical: TorchTitan's ``canonical_fqn`` of the parameter,
-fused tensors as they are, so that islands may differ in activation checkpointing and in parallelism.
+merely states which box of which tensor it holds. Names are canonical (see `titan.tensors`), so that islands may differ in
+activation checkpointing, in parallelism and in their TorchTitan version.
 """
 
 from collections.abc import Iterable, Iterator
@@ -22,7 +22,7 @@ from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import Concatenated, Flat
 from torchtitan_diloco.outer.sharded import Extent
-from torchtitan_diloco.titan.utils import canonical_fqn
+from torchtitan_diloco.titan.tensors import CanonicalTensor, canonical_layout
 
 
 def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, torch.Tensor]]:
@@ -30,14 +30,8 @@ def canonical_tensors(model_parts: Iterable[nn.Module]) -> Iterator[tuple[str, t
 
     Buffers count because some (the expert bias of mixture-of-experts layers) are updated outside the optimizer.
     """
-    for part in model_parts:
-        for name, parameter in part.named_parameters():
-            yield canonical_fqn(name), parameter
-        for module_name, module in part.named_modules():
-            for name, buffer in module._buffers.items():
-                transient = name in module._non_persistent_buffers_set
-                if buffer is not None and not transient and buffer.is_floating_point():
-                    yield canonical_fqn(f"{module_name}.{name}" if module_name else name), buffer
+    for tensor in canonical_layout(model_parts):
+        yield tensor.name, tensor.of(tensor.source)
 
 
 def local_part(tensor: torch.Tensor) -> torch.Tensor:
@@ -59,12 +53,13 @@ class IslandParameters:
         self.group = group
         model_parts = list(model_parts)
         self._sharded = [m for part in model_parts for m in part.modules() if isinstance(m, FSDPModule)]
-        self._local: dict[str, torch.Tensor] = {}
+        self._local: dict[str, CanonicalTensor] = {}
         problems, holdings = [], {}
-        for name, tensor in canonical_tensors(model_parts):
+        for canonical in canonical_layout(model_parts):
+            name, tensor = canonical.name, canonical.of(canonical.source)
             if name in self._local:
                 problems.append(f"two tensors are called {name}")
-            self._local[name] = tensor
+            self._local[name] = canonical
             try:
                 holdings[name] = (tuple(tensor.shape), tensor.dtype, box_of(tensor))
             except UnsupportedLayout as problem:
@@ -83,7 +78,7 @@ class IslandParameters:
         self._boxes = {group.rank: reports[group.rank].box_table()}  # gateways add the other ranks on demand
         self._routes: dict[tuple[Fragment, tuple[Extent, ...], bool], Route] = {}
         self._shards_of: dict[tuple[Fragment, int, bool], list[Shard]] = {}
-        devices = {tensor.device for tensor in self._local.values()}
+        devices = {tensor.source.device for tensor in self._local.values()}
         self._staging = Staging(devices.pop() if len(devices) == 1 else torch.device("cpu"))
 
     def snapshot(self, fragment: Fragment, out: torch.Tensor | None = None) -> torch.Tensor | None:
@@ -95,7 +90,10 @@ class IslandParameters:
         if self.group.is_gateway:
             flat = torch.empty(fragment.numel, dtype=torch.float32) if out is None else out
         if self.group.is_gateway and not self._staging.staged:
-            shards = {shard.piece: self._held(shard) for shard in self._shards(fragment, GATEWAY)}
+            shards = {
+                shard.piece: self._held(shard).reshape(shard.inside.shape)
+                for shard in self._shards(fragment, GATEWAY)
+            }
         else:
             shards = self.stage(fragment, only_sent=True)
         self.gather(fragment, shards, flat)
@@ -127,7 +125,8 @@ class IslandParameters:
         staged = self._allocate(self._shards(fragment, self.group.rank, only_sent))
         with self._staging.fetching():
             for shard, values in staged:
-                values.copy_(self._held(shard), non_blocking=True)
+                held = self._held(shard)
+                values.view_as(held).copy_(held, non_blocking=True)
         return {shard.piece: values for shard, values in staged}
 
     @torch.no_grad()
@@ -143,7 +142,9 @@ class IslandParameters:
         with self._staging.pushing():
             for shard in self._shards(fragment, self.group.rank):
                 held = self._held(shard)
-                before, base = (each[shard.piece].to(held.device, non_blocking=True) for each in (old, new))
+                before, base = (
+                    each[shard.piece].view_as(held).to(held.device, non_blocking=True) for each in (old, new)
+                )
                 if alpha:
                     base = before * alpha + base * (1.0 - alpha)
                 values = held.float()  # in place, in float32 training
@@ -199,12 +200,18 @@ class IslandParameters:
 
     def _held(self, shard: "Shard") -> torch.Tensor:
         """Return a local shard as a view of the trained tensor."""
-        return shard.of_local.of(local_part(self._local[shard.piece.spec.name]))
+        return self._view(shard, self._local[shard.piece.spec.name].source)
+
+    def _view(self, shard: "Shard", tensor: torch.Tensor) -> torch.Tensor:
+        """Return a shard's rows of a parameter, or of one of its moments, shaped as by `CanonicalTensor.view`."""
+        view, box = self._local[shard.piece.spec.name].view(tensor), shard.of_local
+        return view.narrow(0, box.offset[0], box.shape[0]) if box.shape else view
 
     def _put(self, wanted: Iterable["Held"], alpha: float) -> None:
         with self._staging.pushing():
             for shard, values in wanted:
                 held = self._held(shard)
+                values = values.view_as(held)
                 if alpha:
                     values = values.to(held.device, non_blocking=True)
                     values = held.float() * alpha + values * (1.0 - alpha)

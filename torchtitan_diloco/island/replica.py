@@ -12,7 +12,8 @@ from torch import nn
 from torch.distributed.fsdp import FSDPModule
 from torch.optim import Optimizer
 
-from torchtitan_diloco.island.parameters import canonical_tensors, local_part
+from torchtitan_diloco.island.parameters import local_part
+from torchtitan_diloco.titan.tensors import model_tensors
 from torchtitan_diloco.titan.utils import init_optim_state
 
 Average = Callable[[torch.Tensor], None]
@@ -92,7 +93,7 @@ class Replica:
 
         With ``moments``, also return those of the optimizer state, initializing it if needed. Drops the gradients.
         """
-        found = [local_part(tensor) for _, tensor in canonical_tensors(self.model_parts)]
+        found = [local_part(tensor) for _, tensor in model_tensors(self.model_parts)]
         for optimizer in self.optimizers if moments else ():
             optimizer.zero_grad(set_to_none=True)
             init_optim_state(optimizer)
@@ -112,13 +113,13 @@ class Replica:
         """Return each tensor's name, global shape, local shape and dtype. Equal on compatible ranks."""
         return [
             (name, tuple(tensor.shape), tuple(local_part(tensor).shape), str(tensor.dtype))
-            for name, tensor in canonical_tensors(self.model_parts)
+            for name, tensor in model_tensors(self.model_parts)
         ]
 
     def digest(self) -> str:
         """SHA-256 of this rank's share of the parameters and trained buffers."""
         sha = hashlib.sha256()
-        for _, tensor in canonical_tensors(self.model_parts):
+        for _, tensor in model_tensors(self.model_parts):
             sha.update(_bytes_of(local_part(tensor)))
         return sha.hexdigest()
 

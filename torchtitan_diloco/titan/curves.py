@@ -5,12 +5,13 @@ from contextlib import suppress
 
 from tensorboard.compat.proto.event_pb2 import Event, SessionLog
 from torch.utils.tensorboard import SummaryWriter
-from torchtitan.components.metrics import TensorBoardLogger
+
+from torchtitan_diloco.titan.api import metrics as upstream
 
 logger = logging.getLogger(__name__)
 
 
-class Curves(TensorBoardLogger):
+class Curves(upstream.TensorBoardLogger):
     """Steps that are trained again, after a restart or a heal, replace what was logged for them before."""
 
     def __init__(self, folder: str, tag: str | None = None) -> None:

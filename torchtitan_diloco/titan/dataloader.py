@@ -8,7 +8,6 @@ from typing import Annotated, Any
 
 import torch
 import tyro
-from torchtitan.components.dataloader import BaseDataLoader
 from torchtitan.components.tokenizer import BaseTokenizer
 
 from torchtitan_diloco.config.schema.diloco import DataSource
@@ -19,6 +18,7 @@ from torchtitan_diloco.data.samples import Samples, open_samples, read_mixed
 from torchtitan_diloco.data.streams import NAME_LENGTH, Source, check_streams
 from torchtitan_diloco.data.walk import Walk
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.api import BaseDataLoader
 
 logger = logging.getLogger(__name__)
 

@@ -12,17 +12,32 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, fields
+from functools import partial
 from typing import Any
 
-from torchtitan_diloco.config.schema.catalog import is_user_base
+from torchtitan_diloco.config.schema.catalog import ADDITIONS, TABLE, is_user_base, text_models
 from torchtitan_diloco.config.schema.fields import get, keys, sections
-from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
+from torchtitan_diloco.config.schema.run import ModelConfig, ParallelismConfig, RunConfig
 from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
 
 _SECTIONS = {"profiling": "profiler", "validation": "validator"}
 """TOML section -> TorchTitan section, where the names differ."""
 _OWN = {"debug.pace_step_seconds", "debug.dump_sends", "debug.inject_faults"}
+
+
+def _v04() -> Any:
+    return importlib.import_module("torchtitan_diloco.titan.v04.bases")
+
+
+def families() -> list[str]:
+    """Names of the installed TorchTitan's models."""
+    from torchtitan import models
+
+    return sorted(
+        {module.name for module in pkgutil.iter_modules(models.__path__) if module.ispkg} - {"base", "common"}
+    )
 
 
 def base_functions() -> dict[str, Callable[[], Any]]:
@@ -37,15 +52,17 @@ def base_functions() -> dict[str, Callable[[], Any]]:
     return found
 
 
-def base_config(name: str) -> Any:
+def base_config(name: str, parallelism: ParallelismConfig | None = None) -> Any:
     """A fresh ``Trainer.Config`` from the function that job.base names.
+
+    On TorchTitan 0.4, the result of `v04.bases.builtin_base` or `call_recipe` for an island with ``parallelism``.
 
     Raises:
         UserError: no such function, or a package or file that it needs is missing on this machine.
     """
     if is_user_base(name):
-        return user_config(name)
-    function = base_functions().get(name)
+        return user_config(name, parallelism)
+    function = partial(_v04().builtin_base, name, parallelism) if V04 else base_functions().get(name)
     if function is None:
         raise UserError(f'job.base: TorchTitan has no config function "{name}"')
     try:
@@ -54,7 +71,7 @@ def base_config(name: str) -> Any:
         raise UserError(f'job.base = "{name}": {e} (refused by TorchTitan)') from e
 
 
-def user_config(name: str) -> Any:
+def user_config(name: str, parallelism: ParallelismConfig | None = None) -> Any:
     """Call the user's config function "module:function". Raises UserError if it fails or its result is unusable."""
     from torchtitan_diloco.titan import cpu
 
@@ -63,8 +80,18 @@ def user_config(name: str) -> Any:
     from torchtitan.trainer import Trainer
 
     try:
-        config = pkgutil.resolve_name(name)()
+        function = pkgutil.resolve_name(name)
+        if V04:
+            return _v04().call_recipe(name, function, parallelism)
+        config = function()
+    except UserError:
+        raise
     except ModuleNotFoundError as e:
+        if (e.name or "").startswith(("torchtitan.", "torchtitan_recipes")):
+            install = INSTALL_03 if V04 else INSTALL_04
+            raise UserError(
+                f'"{name}" is written for another TorchTitan version ({e}); port it, or run `{install}`'
+            ) from e
         raise UserError(
             f'"{name}" cannot be imported ({e}); install it or add its folder to PYTHONPATH'
         ) from e
@@ -91,6 +118,8 @@ def user_config(name: str) -> Any:
 
 def values_of(config: Any) -> dict[str, Any]:
     """Return the value of every dotted TOML key that a ``Trainer.Config`` determines."""
+    if V04:
+        return _v04().values_of(config)
     found: dict[str, Any] = {
         "model.name": config.model_spec.name,
         "model.flavor": config.model_spec.flavor,
@@ -138,6 +167,8 @@ def optimizer_values(group: Any) -> dict[str, Any]:
 
 def comm_backend(spec: Any) -> str:
     """Return the value of parallelism.expert_parallel_comm_backend for a model spec."""
+    if V04:
+        return _v04().comm_backend(spec)
     from torchtitan.models.common import token_dispatcher as dispatch
 
     backends = {
@@ -163,8 +194,10 @@ def without_hardware() -> Iterator[None]:
 
     No TOML value depends on the conversion.
     """
-    modules = [importlib.import_module(f"torchtitan.models.{model}.config_registry") for model in TEXT_MODELS]
-    originals = [module.model_registry for module in modules]
+    path = "torchtitan_recipes.tests.models.{}" if V04 else "torchtitan.models.{}.config_registry"
+    builder = "build_model_config" if V04 else "model_registry"
+    modules = [importlib.import_module(path.format(model)) for model in TEXT_MODELS]
+    originals = [getattr(module, builder) for module in modules]
 
     def plain(registry: Callable[..., Any]) -> Callable[..., Any]:
         def build(flavor: str, **options: Any) -> Any:
@@ -176,41 +209,46 @@ def without_hardware() -> Iterator[None]:
         return build
 
     for module, original in zip(modules, originals, strict=True):
-        module.model_registry = plain(original)  # type: ignore[attr-defined]
+        setattr(module, builder, plain(original))
     try:
         yield
     finally:
         for module, original in zip(modules, originals, strict=True):
-            module.model_registry = original  # type: ignore[attr-defined]
+            setattr(module, builder, original)
 
 
 def make_table() -> dict[str, Any]:
-    """The content of assets/torchtitan.json, for the installed TorchTitan. Takes seconds."""
+    """The content of `TABLE`, or on TorchTitan 0.4 of `ADDITIONS`. Takes seconds."""
     from torchtitan_diloco.titan import cpu
 
     cpu.install()
-    from torchtitan.models import _supported_models
-
     from torchtitan_diloco.titan.model import flavors, model_spec
     from torchtitan_diloco.titan.shape import shape_of
 
+    models = {
+        name: flavors(importlib.import_module(f"torchtitan.models.{name}")) if name in text_models() else []
+        for name in families()
+    }
+    shapes = {
+        name: {f: asdict(shape_of(model_spec(ModelConfig(name=name, flavor=f)).model)) for f in models[name]}
+        for name in text_models()
+    }
+    version = importlib.metadata.version("torchtitan")
+    if V04:
+        shared = json.loads(TABLE.read_text(encoding="utf-8"))["models"]
+        added = {
+            name: {f: shapes[name][f] for f in models[name] if f not in shared.get(name, ())}
+            for name in models
+        }
+        return {"torchtitan": version, "shapes": added}
     with without_hardware():
         values = {name: values_of(function()) for name, function in base_functions().items()}
     default = RunConfig()
     decided = [key for key in keys() if any(key in of_one for of_one in values.values())]
-    models = {
-        name: flavors(importlib.import_module(f"torchtitan.models.{name}")) if name in TEXT_MODELS else []
-        for name in sorted(_supported_models)
-    }
     return {
-        "torchtitan": importlib.metadata.version("torchtitan"),
+        "torchtitan": version,
         "models": models,
-        "shapes": {
-            name: {
-                f: asdict(shape_of(model_spec(ModelConfig(name=name, flavor=f)).model)) for f in models[name]
-            }
-            for name in TEXT_MODELS
-        },
+        "shapes": shapes,
         "keys": decided,
         "bases": {
             name: {key: value for key, value in of_one.items() if value != get(default, key)}
@@ -220,6 +258,4 @@ def make_table() -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    from torchtitan_diloco.config.schema.catalog import TABLE
-
-    TABLE.write_text(json.dumps(make_table(), indent=1) + "\n", encoding="utf-8")
+    (ADDITIONS if V04 else TABLE).write_text(json.dumps(make_table(), indent=1) + "\n", encoding="utf-8")

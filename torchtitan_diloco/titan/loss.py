@@ -9,12 +9,12 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as funcol
 from torch.distributed.tensor import DTensor, Shard
 from torchtitan.components.loss import IGNORE_INDEX, ChunkedLossWrapper, CrossEntropyLoss, cross_entropy_loss
-from torchtitan.config import CompileConfig
 from torchtitan.config.override import derive
+from torchtitan.distributed import utils as dist_utils
 from torchtitan.distributed.spmd_types import current_spmd_mesh, spmd_mesh_size
-from torchtitan.distributed.utils import get_spmd_backend
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.version import V04
 
 
 def z_loss(
@@ -41,11 +41,12 @@ class CrossEntropyWithZLoss(CrossEntropyLoss):
         z_loss: float = 1e-4
         """Weight of the penalty."""
 
-    def __init__(self, config: Config, *, compile_config: CompileConfig | None = None) -> None:
+    def __init__(self, config: Config, *, compile_config: Any = None) -> None:
         super().__init__(config)
         self.weight = config.z_loss
         self.fn = self._summed
-        self._maybe_compile(compile_config)
+        if not V04:
+            self._maybe_compile(compile_config)
 
     def _summed(
         self, pred: torch.Tensor, labels: torch.Tensor, *, global_vocab_size: int | None
@@ -77,7 +78,7 @@ def _vocabulary_group(logits: torch.Tensor) -> dist.ProcessGroup | None:
     """Return the group over which the vocabulary is sharded, if it is."""
     if isinstance(logits, DTensor):
         return logits.device_mesh.get_group("tp") if Shard(logits.ndim - 1) in logits.placements else None
-    sharded = get_spmd_backend() == "spmd_types" and spmd_mesh_size("tp") > 1
+    sharded = (V04 or dist_utils.get_spmd_backend() == "spmd_types") and spmd_mesh_size("tp") > 1
     return current_spmd_mesh().get_group("tp") if sharded else None
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 
-from torchtitan.components.optimizer import LRSchedulersContainer
+from torchtitan_diloco.titan.api import LRSchedulersContainer
 
 
 def hold_at_end(schedulers: LRSchedulersContainer, last: int) -> None:
@@ -37,4 +37,4 @@ def move_schedule(schedulers: LRSchedulersContainer, step: int) -> None:
         ]
         for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
             group["lr"] = rate
-        scheduler._last_lr = rates
+        scheduler._last_lr = scheduler.host_lrs = rates  # what TorchTitan 0.3 and 0.4 log

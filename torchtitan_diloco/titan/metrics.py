@@ -9,12 +9,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torchtitan.components.metrics import (
-    BaseLogger,
-    LoggerContainer,
-    MetricsProcessor,
-    _get_metrics_rank,
-)
 from torchtitan.tools import utils
 
 from torchtitan_diloco.island.group import IslandGroup
@@ -22,6 +16,7 @@ from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.outer_metrics import OuterMetrics
 from torchtitan_diloco.observe.scores import scores
 from torchtitan_diloco.observe.wandb_run import exported, wandb_variables
+from torchtitan_diloco.titan.api import DIMS, MetricsProcessor, metrics
 from torchtitan_diloco.titan.curves import Curves
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 
@@ -68,13 +63,11 @@ class IslandMetrics(MetricsProcessor):
     def should_log(self, step: int) -> bool:
         return bool(super().should_log(step)) or step == self.last_step
 
-    def _build_metric_logger(self, *, config: Config, **arguments: Any) -> BaseLogger:
+    def _build_metric_logger(self, *, config: Config, **arguments: Any) -> metrics.BaseLogger:
         # TorchTitan names the TensorBoard folder after the start time, so every restart would begin a new curve.
         quiet: Any = replace(config, enable_tensorboard=False)  # type: ignore[call-arg]
         rank = dist.get_rank()
-        chosen = _get_metrics_rank(
-            parallel_dims=arguments["parallel_dims"], pp_schedule=arguments["pp_schedule"]
-        )
+        chosen = metrics._get_metrics_rank(**{name: arguments[name] for name in (DIMS, "pp_schedule")})
         writes = config.save_for_all_ranks or rank == chosen
         self._other_rank_writes = chosen != 0 and (config.enable_tensorboard or config.enable_wandb)
         variables, run = {}, arguments.get("config_dict") or {}
@@ -93,7 +86,7 @@ class IslandMetrics(MetricsProcessor):
         folder = os.path.join(arguments["dump_folder"], config.save_tb_folder)
         if config.save_for_all_ranks:
             folder = os.path.join(folder, f"rank_{rank}")
-        container = logger if isinstance(logger, LoggerContainer) else LoggerContainer()
+        container = logger if isinstance(logger, metrics.LoggerContainer) else metrics.LoggerContainer()
         self._curves = Curves(folder, arguments.get("tag"))
         container.add_logger(self._curves)
         return container

@@ -16,6 +16,7 @@ from datasets.distributed import split_dataset_by_node
 from torch.utils.data import get_worker_info
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.version import V04
 
 logger = logging.getLogger(__name__)
 
@@ -28,6 +29,17 @@ class Reader:
     ranks: int
     island: int = 0
     islands: int = 1
+
+
+def is_text_loader(config: Any) -> bool:
+    """Whether ``config`` builds TorchTitan 0.3's text loader, or our chat loader, which `partition` can split."""
+    if V04:
+        return False
+    from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
+
+    from torchtitan_diloco.titan.v03.chat import ChatLoader
+
+    return type(config) in (HuggingFaceTextDataLoader.Config, ChatLoader.Config)
 
 
 def sources_of(loader: Any) -> list[Any]:
@@ -50,17 +62,7 @@ def partition(loader: Any, whole: Any, reader: Reader, section: str) -> None:
     """
     workers = loader.num_workers
     for source, unsplit in zip(sources_of(loader), sources_of(whole), strict=True):
-        data = unsplit._data
-        if isinstance(data, Dataset):
-            if source.infinite and len(data) < reader.islands * reader.ranks:
-                raise UserError(
-                    f"{section}.dataset_path: {len(data)} document(s) cannot be split among {reader.islands} island(s) "
-                    f"of {reader.ranks} data-parallel rank(s); use a larger dataset or fewer ranks"
-                )
-            part = _shard(_shard(data, reader.islands, reader.island), reader.ranks, reader.rank)
-            capacity = max(len(part), 1)
-        else:
-            part, capacity = _split_stream(data, reader)
+        part, capacity = part_of(unsplit._data, reader, section, source.infinite)
         source._data = source._original_data = part
         workers = min(workers, capacity)
     if workers < loader.num_workers:  # a worker without data would never yield its batch
@@ -72,6 +74,19 @@ def partition(loader: Any, whole: Any, reader: Reader, section: str) -> None:
         )
         loader.num_workers = workers
     loader.worker_init_fn = partial(_split_by_worker, loader.worker_init_fn)
+
+
+def part_of(data: Any, reader: Reader, section: str, infinite: bool) -> tuple[Any, int]:
+    """Return the reader's part of a dataset, and the number of workers that can share it. Raises as `partition`."""
+    if not isinstance(data, Dataset):
+        return _split_stream(data, reader)
+    if infinite and len(data) < reader.islands * reader.ranks:
+        raise UserError(
+            f"{section}.dataset_path: {len(data)} document(s) cannot be split among {reader.islands} island(s) "
+            f"of {reader.ranks} data-parallel rank(s); use a larger dataset or fewer ranks"
+        )
+    part = _shard(_shard(data, reader.islands, reader.island), reader.ranks, reader.rank)
+    return part, max(len(part), 1)
 
 
 def _shard(data: Dataset, count: int, index: int) -> Dataset:

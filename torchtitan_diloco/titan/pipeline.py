@@ -2,8 +2,9 @@
 
 import torch
 from torch.distributed.tensor import DTensor
-from torchtitan.distributed import ParallelDims
 from torchtitan.distributed import utils as dist_utils
+
+from torchtitan_diloco.titan.api import ParallelDims
 
 
 def last_stage_loss(loss: torch.Tensor, dims: ParallelDims, has_last_stage: bool) -> torch.Tensor:

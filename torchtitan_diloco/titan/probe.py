@@ -1,14 +1,16 @@
 """Logits of the model in training on a fixed text, for comparing islands."""
 
 import gzip
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
-from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.titan.api import Trainer
+from torchtitan_diloco.titan.version import V04
 
 POSITIONS = 256
 CHARACTERS = 32 * POSITIONS  # enough for any tokenizer
@@ -28,15 +30,27 @@ def probe_logits(trainer: Trainer) -> torch.Tensor:
     before = trainer.ntokens_seen, getattr(model, "_skip_lm_head", False)
     model._skip_lm_head = False  # set by the chunked loss, which applies the head itself
     model.eval()
-    inputs, _, arguments = trainer.post_dataloading_process(batch, tokens.clone())
-    with trainer.train_context():
-        logits = model(inputs, **arguments)
+    logits = _forward(trainer, model, batch)
     model.train()
     trainer.ntokens_seen, model._skip_lm_head = before
     replica = Replica([model], [])
     replica.forget_routing()
     replica.reshard()
     return _whole_vocabulary(trainer, logits)[0]
+
+
+def _forward(trainer: Trainer, model: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+    labels = batch["input"].clone()
+    if not V04:
+        inputs, _, arguments = trainer.post_dataloading_process(batch, labels)
+        with trainer.train_context():
+            return model(inputs, **arguments)
+    flat = {name: tensor[0] for name, tensor in (batch | {"labels": labels}).items()}
+    with trainer.parallel_dims.activate_spmd():
+        inputs, _, arguments, _ = model.preprocess_inputs(
+            flat, parallelism_context=trainer.parallel_dims, parallelism=trainer.config.parallelism
+        )
+        return model(inputs, **arguments)[None]
 
 
 def _whole_vocabulary(trainer: Trainer, logits: torch.Tensor) -> torch.Tensor:

@@ -4,14 +4,14 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 import torch
-from torchtitan.components.loss import cross_entropy_loss
 from torchtitan.tools import utils
-from torchtitan.trainer import Trainer
 
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig, TrainingConfig
 from torchtitan_diloco.data.corpus import Sequences
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.translate import trainer_config
+from torchtitan_diloco.titan.version import V04
 
 
 class Scorer:
@@ -20,12 +20,19 @@ class Scorer:
     @torch.no_grad()
     def __init__(self, run: RunConfig, weights: Iterable[dict[str, torch.Tensor]]) -> None:
         """Build the model and load ``weights``, the parts of its state dict. Raises UserError."""
-        plain = RunConfig(job=run.job, model=replace(run.model, converters=[]), training=run.training)
+        plain = RunConfig(
+            job=run.job,
+            model=replace(run.model, converters=[]),
+            training=TrainingConfig(
+                seq_len=run.training.seq_len, mixed_precision_param=run.training.mixed_precision_param
+            ),
+        )
         config = trainer_config(Trainer.Config, plain)
         # gpt_oss computes in bfloat16 only; the other models use float32 on a CPU.
         cpu.adapt_config(config, ["training.mixed_precision_param"] if run.model.name == "gpt_oss" else [])
         architecture = config.model_spec.model
-        architecture.update_from_config(config=config)
+        if not V04:
+            architecture.update_from_config(config=config)
         with (
             torch.device("meta"),
             utils.set_default_dtype(getattr(torch, config.training.mixed_precision_param)),
@@ -43,8 +50,21 @@ class Scorer:
         total, tokens = 0.0, 0
         for batch in batches:
             inputs, positions, labels = (torch.from_numpy(array).to(utils.device_type) for array in batch)
-            masks = self._model.get_attention_masks(positions=positions)
-            logits = self._model(inputs, positions=positions, attention_masks=masks)
-            total += float(cross_entropy_loss(logits, labels))
+            logits = self.logits(inputs, positions)
+            total += float(
+                torch.nn.functional.cross_entropy(
+                    logits.flatten(0, 1).float(), labels.flatten(), reduction="sum"
+                )
+            )
             tokens += labels.numel()
         return total / tokens, tokens
+
+    @torch.no_grad()
+    def logits(self, inputs: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
+        """Return logits of shape (sequences, length, vocabulary)."""
+        if not V04:
+            masks = self._model.get_attention_masks(positions=positions)
+            return self._model(inputs, positions=positions, attention_masks=masks)
+        masks = self._model._get_attention_metadata(positions.flatten(), max_context_length=inputs.shape[1])
+        logits = self._model(inputs.flatten(), positions=positions.flatten(), attention_metadata=masks)
+        return logits.unflatten(0, inputs.shape)

@@ -3,8 +3,9 @@
 from dataclasses import dataclass
 from datetime import timedelta
 
-from torchtitan.distributed import ParallelDims
 from torchtitan.distributed import utils as dist_utils
+
+from torchtitan_diloco.titan.api import DIMS, ParallelDims
 
 
 @dataclass(slots=True)
@@ -23,4 +24,4 @@ class TrainTimeout:
         if self.warmed_up and not self.applied:
             self.applied = True
             if step != self.loaded_step + 1:
-                dist_utils.set_pg_timeouts(timeout=timedelta(seconds=self.seconds), parallel_dims=self.dims)
+                dist_utils.set_pg_timeouts(timeout=timedelta(seconds=self.seconds), **{DIMS: self.dims})

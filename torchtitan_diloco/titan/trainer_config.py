@@ -4,7 +4,6 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 import tyro
-from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
@@ -13,6 +12,7 @@ from torchtitan_diloco.config.schema.diloco import (
     TransportConfig,
     WalltimeConfig,
 )
+from torchtitan_diloco.titan.api import Trainer
 
 
 @dataclass(kw_only=True, slots=True)

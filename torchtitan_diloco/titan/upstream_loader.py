@@ -6,13 +6,17 @@ from typing import Any
 
 from datasets import Dataset
 from torchtitan.components.checkpointer import DATALOADER
-from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.api import DATA_PARALLEL, Trainer
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.partition import Reader, partition, sources_of
+from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
 
 logger = logging.getLogger(__name__)
+
+if V04:
+    from torchtitan_diloco.titan.v04 import grain_loader
 
 _PARTITION = "partition"
 
@@ -24,7 +28,7 @@ def partition_training_data(trainer: Trainer) -> None:
     """
     config, loader = trainer.config, trainer.dataloader
     island, islands = (config.island.id, config.semi_sync.num_islands) if config.shared_data else (0, 1)
-    if not sources_of(loader):
+    if not (grain_loader.datasets_of(config.dataloader) if V04 else sources_of(loader)):
         if islands > 1 and not isinstance(loader, CorpusDataLoader):
             logger.warning(
                 "%s is a custom loader and must split its data by island itself", type(loader).__name__
@@ -36,7 +40,26 @@ def partition_training_data(trainer: Trainer) -> None:
             "their samples; raise semi_sync.num_islands, use [[data.sources]], or set data.shared = false if every "
             "island has its own dataset"
         )
-    reader = Reader(rank=loader.dp_rank, ranks=loader.dp_world_size, island=island % islands, islands=islands)
+    mesh = trainer.parallel_dims.get_mesh(DATA_PARALLEL) if trainer.parallel_dims.dp_enabled else None
+    rank, ranks = (0, 1) if mesh is None else (mesh.get_local_rank(), mesh.size())
+    reader = Reader(rank=rank, ranks=ranks, island=island % islands, islands=islands)
+    state = _rebuild_grain_loader(trainer, reader) if V04 else _restrict_loader(trainer, reader)
+    if config.checkpoint.enable:
+        trainer.checkpointer.states[DATALOADER] = state
+
+
+def _rebuild_grain_loader(trainer: Trainer, reader: Reader) -> "PartitionState":
+    config = trainer.config
+    shape = config.training.seq_len, config.training.num_tokens_per_microbatch_per_dp_rank
+    trainer.dataloader.close()
+    trainer.dataloader, sizes = grain_loader.build_loader(
+        config.dataloader, reader, "training", trainer.tokenizer, *shape
+    )
+    return PartitionState(grain_loader.GrainState(trainer.dataloader, reader), reader, sizes)
+
+
+def _restrict_loader(trainer: Trainer, reader: Reader) -> "PartitionState":
+    config, loader = trainer.config, trainer.dataloader
     whole = loader
     if reader.ranks > 1:
         whole = config.dataloader.build(
@@ -47,8 +70,7 @@ def partition_training_data(trainer: Trainer) -> None:
             local_batch_size=loader.batch_size,
         )
     partition(loader, whole, reader, "training")
-    if config.checkpoint.enable:
-        trainer.checkpointer.states[DATALOADER] = PartitionState(loader, reader)
+    return PartitionState(loader, reader)
 
 
 class PartitionState:
@@ -57,16 +79,15 @@ class PartitionState:
     The label is inside the rank's pickled state, so the checkpoint has the same keys as one of TorchTitan's.
     """
 
-    def __init__(self, loader: Any, reader: Reader) -> None:
+    def __init__(self, loader: Any, reader: Reader, sizes: list[int] | None = None) -> None:
         self._loader, self._key = loader, f"dp_rank_{reader.rank}"
         parts = [source._data for source in sources_of(loader)]
         self._label = {
             "island.id": reader.island,
             "semi_sync.num_islands": reader.islands,
             "training.dataloader.num_workers": loader.num_workers,
-            "the size of training.dataset": [
-                len(p) if isinstance(p, Dataset) else p.num_shards for p in parts
-            ],
+            "the size of training.dataset": sizes
+            or [len(p) if isinstance(p, Dataset) else p.num_shards for p in parts],
         }
         # A state without a label was split by rank only.
         self._unlabelled = self._label | {"island.id": 0, "semi_sync.num_islands": 1}
@@ -79,7 +100,10 @@ class PartitionState:
         return state
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore the position, or warn that it is one in another partition. Raises UserError for another rank count."""
+        """Restore the position, or warn that it is one in another partition.
+
+        Raises UserError for another rank count or another TorchTitan version.
+        """
         saved_ranks, ranks = state_dict["world_size"], self._loader.dp_world_size
         if saved_ranks != ranks:
             raise UserError(
@@ -87,6 +111,12 @@ class PartitionState:
                 'restore that number, or set checkpoint.exclude_from_loading = ["dataloader"]'
             )
         position = pickle.loads(state_dict[self._key])  # noqa: S301  (TorchTitan unpickles the same bytes)
+        if ("grain" in position) != V04:
+            version, install = ("0.3", INSTALL_03) if V04 else ("0.4", INSTALL_04)
+            raise UserError(
+                f"training.dataset: only TorchTitan {version} can resume the checkpoint's data position; run `{install}`, "
+                'or set checkpoint.exclude_from_loading = ["dataloader"] to read the data from its beginning'
+            )
         saved = position.pop(_PARTITION, self._unlabelled)
         if changed := [name for name, value in self._label.items() if saved.get(name) != value]:
             logger.warning(

@@ -8,15 +8,14 @@ from typing import Any
 import torch
 from torch import nn
 from torchtitan.components.loss import IGNORE_INDEX
-from torchtitan.components.validate import Validator
 from torchtitan.distributed import utils as dist_utils
-from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.drain import outlast_signals
 from torchtitan_diloco.observe.logs import without_message
+from torchtitan_diloco.titan.api import DATA_PARALLEL, Validator
 from torchtitan_diloco.titan.even_batches import even_batches, pad_rows
-from torchtitan_diloco.titan.partition import Reader, partition
+from torchtitan_diloco.titan.partition import Reader, is_text_loader, partition
 
 CHECKSUMS = 1 << 32
 
@@ -62,7 +61,7 @@ class IslandValidator(Validator):
         batches = self._open(arguments)
         if dims.pp_enabled:
             batches = (pad_rows(batch, rows) for batch in batches)
-        mesh = dims.get_mesh("batch") if dims.dp_enabled else None
+        mesh = dims.get_mesh(DATA_PARALLEL) if dims.dp_enabled else None
         empty = True
         for batch in even_batches(batches, mesh, self.local_batch_size // rows):
             if self.stops():
@@ -85,13 +84,13 @@ class IslandValidator(Validator):
         """Identify the validated sequences, however they were divided among ranks and batches. Collective."""
         sums = [self._tokens, self._checksum]
         if self.parallel_dims.dp_enabled:
-            mesh = self.parallel_dims.get_mesh("batch")
+            mesh = self.parallel_dims.get_mesh(DATA_PARALLEL)
             sums = [int(dist_utils.dist_sum(torch.tensor(n, device=mesh.device_type), mesh)) for n in sums]
         return {"tokens": sums[0], "checksum": sums[1] % CHECKSUMS}
 
     def _open(self, arguments: dict[str, Any]) -> Any:
         """This rank's loader. Every island validates on the whole set."""
-        text = type(self._loader) is HuggingFaceTextDataLoader.Config
+        text = is_text_loader(self._loader)
         loader = self._loader.build(**(arguments | {"dp_world_size": 1, "dp_rank": 0} if text else arguments))
         outlast_signals(loader)
         if text:

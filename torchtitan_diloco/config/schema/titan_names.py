@@ -3,6 +3,12 @@
 TEXT_MODELS = ("llama3", "qwen3", "deepseek_v3", "gpt_oss")
 """Modules of `torchtitan.models` that are trained here, and whose config functions can be a base."""
 
+NEW_TEXT_MODELS = ("deepseek_v4", "muse_spark")
+"""Those that TorchTitan 0.4 adds."""
+
+CHAT = "chat"
+"""The data set whose path is a file of conversations."""
+
 DATASETS = ("c4", "c4_test", "c4_validation")
 """Data sets of TorchTitan's own loader."""
 
@@ -25,7 +31,7 @@ PIPELINE_SCHEDULES = (
 
 def is_dataset(name: str) -> bool:
     """Whether TorchTitan's loader has this data set (case-insensitive)."""
-    return name.lower() in DATASETS
+    return name.lower() in (*DATASETS, CHAT)
 
 
 def is_schedule(name: str) -> bool:

@@ -6,28 +6,31 @@ from typing import Any
 
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
-from torchtitan.components.quantization.utils import has_quantization
-from torchtitan.config.override import derive
-from torchtitan.models.common.attention import FlexAttention, VarlenAttention
-from torchtitan.models.common.token_dispatcher import (
-    DeepEPTokenDispatcher,
-    HybridEPTokenDispatcher,
-    MinimalAsyncEPTokenDispatcher,
-)
-from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.titan.cpu.attention import DocSDPA
+from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.cpu.device import accelerator_present
 from torchtitan_diloco.titan.cpu.init import make_init_independent_of_sharding
+from torchtitan_diloco.titan.generate_catalog import comm_backend
+from torchtitan_diloco.titan.version import V04
+
+if V04:
+    from torchtitan_diloco.titan.v04 import cpu as kernels
+else:
+    from torchtitan_diloco.titan.v03 import cpu as kernels  # type: ignore[no-redef]
 
 logger = logging.getLogger(__name__)
 
-_CUDA_DISPATCHERS = (
-    DeepEPTokenDispatcher.Config,
-    HybridEPTokenDispatcher.Config,
-    MinimalAsyncEPTokenDispatcher.Config,
-)
+DocSDPA = kernels.DocSDPA
+
+_NEEDS_ACCELERATOR = {
+    "symmetric memory": "parallelism.enable_fsdp_symm_mem needs CUDA devices: set it to false on a CPU",
+    "async TP": "parallelism.enable_async_tensor_parallel needs CUDA devices: set it to false on a CPU",
+    "bfloat16 moments": 'optimizer.implementation = "fused_opt_states_bf16" needs CUDA devices: use "fused" on a CPU',
+    "DistMuon": 'optimizer.name = "DistMuon" needs one CUDA device per process: use "AdamW" or "Adam" on a CPU',
+    "quantization": "model.converters: low-precision formats need an accelerator: remove the quantize converters on a CPU",
+    "attention window": "model.flavor: its attention window needs an accelerator: choose another flavor on a CPU",
+}
 
 
 def adapt_config(config: Trainer.Config, user_set: Collection[str] = ()) -> bool:
@@ -55,7 +58,7 @@ def adapt_config(config: Trainer.Config, user_set: Collection[str] = ()) -> bool
     problems = list(_unavailable(config, user_set))
     if problems:
         raise UserError("\n".join(problems))
-    _substitute_attention(config)
+    kernels.substitute_kernels(config)
     make_init_independent_of_sharding(config.model_spec)
     training = config.training
     training.disable_cuda_graphs = True
@@ -95,50 +98,23 @@ def _choose_precision(training: Any, user_set: Collection[str]) -> None:
         )
 
 
-def _substitute_attention(config: Trainer.Config) -> None:
-    assert config.model_spec is not None
-    for _, inner, parent, attr in list(
-        config.model_spec.traverse((FlexAttention.Config, VarlenAttention.Config))
-    ):
-        if isinstance(inner, DocSDPA.Config):
-            continue
-        replacement = derive(inner, DocSDPA.Config)
-        if isinstance(parent, list):
-            parent[attr] = replacement
-        else:
-            setattr(parent, attr, replacement)
-
-
 def _unavailable(config: Trainer.Config, user_set: Collection[str]) -> Iterator[str]:
     """Yield an error message, with the TOML key, for each setting that the CPU does not support."""
     assert config.model_spec is not None, "adapt_config needs a configuration whose model_spec is set"
-    model = config.model_spec.model
-    checkpoint, parallelism, optimizer = config.checkpoint, config.parallelism, config.optimizer
+    checkpoint, parallelism = config.checkpoint, config.parallelism
     if checkpoint.enable and getattr(checkpoint, "async_mode", "disabled") == "async_with_pinned_mem":
         yield (
             'checkpoint.async_mode = "async_with_pinned_mem" needs an accelerator: use "async" or "disabled" on a CPU'
         )
     if parallelism.context_parallel_degree > 1:
         yield "parallelism.context_parallel_degree: context parallelism needs an accelerator: set it to 1 on a CPU"
-    if parallelism.enable_fsdp_symm_mem:
-        yield "parallelism.enable_fsdp_symm_mem needs CUDA devices: set it to false on a CPU"
-    if config.compile.enable_async_tensor_parallel:
-        yield "parallelism.enable_async_tensor_parallel needs CUDA devices: set it to false on a CPU"
     if config.profiler.enable_memory_snapshot:
         yield "profiling.enable_memory_snapshot records accelerator memory: set it to false on a CPU"
-    if optimizer.implementation == "fused_opt_states_bf16":
-        yield 'optimizer.implementation = "fused_opt_states_bf16" needs CUDA devices: use "fused" on a CPU'
-    if any(group.optimizer_name == "DistMuon" for group in optimizer.param_groups):
-        yield 'optimizer.name = "DistMuon" needs one CUDA device per process: use "AdamW" or "Adam" on a CPU'
-    if has_quantization(model):
-        yield "model.converters: low-precision formats need an accelerator: remove the quantize converters on a CPU"
-    if any(True for _ in model.traverse(_CUDA_DISPATCHERS)):
+    yield from (
+        _NEEDS_ACCELERATOR[name] for name, used in kernels.accelerator_features(config).items() if used
+    )
+    if comm_backend(config.model_spec) != "standard":
         yield 'parallelism.expert_parallel_comm_backend needs CUDA devices: use "standard" on a CPU'
     if config.model_spec.name == "gpt_oss" and not _keeps_bfloat16(config.training, user_set):
         # Its experts always compute in bfloat16, and torch refuses to add that to a float32 output.
         yield 'training.mixed_precision_param: gpt_oss trains on a CPU in "bfloat16" only: set it so'
-    for fqn, varlen, parent, _ in model.traverse(VarlenAttention.Config):
-        # Models that keep the window on the attention itself build a mask for it; others rely on the kernel.
-        window = getattr(parent, "sliding_window_size", None)
-        if varlen.window_size[1] != 0 or (window is None and varlen.window_size[0] != -1):
-            yield f"model.flavor: the attention window of {fqn} needs an accelerator: choose another flavor on a CPU"

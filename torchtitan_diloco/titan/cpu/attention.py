@@ -1,40 +1,25 @@
-"""Inner attention for the CPU: torch SDPA under TorchTitan's per-document masks.
+"""Inner attention for TorchTitan 0.3 on the CPU: torch SDPA under TorchTitan's per-document masks.
 
 FlexAttention has no backward on the CPU and varlen attention is a CUDA kernel. Shape suffixes as in TorchTitan:
 B batch, L sequence, N heads, H head size.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 import spmd_types as spmd
 import torch
-import torch.nn.functional as F
 from torch.distributed.tensor import DTensor
-from torch.nn.attention.flex_attention import create_mask
 from torchtitan.models.common.attention import FlexAttention
 
-OutTransform = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+from torchtitan_diloco.titan.cpu.sdpa import (
+    OutTransform,
+    create_boolean_mask,
+    dense_attention_with_lse,
+    masked_attention,
+)
 
-
-def create_boolean_mask(
-    mask_mod: Callable[..., torch.Tensor],
-    B: int | None,
-    H: int | None,
-    Q_LEN: int,
-    KV_LEN: int,
-    device: torch.device | str | None = None,
-    **block_options: Any,
-) -> torch.Tensor:
-    """Stand-in for TorchTitan's ``create_attention_mask``: the same ``mask_mod`` written out in full.
-
-    ``block_options`` (block size, separate full blocks) only shape a sparse ``BlockMask`` and do not apply.
-
-    Returns:
-        Boolean mask of shape (B or 1, H or 1, Q_LEN, KV_LEN), True where a query may see a key; one byte an element.
-    """
-    return create_mask(mask_mod, B, H, Q_LEN, KV_LEN, device=device or "cpu")
+__all__ = ["DocSDPA", "OutTransform", "create_boolean_mask", "dense_attention_with_lse"]
 
 
 class DocSDPA(FlexAttention):
@@ -90,34 +75,4 @@ class DocSDPA(FlexAttention):
             attention_masks = attention_masks.to_local()
         elif not torch.compiler.is_compiling() and spmd.is_type_checking():
             spmd.assert_type(attention_masks, spmd.get_local_type(q_BLNH))
-        q_BNLH, k_BNLH, v_BNLH = (x.transpose(1, 2) for x in (q_BLNH, k_BLNH, v_BLNH))
-        if out_transform is not None:
-            out_BNLH, lse_BNL = dense_attention_with_lse(q_BNLH, k_BNLH, v_BNLH, attention_masks, scale)
-            return out_transform(out_BNLH.transpose(1, 2), lse_BNL.transpose(1, 2))
-        out_BNLH = F.scaled_dot_product_attention(
-            q_BNLH, k_BNLH, v_BNLH, attn_mask=attention_masks, scale=scale, enable_gqa=enable_gqa
-        )
-        return out_BNLH.transpose(1, 2)
-
-
-def dense_attention_with_lse(
-    q_BNLH: torch.Tensor,
-    k_BNLH: torch.Tensor,
-    v_BNLH: torch.Tensor,
-    mask_BNLL: torch.Tensor,
-    scale: float | None = None,
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """Softmax attention written out, in fp32 or wider, because SDPA on the CPU gives no log-sum-exp.
-
-    Returns:
-        Output (B, N, L, H of v) in the type of the queries and the natural log-sum-exp of the scores (B, N, L).
-    """
-    compute = torch.promote_types(q_BNLH.dtype, torch.float32)
-    q, k, v = (x.to(compute) for x in (q_BNLH, k_BNLH, v_BNLH))
-    heads_per_kv = q.shape[1] // k.shape[1]
-    k, v = (x.repeat_interleave(heads_per_kv, dim=1) for x in (k, v))
-    scores = q @ k.transpose(-2, -1) * (q.shape[-1] ** -0.5 if scale is None else scale)
-    scores = scores.masked_fill(~mask_BNLL, float("-inf"))
-    lse = scores.logsumexp(dim=-1)
-    out = (scores - lse.unsqueeze(-1)).exp() @ v
-    return out.to(q_BNLH.dtype), lse
+        return masked_attention(q_BLNH, k_BLNH, v_BLNH, attention_masks, scale, enable_gqa, out_transform)

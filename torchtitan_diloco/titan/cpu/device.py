@@ -16,7 +16,7 @@ import torch
 from torchtitan.models.common import attention as tt_attention
 from torchtitan.tools import utils as tt_utils
 
-from torchtitan_diloco.titan.cpu.attention import create_boolean_mask
+from torchtitan_diloco.titan.cpu.sdpa import create_boolean_mask
 
 # Objects that TorchTitan bound at import. Modules that reference them are rebound.
 _UPSTREAM: dict[str, Any] = {
@@ -28,7 +28,7 @@ _UPSTREAM: dict[str, Any] = {
 
 
 class CpuDeviceModule:
-    """The part of the ``torch.cuda`` interface that TorchTitan 0.3 calls, answered for the host CPU.
+    """The part of the ``torch.cuda`` interface that TorchTitan calls, answered for the host CPU.
 
     Everything not defined here is looked up in ``torch.cpu``. ``device_count`` is 1, so each rank uses ``cpu:0``.
     """

@@ -5,11 +5,14 @@ generator state, so that FSDP over two ranks gives a matrix whose second half re
 """
 
 from collections.abc import Callable
+from contextlib import nullcontext
 
 import torch
 from torch.distributed.tensor import DTensor, distribute_tensor
-from torchtitan.protocols.model_spec import ModelSpec
-from torchtitan.protocols.module import Module
+from torchtitan.distributed.spmd_types import set_current_spmd_mesh
+
+from torchtitan_diloco.titan.api import ModelSpec, Module
+from torchtitan_diloco.titan.version import V04
 
 
 class WholeTensorInit:
@@ -31,7 +34,9 @@ class WholeTensorInit:
             return
         # Starts from the present values, since an initialiser may skip a parameter or change a part of it only.
         whole = param.full_tensor().detach()
-        self.init(whole)
+        # Within a mesh, the initialisers of 0.4 take a plain tensor for a tensor-parallel shard.
+        with set_current_spmd_mesh(None) if V04 else nullcontext():
+            self.init(whole)
         # src_data_rank=None: cut the local copy, send nothing.
         param.copy_(distribute_tensor(whole, param.device_mesh, param.placements, src_data_rank=None))
 

@@ -142,7 +142,7 @@ def test_all_refusals_come_at_once():
 
 def test_model_that_torchtitan_calls_quantized_is_refused(monkeypatch):
     # The real converters need torchao, which is no dependency.
-    monkeypatch.setattr("torchtitan_diloco.titan.cpu.adapt.has_quantization", lambda model: True)
+    monkeypatch.setattr("torchtitan_diloco.titan.cpu.adapt.kernels.has_quantization", lambda model: True)
     with pytest.raises(UserError, match=r"model\.converters"):
         cpu.adapt_config(trainer_config())
 

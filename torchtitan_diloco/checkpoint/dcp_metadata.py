@@ -1,0 +1,41 @@
+"""Read the metadata of a distributed checkpoint (DCP), whichever supported PyTorch wrote it."""
+
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+import torch
+from torch.distributed.checkpoint._storage_utils import _storage_setup
+from torch.distributed.checkpoint.metadata import TensorProperties
+
+from torchtitan_diloco.errors import UserError
+
+
+@cache
+def accept_newer_metadata() -> None:
+    """Let torch 2.14 read later checkpoints. They add each tensor's strides, which loading in place does not need."""
+    if hasattr(TensorProperties, "strides"):
+        return
+    properties: Any = TensorProperties
+    restore = properties.__setstate__
+    properties.__setstate__ = lambda self, state: restore(self, state[:5] if len(state) == 6 else state)
+
+
+def stored_keys(folder: str, setting: str) -> set[str]:
+    """Return the flat keys of the checkpoint at a path or URL. Raises UserError if its metadata is unreadable."""
+    accept_newer_metadata()
+    reader: Any = _storage_setup(None, folder, reader=True)
+    try:
+        return set(reader.read_metadata().state_dict_metadata)
+    except Exception as error:  # unpickling can raise anything
+        cause = f"; it is damaged, or needs a newer PyTorch than {torch.__version__}"
+        raise UserError(
+            f"{setting}: {folder}/.metadata cannot be read ({error}){'' if isinstance(error, OSError) else cause}"
+        ) from error
+
+
+def has_stacked_projections(folder: str) -> bool:
+    """Whether plain TorchTitan 0.4 wrote the checkpoint. False if it is unreadable, which loading reports."""
+    with suppress(UserError):
+        return any(key.endswith((".w13.weight", ".wqkv.weight")) for key in stored_keys(folder, ""))
+    return False

@@ -1,0 +1,64 @@
+"""Settings that TorchTitan 0.3 supports and 0.4 does not."""
+
+import json
+import re
+from collections.abc import Iterator
+
+from torchtitan_diloco.config.schema.catalog import flavor_shape, is_user_base
+from torchtitan_diloco.config.schema.fields import get, keys
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.version import V04, needs_03, require_supported_pair
+
+_REMOVED_VALUES = {
+    "activation_checkpoint.mode": ("memory_budget",),
+    "comm.mode": ("local_tensor", "torchcomms"),
+    "parallelism.expert_parallel_comm_backend": ("minimal_async_ep",),
+    "parallelism.spmd_backend": ("partial_dtensor", "full_dtensor"),
+}
+_REMOVED_KEYS = (
+    "activation_checkpoint.debug",
+    "activation_checkpoint.memory_budget",
+    "activation_checkpoint.per_op_sac_",
+    "activation_checkpoint.visualize_",
+    "compile.backend",
+    "parallelism.context_parallel_ptrr_mask_key",
+)
+"""Prefixes of the keys that must keep their defaults."""
+
+
+def require_supported(config: RunConfig) -> None:
+    """Raise UserError, with a line per setting, if the installed TorchTitan cannot train this island."""
+    require_supported_pair()
+    if V04 and (problems := [*removed_models(config), *removed_settings(config)]):
+        raise UserError("\n".join(problems))
+
+
+def removed_models(config: RunConfig) -> Iterator[str]:
+    """Yield a message for each setting that names a model which 0.4 cannot build."""
+    base, model = config.job.base, config.model
+    if not is_user_base(base) and re.search("float8|minimal_async_ep|non_fused_qkv", base):
+        yield needs_03(f'job.base = "{base}"', "choose another")
+    elif model.flavor.startswith("debugmodel_non_fused_qkv"):
+        yield needs_03(f'model.flavor = "{model.flavor}"', "choose another")
+    for converter in model.converters:
+        if converter.endswith("float8"):
+            yield needs_03(f'model.converters = ["{converter}"]', "remove it")
+
+
+def removed_settings(config: RunConfig) -> Iterator[str]:
+    """Yield a message for each other setting that 0.4 cannot honour."""
+    default, p = RunConfig(), config.parallelism
+    loaders = {
+        "training.dataloader.": not config.data.sources,
+        "validation.dataloader.": config.validation.enable,
+    }
+    removed = (*_REMOVED_KEYS, *(prefix for prefix, used in loaders.items() if used))
+    for key in keys():
+        value, usual = get(config, key), get(default, key)
+        if value in _REMOVED_VALUES.get(key, ()) or (key.startswith(removed) and value != usual):
+            remedy = "remove it" if usual is None else f"set it to {json.dumps(usual)}"
+            yield needs_03(f"{key} = {json.dumps(value)}", remedy)
+    shape = flavor_shape(config.model.name, config.model.flavor)
+    if shape and shape.experts and p.expert_parallel_degree < p.tensor_parallel_degree:
+        yield needs_03("parallelism.expert_parallel_degree below tensor_parallel_degree", "raise it")

@@ -1,0 +1,54 @@
+"""The TorchTitan classes that we extend, with the interface of 0.3 whichever version is installed."""
+
+from typing import TYPE_CHECKING
+
+from torchtitan_diloco.titan.version import V04, require_supported_pair
+
+require_supported_pair()
+
+if TYPE_CHECKING or not V04:
+    from torchtitan.components import metrics
+    from torchtitan.components.checkpointer import CheckpointManager
+    from torchtitan.components.dataloader import BaseDataLoader
+    from torchtitan.components.metrics import MetricsProcessor
+    from torchtitan.components.optimizer import LRSchedulersContainer
+    from torchtitan.components.validate import Validator
+    from torchtitan.distributed import ParallelDims
+    from torchtitan.protocols.model_spec import ModelSpec
+    from torchtitan.protocols.module import Module
+    from torchtitan.tools.logging import init_logger
+    from torchtitan.trainer import Trainer
+else:
+    from torchtitan.components.optim import LRSchedulersContainer
+    from torchtitan.distributed import ParallelismContext as ParallelDims
+    from torchtitan.models.base.module import Module
+    from torchtitan.observability import metrics
+    from torchtitan.observability.logging import init_logger
+
+    from torchtitan_diloco.titan.v04.batches import BaseDataLoader
+    from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
+    from torchtitan_diloco.titan.v04.metrics import MetricsProcessor
+    from torchtitan_diloco.titan.v04.model import ModelSpec
+    from torchtitan_diloco.titan.v04.trainer import Trainer
+    from torchtitan_diloco.titan.v04.validator import Validator
+
+DATA_PARALLEL = "dp" if V04 else "batch"
+"""Name of the mesh whose ranks read different data."""
+DIMS = "parallelism_context" if V04 else "parallel_dims"
+"""Keyword by which TorchTitan passes a `ParallelDims`."""
+
+__all__ = [
+    "DATA_PARALLEL",
+    "DIMS",
+    "BaseDataLoader",
+    "CheckpointManager",
+    "LRSchedulersContainer",
+    "MetricsProcessor",
+    "ModelSpec",
+    "Module",
+    "ParallelDims",
+    "Trainer",
+    "Validator",
+    "init_logger",
+    "metrics",
+]

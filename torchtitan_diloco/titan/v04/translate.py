@@ -1,0 +1,150 @@
+"""From our configuration to TorchTitan 0.4's. `config.validation.titan_version` lists what has no counterpart."""
+
+from dataclasses import fields, replace
+from typing import Any
+
+from torchtitan.components.optim import LRSchedulersContainer, OptimizersContainer
+from torchtitan.config.configs import CommConfig, DebugConfig
+from torchtitan.config.parallelism import ParallelismConfig
+from torchtitan.distributed.activation_remat import ActivationRematConfig, FullActivationRematConfig
+from torchtitan.distributed.cuda_graph import cuda_graphs_supported
+from torchtitan.models.common.attention import VarlenInnerAttention
+from torchtitan.observability.profiler import Profiler
+from torchtitan.tools.garbage_collector import GarbageCollector
+
+from torchtitan_diloco.config.schema import run
+from torchtitan_diloco.config.schema.catalog import is_user_base
+from torchtitan_diloco.data.chat import chat_file
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.errors import refused_by_torchtitan
+from torchtitan_diloco.titan.sections import config_class, from_section, initial_load, keeps_groups
+from torchtitan_diloco.titan.v04 import optim
+from torchtitan_diloco.titan.v04.bases import BALANCERS, remat_mode
+from torchtitan_diloco.titan.v04.chat import chat_loader
+from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
+from torchtitan_diloco.titan.v04.grain_loader import datasets_of, map_datasets, text_loader
+from torchtitan_diloco.titan.v04.metrics import MetricsProcessor
+from torchtitan_diloco.titan.v04.model import configs_in
+from torchtitan_diloco.titan.v04.trainer import TrainingConfig
+from torchtitan_diloco.titan.v04.transforms import apply_settings
+from torchtitan_diloco.titan.v04.validator import Validator
+from torchtitan_diloco.titan.version import needs_03
+
+
+def fill_fields(
+    cls: type, c: run.RunConfig, base: Any, classes: dict[str, Any], given: dict[str, Any]
+) -> None:
+    """Add the missing fields of the trainer's config ``cls`` to ``given``. Raises UserError."""
+    t, p = c.training, c.parallelism
+    own = base if is_user_base(c.job.base) else None  # a built-in base has the values of 0.3
+
+    def fill(name: str, component: type, section: Any, **other: Any) -> None:
+        if name not in given:
+            with refused_by_torchtitan(name):
+                given[name] = from_section(
+                    config_class(component), section, getattr(own, name, None), **other
+                )
+
+    rows = p.pipeline_parallel_microbatch_size if p.pipeline_parallel_degree > 1 else t.local_batch_size
+    spec = given.pop("model_spec")
+    apply_settings(spec.model, c, rows * t.seq_len)
+    given["model"] = spec.model
+    if "model_name" in {f.name for f in fields(cls)}:
+        given |= {"model_name": spec.name, "model_flavor": spec.flavor}
+    if "checkpoint" in given:
+        given["checkpointer"] = given.pop("checkpoint")
+    for name in ("sdc_replayer", "dist_moe_runtime") if own else ():
+        given.setdefault(name, getattr(own, name))
+    given.setdefault("create_seed_checkpoint", c.checkpoint.create_seed_checkpoint)
+    given.setdefault("activation_remat", _activation_remat(c.activation_checkpoint, own))
+    fill(
+        "training",
+        TrainingConfig,
+        t,
+        max_context_length=t.seq_len,
+        num_tokens_per_microbatch_per_dp_rank=rows * t.seq_len,
+        num_tokens_per_train_step=max(-1, t.global_batch_size * t.seq_len),
+    )
+    fill("garbage_collector", GarbageCollector, t, debug=t.gc_debug)
+    balancer = BALANCERS.get(p.context_parallel_load_balancer)
+    scope = (own and own.parallelism.fsdp_symm_mem_scope) or "all"
+    fill(
+        "parallelism",
+        ParallelismConfig,
+        p,
+        num_pp_microbatches=t.local_batch_size // rows,
+        pipeline_parallel_module_fqns_per_model_part=p.module_fqns_per_model_part,
+        fsdp_symm_mem_scope=scope if p.enable_fsdp_symm_mem else None,
+        context_parallel_load_balancer=balancer and balancer.Config(),
+    )
+    fill("comm", CommConfig, c.comm, backend="fake" if c.comm.mode == "fake_backend" else "default")
+    fill("metrics", classes["metrics"] or MetricsProcessor, c.metrics)
+    fill("profiler", classes["profiler"] or Profiler, c.profiling)
+    fill(
+        "checkpointer", classes["checkpoint"] or CheckpointManager, c.checkpoint, **initial_load(c.checkpoint)
+    )
+    fill(
+        "debug",
+        DebugConfig,
+        c.debug,
+        print_config=c.job.print_config,
+        save_config_file=c.job.save_config_file,
+    )
+    if t.enable_cpu_offload and "dp_shard" not in given["debug"].distinct_seed_mesh_axes:
+        given["debug"].distinct_seed_mesh_axes.append("dp_shard")
+    container = optim.MuonOptimizers if c.optimizer.name == "Muon" else OptimizersContainer
+    fill("optimizer", classes["optimizer"] or container, None, optimizers=_optimizers(c, base))
+    fill("lr_scheduler", classes["lr_scheduler"] or LRSchedulersContainer, c.lr_scheduler)
+    fill("optim", optim.Optim, t, optimizer=given.pop("optimizer"), lr_scheduler=given.pop("lr_scheduler"))
+    if "dataloader" not in given:
+        given["dataloader"] = _loader(c, t, base and base.dataloader, keep=not t.dataset)
+    start = own and own.validator and own.validator.dataloader
+    v = c.validation if c.validation.enable else run.ValidationConfig()
+    loader = _loader(c, v, start, keep=v.dataset in ("", run.ValidationConfig().dataset))
+    fill("validator", classes["validator"] or Validator, c.validation, dataloader=loader)
+    given["dataloader"].num_mtp_layers = len(getattr(spec.model, "mtp_layers", None) or ())
+    graphs = not t.disable_cuda_graphs and cuda_graphs_supported()
+    if graphs and configs_in(spec, VarlenInnerAttention) and not given["dataloader"].max_num_documents:
+        raise UserError(
+            needs_03("training.disable_cuda_graphs = false with varlen attention", "set it to true")
+        )
+
+
+def _optimizers(config: run.RunConfig, base: Any) -> list[Any]:
+    groups: list[Any] = base.optim.optimizer.optimizers if base else []
+    if not (groups and keeps_groups(config, len(groups), optim.optimizer_values(groups[-1]))):
+        groups = [optim.group_config(config.optimizer)]
+    for group in groups:
+        optim.set_implementation(group, config.optimizer.implementation)
+    return groups
+
+
+def _activation_remat(section: run.ActivationCheckpointConfig, own: Any) -> Any:
+    if section.mode == "none":
+        return None
+    if own and remat_mode(own.activation_remat) == section.mode:
+        policy = own.activation_remat
+    elif section.mode == "full":
+        policy = FullActivationRematConfig()
+    else:
+        # 0.3 recomputes every second matrix product. 0.4's default would save all those of a dense model.
+        policy = ActivationRematConfig(save_regions=["*"], recompute_regions=["*w13.*"])
+    return replace(policy, determinism_check=section.determinism_check)
+
+
+def _loader(
+    config: run.RunConfig, section: run.TrainingConfig | run.ValidationConfig, start: Any, keep: bool
+) -> Any:
+    """Configure the named dataset, or ``keep`` the loader of job.base."""
+    if file := chat_file(section):
+        return chat_loader(file, config)
+    path = section.dataset_path
+    if not (start and keep):
+        return text_loader(section.dataset or type(section)().dataset, path)
+    if not path:
+        return start
+    if [hasattr(dataset.source, "path") for dataset in datasets_of(start)] != [True]:
+        raise UserError(
+            f'dataset_path = "{path}": the loader of job.base has no single path to replace; set dataset too'
+        )
+    return map_datasets(start, lambda dataset: replace(dataset, source=replace(dataset.source, path=path)))
