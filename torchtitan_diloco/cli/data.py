@@ -46,6 +46,8 @@ class Prepare:
     """Input format, detected per file by default. `lines` reads text with one document per line."""
     jobs: int | None = None
     """Tokenizer processes (default: one per core). Input above 16 MiB resumes after an interruption."""
+    max_bad_rows: int = 0
+    """Skip and list up to this many malformed rows of JSON, CSV or tables, in all files together."""
 
     def run(self) -> None:
         """Prepares and shows a summary."""
@@ -60,6 +62,7 @@ class Prepare:
                 settings=_FLAGS,
                 jobs=self.jobs,
                 input_format=self.format,
+                max_bad_rows=self.max_bad_rows,
                 report=lambda message: print(message, file=sys.stderr),
             )
         print(_summary(self.output, manifest))

@@ -1,11 +1,11 @@
 """Stream the documents of one input file, or of a part of it."""
 
 import codecs
+import io
 import sys
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
-from typing import BinaryIO
 
 from torchtitan_diloco.data import parsers
 from torchtitan_diloco.data.formats import (
@@ -15,9 +15,11 @@ from torchtitan_diloco.data.formats import (
     READ_ERRORS,
     BadInput,
     Format,
+    OnBadRow,
     decompressed,
     detect_compression,
     detect_format,
+    reject_row,
 )
 from torchtitan_diloco.data.tables import table_texts
 from torchtitan_diloco.errors import UserError
@@ -33,6 +35,7 @@ class DocumentReader:
         setting: Name of the file's setting in error messages.
         part: Bytes [begin, end) of a text or JSONL file (see ``chunks``), or row groups of a Parquet file.
         input_format: Overrides format detection.
+        on_bad: Lets the caller skip malformed rows. Lines count from the start of ``part``, table rows from the file's.
 
     Raises UserError, naming the file and line, when the file cannot be read.
     """
@@ -45,9 +48,10 @@ class DocumentReader:
         setting: str = "input",
         part: tuple[int, int] | None = None,
         input_format: Format = "auto",
+        on_bad: OnBadRow | None = None,
     ) -> None:
         self._path, self._text_key, self._setting, self._part = path, text_key, setting, part
-        self._requested = input_format
+        self._requested, self._on_bad = input_format, on_bad
         self.skipped = 0
         """Records read so far whose text was null or empty."""
         try:
@@ -112,30 +116,45 @@ class DocumentReader:
             raise self._error(error.line, str(error)) from error
 
     def _records(self) -> Iterator[str | None]:
-        key = self._text_key
+        key, on_bad = self._text_key, self._on_bad or reject_row
         if self.is_table:
             if self.compression:
                 raise BadInput(1, f"{self.format} inside {self.compression}; decompress the file first")
-            return table_texts(self._raw, self._path, key, self._setting, self._part, self.format)
+            return table_texts(
+                self._raw, self._path, key, self._setting, self._part, self.format, self._on_bad
+            )
         if self.is_jsonl:
-            return parsers.jsonl_texts(self._lines(), key)
+            return parsers.jsonl_texts(self._lines(errors="surrogateescape"), key, on_bad)
         if self.format == "json":
-            return parsers.json_texts(self._lines(parsers.PIECE_CHARACTERS), key)
+            return parsers.json_texts(self._lines(parsers.PIECE_CHARACTERS), key, on_bad)
         delimiters = DELIMITERS if self.format == "csv" else "\t"
-        return parsers.csv_texts(self._lines(), key, delimiters, quoted=self.format != "tsv-unquoted")
+        quoted = self.format != "tsv-unquoted"
+        return parsers.csv_texts(self._csv_lines(), key, delimiters, quoted=quoted, on_bad=on_bad)
 
-    def _lines(self, limit: int = -1) -> Iterator[str]:
+    def _csv_lines(self) -> Iterator[str]:
+        """Yield lines that end with LF, CRLF or CR."""
+        # An attribute, because a wrapper closes its file when it is collected.
+        self._text = io.TextIOWrapper(self._stream, "utf-8-sig", "surrogateescape", newline="")
+        number = 1
+        try:
+            for line in self._text:
+                yield line
+                number += 1
+        except READ_ERRORS as error:
+            raise BadInput(number, self._unreadable(error)) from error
+
+    def _lines(self, limit: int = -1, errors: str = "strict") -> Iterator[str]:
         """Yield lines with their terminators, in strings of about ``limit`` bytes at most."""
         position, end = self._part or (0, sys.maxsize)
         # A BOM can only start the file. Decoding line by line keeps the line number of a broken byte right.
-        decoder = codecs.getincrementaldecoder("utf-8" if position else "utf-8-sig")()
+        decoder = codecs.getincrementaldecoder("utf-8" if position else "utf-8-sig")(errors)
         number = 1
         try:
             if self._part:
                 self._stream.seek(position)
             while position < end and (line := self._stream.readline(limit)):
                 position += len(line)
-                yield decoder.decode(line)
+                yield decoder.decode(line, final=limit < 0)
                 number += line.endswith(b"\n")
             decoder.decode(b"", final=True)
         except UnicodeDecodeError as error:
@@ -150,13 +169,15 @@ class DocumentReader:
 
     def _error(self, line: int, problem: str) -> UserError:
         if self._part is not None:
-            with open(self._path, "rb") as file:
-                line += sum(block.count(b"\n") for block in _blocks(file, self._part[0]))
+            line += count_lines(self._path, 0, self._part[0])
         return UserError(f"{self._setting}: {self._path}:{line}: {problem}")
 
 
-def _blocks(file: BinaryIO, end: int) -> Iterator[bytes]:
-    """The first ``end`` bytes of a file, in pieces."""
-    while end > 0 and (block := file.read(min(end, 1 << 20))):
-        end -= len(block)
-        yield block
+def count_lines(path: Path, begin: int, end: int) -> int:
+    """Count the line feeds in the bytes [begin, end) of a file."""
+    count = 0
+    with open(path, "rb") as file:
+        file.seek(begin)
+        while block := file.read(min(end - file.tell(), 1 << 20)):
+            count += block.count(b"\n")
+    return count

@@ -7,6 +7,7 @@ import json
 import lzma
 import re
 import zlib
+from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
 from typing import BinaryIO, Literal, cast
@@ -18,6 +19,8 @@ Format = Literal["auto", "text", "lines", "jsonl", "json", "csv", "tsv", "tsv-un
 HEAD_BYTES = 1 << 16
 JSONL_SUFFIXES = (".jsonl", ".ndjson", ".json")
 DELIMITERS = ",\t;|"
+SEPARATOR_LINE = re.compile(r'"?sep=([^\w"\r\n])"?[,;\t ]*[\r\n]', re.IGNORECASE)
+"""Excel's optional first line, which names the delimiter."""
 BARE_CR = "lines end with a carriage return alone; save the file with LF line endings"
 READ_ERRORS = (OSError, EOFError, zlib.error, lzma.LZMAError, pa.ArrowException)
 
@@ -51,6 +54,14 @@ class BadInput(ValueError):
     def __init__(self, line: int, problem: str) -> None:
         super().__init__(problem)
         self.line = line
+
+
+OnBadRow = Callable[[int, str], None]
+"""Receives the line of a malformed row and the problem. The row is skipped unless the call raises."""
+
+
+def reject_row(line: int, problem: str) -> None:
+    raise BadInput(line, problem)
 
 
 def detect_compression(head: bytes, path: Path) -> str | None:
@@ -98,9 +109,11 @@ def detect_format(head: bytes, path: Path, text_key: str, requested: Format = "a
     if head.count(0) > 1 + len(head) // 20:
         raise BadInput(1, "not UTF-8 text but binary data or UTF-16; convert it to UTF-8")
     text = head.decode("utf-8-sig", "replace").lstrip("\r\n")
-    if "\n" not in text and "\r" in text.rstrip():
-        raise BadInput(1, BARE_CR)
+    if SEPARATOR_LINE.match(text):
+        return "csv"
     found = _json_format(text.lstrip(), suffix) or _delimited_format(text, suffix, text_key)
+    if found not in ("csv", "tsv", "json") and "\n" not in text and "\r" in text.rstrip():
+        raise BadInput(1, BARE_CR)
     return found or "text"
 
 

@@ -10,12 +10,13 @@ import sys
 from collections.abc import Iterator
 from itertools import chain
 
-from torchtitan_diloco.data.formats import BARE_CR, BadInput
+from torchtitan_diloco.data.formats import SEPARATOR_LINE, BadInput, OnBadRow, reject_row
 
 PIECE_CHARACTERS = 1 << 16
 # Only the text of a record is used. Parse integers as floats, since int() rejects very long ones.
 _JSON = json.JSONDecoder(parse_int=float)
 _NOT_SPACE = re.compile(r"\S")
+_NOT_UTF8 = "not UTF-8 text; convert it with iconv"
 _TOO_DEEP = "JSON that is nested too deeply; one flat object is expected"
 
 
@@ -49,31 +50,49 @@ def plain_texts(lines: Iterator[str], *, per_line: bool) -> Iterator[str]:
         in_line = in_line and not complete
 
 
-def jsonl_texts(lines: Iterator[str], key: str) -> Iterator[str | None]:
+def _is_utf8(text: str) -> bool:
+    """Return whether text that was decoded with "surrogateescape" had no invalid byte."""
+    try:
+        return text.isascii() or bool(text.encode())
+    except UnicodeEncodeError:
+        return False
+
+
+def jsonl_texts(lines: Iterator[str], key: str, on_bad: OnBadRow = reject_row) -> Iterator[str | None]:
     """Yield the text of the JSON object on each line."""
     for number, line in enumerate(lines, 1):
-        if not line.strip():
-            continue
         try:
-            record = _JSON.decode(line)
+            if not _is_utf8(line):
+                raise BadInput(number, _NOT_UTF8)
+            if line.strip():
+                yield _text_of(_JSON.decode(line), key, number)
         except json.JSONDecodeError as error:
-            raise BadInput(number, f"not JSON ({error.msg}); one JSON object a line is expected") from error
-        except RecursionError as error:
-            raise BadInput(number, _TOO_DEEP) from error
-        yield _text_of(record, key, number)
+            on_bad(number, f"not JSON ({error.msg}); one JSON object a line is expected")
+        except RecursionError:
+            on_bad(number, _TOO_DEEP)
+        except BadInput as error:
+            on_bad(number, str(error))
 
 
-def json_texts(blocks: Iterator[str], key: str) -> Iterator[str | None]:
-    """Yield the texts of one array of objects or strings, or of consecutive objects."""
+def json_texts(blocks: Iterator[str], key: str, on_bad: OnBadRow = reject_row) -> Iterator[str | None]:
+    """Yield the texts of one array of objects or strings, or of consecutive objects. A syntax error cannot be skipped."""
+    for line, record in _json_records(blocks):
+        try:
+            yield _text_of({key: record} if isinstance(record, str | None) else record, key, line)
+        except BadInput as error:
+            on_bad(line, str(error))
+
+
+def _json_records(blocks: Iterator[str]) -> Iterator[tuple[int, object]]:
     scanner = _JsonScanner(blocks)
     if not scanner.take("["):
         while scanner.peek():
-            yield scanner.text(key)
+            yield scanner.record()
         return
     if not scanner.take("]"):
-        yield scanner.text(key)
+        yield scanner.record()
         while scanner.take(","):
-            yield scanner.text(key)
+            yield scanner.record()
         if not scanner.take("]"):
             problem = "expected ',' or ']'" if scanner.peek() else "the file ends inside the array"
             raise BadInput(scanner.line, f"not JSON ({problem})")
@@ -103,7 +122,8 @@ class _JsonScanner:
         self._position += found
         return found
 
-    def text(self, key: str) -> str | None:
+    def record(self) -> tuple[int, object]:
+        """Return the next value and, first, its line."""
         self.peek()
         while True:
             try:
@@ -117,9 +137,9 @@ class _JsonScanner:
                     raise BadInput(self.line, f"not JSON ({error.msg})") from error
             except RecursionError as error:
                 raise BadInput(self.line, _TOO_DEEP) from error
-        text = _text_of({key: record} if isinstance(record, str | None) else record, key, self.line)
+        line = self.line
         self._advance(end)
-        return text
+        return line, record
 
     def _advance(self, position: int) -> None:
         self.line += self._buffer.count("\n", self._position, position)
@@ -156,44 +176,76 @@ def _text_of(record: object, key: str, line: int) -> str | None:
     return text
 
 
-def csv_texts(lines: Iterator[str], key: str, delimiters: str, *, quoted: bool) -> Iterator[str]:
-    """Yield the column ``key``. The header decides which of ``delimiters`` separates the fields."""
+def csv_texts(
+    lines: Iterator[str], key: str, delimiters: str, *, quoted: bool, on_bad: OnBadRow = reject_row
+) -> Iterator[str]:
+    """Yield the column ``key``. A `sep=` line, or else the header, decides which delimiter separates the fields."""
     csv.field_size_limit(sys.maxsize)
-    first, header = next(((number, line) for number, line in enumerate(lines, 1) if line.strip()), (1, ""))
+    filled = ((number, line) for number, line in enumerate(lines, 1) if line.strip())
+    number, header = next(filled, (1, ""))
+    if declared := SEPARATOR_LINE.match(header):
+        delimiters, (number, header) = declared[1], next(filled, (1, ""))
     if not header:
         return
-    number, delimiter = first, ""
-    try:
-        for delimiter in delimiters:
-            names = [name.strip() for name in next(csv.reader([header], delimiter=delimiter))]
-            if key not in names:
-                names = [key if name.lower() == key.lower() else name for name in names]
-            if key in names:
-                break
-        if names.count(key) != 1:
-            problem = "more than one column" if key in names else "no column"
-            raise BadInput(
-                first, f"{problem} {key!r} (see --text-key) in the header {header.strip()[:200]!r}"
-            )
-        column = names.index(key)
-        rows = csv.reader(
-            lines,
-            delimiter=delimiter,
-            quoting=csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE,
-            skipinitialspace=0 < header.count(delimiter) == header.count(f"{delimiter} "),
-            strict=True,
-        )
-        number += 1
-        for row in rows:
-            if len(row) == len(names):
-                yield row[column]
-            elif "".join(row).strip():
-                raise BadInput(
-                    number, f"{len(row)} fields, but the header has {len(names)}; check the quoting"
-                )
-            number = first + rows.line_num + 1
-    except csv.Error as error:
-        if "new-line character" in str(error):
-            raise BadInput(number, BARE_CR) from error
-        hint = "; if quotes are ordinary characters, give --format tsv-unquoted" if delimiter == "\t" else ""
-        raise BadInput(number, f"malformed or truncated row ({error}){hint}") from error
+    delimiter, names = _columns(header, key, delimiters, number)
+    column, source = names.index(key), _RowLines(lines)
+    rows = csv.reader(
+        source,
+        delimiter=delimiter,
+        quoting=csv.QUOTE_MINIMAL if quoted else csv.QUOTE_NONE,
+        skipinitialspace=0 < header.count(delimiter) == header.count(f"{delimiter} "),
+        strict=True,
+    )
+    hint = "; if quotes are ordinary characters, give --format tsv-unquoted" if delimiter == "\t" else ""
+    while True:
+        number += len(source.row)
+        source.row = []
+        try:
+            row = next(rows, None)
+        except csv.Error as error:
+            on_bad(number + 1, f"malformed or truncated row ({error}){hint}")
+            source.keep_first_line()  # an unclosed quote swallows the good rows after it
+            continue
+        if row is None:
+            return
+        if not all(map(_is_utf8, row)):
+            on_bad(number + 1, _NOT_UTF8)
+        elif len(row) == len(names):
+            yield row[column]
+        elif "".join(row).strip():
+            span = f" in {len(source.row)} lines" if len(source.row) > 1 else ""
+            on_bad(number + 1, f"{len(row)} fields{span}, but the header has {len(names)}; check the quoting")
+
+
+def _columns(header: str, key: str, delimiters: str, line: int) -> tuple[str, list[str]]:
+    """Return the first delimiter that gives a column ``key``, and the column names."""
+    if not _is_utf8(header):
+        raise BadInput(line, _NOT_UTF8)
+    for delimiter in delimiters:
+        names = [name.strip() for name in next(csv.reader([header], delimiter=delimiter))]
+        if key not in names:
+            names = [key if name.lower() == key.lower() else name for name in names]
+        if key in names:
+            break
+    if names.count(key) != 1:
+        problem = "more than one column" if key in names else "no column"
+        raise BadInput(line, f"{problem} {key!r} (see --text-key) in the header {header.strip()[:200]!r}")
+    return delimiter, names
+
+
+class _RowLines(Iterator[str]):
+    """Feeds a CSV reader, and collects the lines of its current row in ``row``."""
+
+    def __init__(self, lines: Iterator[str]) -> None:
+        self._lines = lines
+        self._returned: list[str] = []  # last line first
+        self.row: list[str] = []
+
+    def __next__(self) -> str:
+        self.row.append(self._returned.pop() if self._returned else next(self._lines))
+        return self.row[-1]
+
+    def keep_first_line(self) -> None:
+        """End the row after its first line, and feed the others again."""
+        self._returned += reversed(self.row[1:])
+        del self.row[1:]

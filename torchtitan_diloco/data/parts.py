@@ -11,14 +11,16 @@ import os
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
 
+from torchtitan_diloco.data.bad_rows import BadRows, TooManyBadRows
 from torchtitan_diloco.data.chunks import Chunk
-from torchtitan_diloco.data.documents import DocumentReader
+from torchtitan_diloco.data.documents import DocumentReader, count_lines
 from torchtitan_diloco.data.encoding import Encoder
 from torchtitan_diloco.data.formats import Format
 from torchtitan_diloco.data.packing import Continuation, Tokens
@@ -52,7 +54,11 @@ def identity(recipe: Recipe, chunks: Sequence[Chunk], sources: Sequence[str]) ->
 class Parts:
     """Tokenised parts in ``folder``, including any left by an interrupted preparation."""
 
-    def __init__(self, folder: Path, recipe: Recipe, chunks: Sequence[Chunk], key: str) -> None:
+    def __init__(
+        self, folder: Path, recipe: Recipe, chunks: Sequence[Chunk], key: str, bad_rows: BadRows | None = None
+    ) -> None:
+        self._bad_rows = bad_rows or BadRows(recipe.setting)
+        self._counted: dict[Path, tuple[int, int]] = {}  # bytes and lines
         self._folder, self._recipe, self._chunks = folder, recipe, chunks
         folder.mkdir(exist_ok=True)
         stamp = folder / "key"
@@ -78,7 +84,9 @@ class Parts:
         context = multiprocessing.get_context("spawn")
         with ProcessPoolExecutor(workers, context, _start_worker, (self._recipe,)) as pool:
             futures: list[Future[None] | None] = [
-                None if self._path(n).exists() else pool.submit(_make_part, chunk, self._path(n))
+                None
+                if self._path(n).exists()
+                else pool.submit(_make_part, chunk, self._path(n), self._bad_rows.limit)
                 for n, chunk in enumerate(self._chunks)
             ]
             done = 0
@@ -86,6 +94,7 @@ class Parts:
                 for number, future in enumerate(futures):
                     if future is not None:
                         future.result()
+                    self._list_bad_rows(number)
                     done += self._chunks[number].bytes
                     for skipped, documents in _read_part(self._path(number)):
                         self.skipped += skipped
@@ -93,6 +102,20 @@ class Parts:
             except BaseException:
                 pool.shutdown(cancel_futures=True)  # wait for running workers before their folder is removed
                 raise
+
+    def _list_bad_rows(self, number: int) -> None:
+        """Report a part's malformed rows with their lines in the whole file. Raises TooManyBadRows."""
+        file, chunk = self._path(number).with_suffix(".json"), self._chunks[number]
+        if not file.exists():
+            return
+        offset, rows = json.loads(file.read_text())
+        position, counted = self._counted.get(chunk.path, (0, 0))
+        if offset < position:  # the file is an input twice
+            position = counted = 0
+        lines = counted + count_lines(chunk.path, position, offset)
+        self._counted[chunk.path] = offset, lines
+        for line, problem in rows:
+            self._bad_rows.add(chunk.path, lines + line, problem)
 
     def remove(self) -> None:
         for file in self._folder.iterdir():
@@ -140,24 +163,36 @@ def _end_with_parent() -> None:
         os._exit(1)
 
 
-def _make_part(chunk: Chunk, target: Path) -> None:
+def _make_part(chunk: Chunk, target: Path, max_bad_rows: int) -> None:
+    """Write the part, and its malformed rows beside it. If there are too many of those, write only them."""
     assert _worker is not None
     recipe, encoder = _worker
+    bad_rows = []
+
+    def on_bad(line: int, problem: str) -> None:
+        bad_rows.append((line, problem))
+        if len(bad_rows) > max_bad_rows:
+            raise TooManyBadRows(problem)
+
     reader = DocumentReader(
         chunk.path,
         text_key=recipe.text_key,
         setting=recipe.setting,
         part=chunk.part,
         input_format=recipe.input_format,
+        on_bad=on_bad,
     )
     temporary = target.with_suffix(".tmp")
     try:
-        with reader, open(temporary, "wb") as file:
+        with reader, open(temporary, "wb") as file, suppress(TooManyBadRows):
             for batch in encoder.batches(reader.pieces(), _BATCH_CHARACTERS):
                 np.save(file, [-ids.size if isinstance(ids, Continuation) else ids.size for ids in batch])
                 np.save(file, np.concatenate(batch))
             np.save(file, reader.skipped)
-        os.replace(temporary, target)
-    except BaseException:
+        if bad_rows:
+            offset = chunk.part[0] if chunk.part and not reader.is_table else 0
+            target.with_suffix(".json").write_text(json.dumps([offset, bad_rows]))
+        if len(bad_rows) <= max_bad_rows:
+            os.replace(temporary, target)
+    finally:
         temporary.unlink(missing_ok=True)
-        raise

@@ -13,6 +13,7 @@ from typing import get_args
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.data.atomic import appearing_folder, exclusive
+from torchtitan_diloco.data.bad_rows import BadRows, TooManyBadRows
 from torchtitan_diloco.data.chunks import CHUNK_BYTES, cut, workers_for
 from torchtitan_diloco.data.compatibility import Settings, check_fits, check_same_source
 from torchtitan_diloco.data.formats import Format
@@ -67,6 +68,7 @@ class _Job:
     progress: Callable[[Progress], None] | None = field(default=None)
     jobs: int | None = None
     report: Callable[[str], None]
+    bad_rows: BadRows
 
 
 def prepare(
@@ -81,6 +83,7 @@ def prepare(
     jobs: int | None = None,
     input_format: Format = "auto",
     report: Callable[[str], None] = logger.info,
+    max_bad_rows: int = 0,
 ) -> Manifest:
     """Tokenises and packs `inputs` into the folder `output`, in memory that does not grow with the number of documents.
 
@@ -92,6 +95,7 @@ def prepare(
             process is making it, the call waits.
         input_format: overrides format detection for all files.
         report: receives messages about detected formats and skipped records.
+        max_bad_rows: malformed rows to skip and report, in all files together.
         progress: called periodically.
         settings: names of the arguments in messages.
         jobs: processes that tokenise; None = as many as there are cores. Their output survives a kill, and is
@@ -105,6 +109,8 @@ def prepare(
     settings = settings or Settings()
     if jobs is not None and jobs < 1:
         raise UserError(f"--jobs: must be at least 1, not {jobs}; leave it out for one per core")
+    if max_bad_rows < 0:
+        raise UserError(f"--max-bad-rows: must be at least 0, not {max_bad_rows}")
     if not 1 <= seq_len <= MAX_SEQ_LEN:
         raise UserError(f"{settings.seq_len}: must be at least 1 and at most {MAX_SEQ_LEN}, not {seq_len}")
     if input_format not in get_args(Format):
@@ -123,6 +129,7 @@ def prepare(
         progress=progress,
         jobs=jobs,
         report=report,
+        bad_rows=BadRows(settings.input, max_bad_rows, report),
     )
     try:
         # Created first, so that it does not cover an input that changes during tokenisation.
@@ -245,7 +252,7 @@ def _documents(
     if len(chunks) == 1 or job.sources.size <= CHUNK_BYTES:
         encoder, done, skipped = tokenizer.encoder(), 0, 0
         for path, record in zip(job.sources.paths, job.sources.records, strict=True):
-            with job.sources.open(path) as reader:
+            with job.sources.open(path, job.bad_rows) as reader:
                 for batch in encoder.batches(reader.pieces(), BATCH_CHARACTERS):
                     yield done + reader.bytes_read, batch
             done, skipped = done + record.bytes, skipped + reader.skipped
@@ -262,13 +269,15 @@ def _documents(
         input_format=job.sources.input_format,
     )
     key = identity(recipe, chunks, [record.sha256 for record in job.sources.records])
-    parts = Parts(parts_folder, recipe, chunks, key)
+    parts = Parts(parts_folder, recipe, chunks, key, job.bad_rows)
     if parts.found:
         logger.info("%d of %d parts are already tokenised and will be reused", parts.found, len(chunks))
     try:
         yield from parts.documents(workers_for(chunks, job.jobs))
+    except TooManyBadRows as error:
+        raise TooManyBadRows(f"{error}. The finished parts in {parts_folder} will be reused") from None
     except (OSError, UserError):
-        parts.remove()  # parts are kept only after an interruption
+        parts.remove()
         raise
     parts.remove()
     _report_skipped(job, parts.skipped)
@@ -277,13 +286,15 @@ def _documents(
 def _report_skipped(job: _Job, count: int) -> None:
     if count:
         job.report(f"skipped {count} record(s) with null or empty text")
+    if job.bad_rows.count:
+        job.report(f"warning: skipped {job.bad_rows.count} malformed row(s), listed above")
 
 
 def _fill(folder: Path, job: _Job, parts_folder: Path) -> Manifest:
     """Writes everything into the empty `folder`."""
     formats = job.sources.formats()
     job.report("reading " + ", ".join(f"{count} file(s) as {name}" for name, count in formats.items()))
-    for path in job.sources.empty_files():
+    for path in job.sources.empty_files(job.bad_rows.limit):
         job.report(f"warning: {path} holds no documents")
     tokenizer = CorpusTokenizer(assets.resolve(job.tokenizer_dir), setting=job.settings.tokenizer)
     packer = Packer(job.seq_len, rows_per_block(job.seq_len, tokenizer.dtype), tokenizer.dtype)

@@ -4,9 +4,11 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.data.bad_rows import BadRows
 from torchtitan_diloco.data.documents import DocumentReader
 from torchtitan_diloco.data.formats import Format
 from torchtitan_diloco.data.inputs import dataset_files, folder_files, is_dataset_name, is_pattern, matches
@@ -52,10 +54,11 @@ class Sources:
             input_format=input_format,
         )
 
-    def open(self, path: Path) -> DocumentReader:
+    def open(self, path: Path, bad_rows: BadRows | None = None) -> DocumentReader:
         """Return a reader of one of the files."""
+        on_bad = partial(bad_rows.add, path) if bad_rows else None
         return DocumentReader(
-            path, text_key=self.text_key, setting=self.setting, input_format=self.input_format
+            path, text_key=self.text_key, setting=self.setting, input_format=self.input_format, on_bad=on_bad
         )
 
     def formats(self) -> Counter[str]:
@@ -66,10 +69,10 @@ class Sources:
                 found[f"{reader.format} ({reader.compression})" if reader.compression else reader.format] += 1
         return found
 
-    def empty_files(self) -> Iterator[Path]:
+    def empty_files(self, max_bad_rows: int = 0) -> Iterator[Path]:
         """Yield the files without documents, such as a failed download leaves."""
         for path in self.paths:
-            with self.open(path) as reader:
+            with self.open(path, BadRows(self.setting, max_bad_rows)) as reader:
                 if next(reader.pieces(), None) is None:
                     yield path
 

@@ -8,6 +8,7 @@ from typing import BinaryIO
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from torchtitan_diloco.data.formats import OnBadRow
 from torchtitan_diloco.errors import UserError
 
 TABLE_SUFFIXES = (".parquet", ".arrow")
@@ -27,7 +28,13 @@ def table_documents(
 
 
 def table_texts(
-    file: BinaryIO, path: Path, text_key: str, setting: str, part: tuple[int, int] | None, kind: str
+    file: BinaryIO,
+    path: Path,
+    text_key: str,
+    setting: str,
+    part: tuple[int, int] | None,
+    kind: str,
+    on_bad: OnBadRow | None = None,
 ) -> Iterator[str | None]:
     """As `table_documents`, including null and empty texts. ``kind`` is "parquet" or "arrow"."""
     row = 0
@@ -45,8 +52,13 @@ def table_texts(
         for batch in batches:
             for value in batch.column(text_key):
                 row += 1
-                text = value.as_py()
-                yield text.decode() if isinstance(text, bytes) else text
+                try:
+                    text = value.as_py()
+                    yield text.decode() if isinstance(text, bytes) else text
+                except UnicodeDecodeError:
+                    if on_bad is None:
+                        raise
+                    on_bad(row, f"row {row}: not UTF-8 text")
     except UnicodeDecodeError:
         raise UserError(f"{setting}: {path}, row {row}: not UTF-8 text") from None
     except (pa.ArrowException, OSError) as error:

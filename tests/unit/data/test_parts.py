@@ -83,7 +83,7 @@ def test_a_broken_line_in_a_late_chunk_is_named_by_its_number(
     file.write_text("\n".join(lines))
     with pytest.raises(UserError, match=r"input\.jsonl:251: not JSON"):
         prepare([file], tokenizer_dir, 8, tmp_path / "corpus", jobs=1)
-    assert [path.name for path in tmp_path.iterdir()] == ["input.jsonl"]
+    assert {path.name for path in tmp_path.iterdir()} == {"input.jsonl", ".corpus.parts"}
 
 
 def test_a_table_without_text_is_refused(tokenizer_dir: Path, tmp_path: Path) -> None:
