@@ -79,4 +79,6 @@ def main(argv: list[str]) -> int:
         print(f'transformers: AutoModelForCausalLM.from_pretrained("{to.absolute()}")')
     for note in done.notes:
         print(f"note: {note}")
+    for warning in done.warnings:
+        print(f"warning: {warning}")
     return 0

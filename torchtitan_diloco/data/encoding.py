@@ -30,6 +30,14 @@ class _Piece(NamedTuple):
     last: bool
 
 
+def special_ids_around(tokenizer: "Tokenizer") -> tuple[list[int], list[int]]:
+    """Return the ids that the post-processor adds before and after a text."""
+    probe, marker = tokenizer.encode("", add_special_tokens=False), (1 << 32) - 1  # outside any vocabulary
+    probe.pad(1, pad_id=marker)
+    template = tokenizer.post_process(probe).ids
+    return template[: template.index(marker)], template[template.index(marker) + 1 :]
+
+
 class Encoder:
     """Encodes documents between ``prefix`` and ``suffix``, in addition to the tokenizer's own special tokens."""
 
@@ -38,12 +46,8 @@ class Encoder:
     ) -> None:
         self._tokenizer, self._dtype = tokenizer, dtype
         self._previous_id = 0
-        # Find the ids that the post-processor adds, by passing it one token with an id outside any vocabulary.
-        probe, marker = tokenizer.encode("", add_special_tokens=False), (1 << 32) - 1
-        probe.pad(1, pad_id=marker)
-        template = tokenizer.post_process(probe).ids
-        self._prefix = [*prefix, *template[: template.index(marker)]]
-        self._suffix = [*template[template.index(marker) + 1 :], *suffix]
+        before, after = special_ids_around(tokenizer)
+        self._prefix, self._suffix = [*prefix, *before], [*after, *suffix]
 
     def batches(self, texts: Iterable[str], characters: int) -> Iterator[list[Tokens]]:
         """Turn `DocumentReader.pieces` into input for `Packer.add`, about ``characters`` at a time."""

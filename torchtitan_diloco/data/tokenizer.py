@@ -3,6 +3,7 @@
 import hashlib
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,6 +19,10 @@ if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
 SPECIAL_KEYS = tuple(f"{name}_token" for name in ("bos", "eos", "pad", "unk", "sep", "cls", "mask"))
+TRAINING_COPY = "training_tokenizer"
+"""Subfolder of an export that holds the tokenizer as it was in training, so that the run's corpora still fit."""
+EXPORTED_HASH = "exported.sha256"
+"""File in that subfolder. The copy stands for the exported tokenizer only while that has this hash."""
 
 
 def tokenizer_sha256(folder: Path, *, setting: str = "model.hf_assets_path") -> str:
@@ -25,6 +30,17 @@ def tokenizer_sha256(folder: Path, *, setting: str = "model.hf_assets_path") -> 
 
     Raises UserError naming `setting` when the folder holds no tokenizer.
     """
+    return _hash_files(_training_folder(folder, setting), setting)
+
+
+def _training_folder(folder: Path, setting: str) -> Path:
+    with suppress(OSError):
+        if (folder / TRAINING_COPY / EXPORTED_HASH).read_bytes() == _hash_files(folder, setting).encode():
+            return folder / TRAINING_COPY
+    return folder
+
+
+def _hash_files(folder: Path, setting: str) -> str:
     present = [name for name in VOCABULARY_FILES if (folder / name).is_file()]
     if not present:
         raise Absent(
@@ -65,6 +81,7 @@ class CorpusTokenizer:
     """
 
     def __init__(self, folder: Path, *, setting: str = "model.hf_assets_path") -> None:
+        self.folder = folder = _training_folder(folder, setting)
         self.sha256 = tokenizer_sha256(folder, setting=setting)
         # Not at the top of the file: this imports torch (2 s), which inspecting a corpus does not need.
 

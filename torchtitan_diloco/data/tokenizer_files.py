@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 # Files that TorchTitan's HuggingFaceTokenizer takes a vocabulary from; the first one alone if it is there.
 VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "vocab.txt", "merges.txt")
 _CONFIG_FILES = ("tokenizer_config.json", "special_tokens_map.json", "config.json")
+TOKENIZER_FILES = (*VOCABULARY_FILES, *_CONFIG_FILES)
 _USUAL_EOS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]")
 
 
@@ -33,7 +34,7 @@ def locate_tokenizer(given: str | Path, setting: str) -> str:
     from huggingface_hub import snapshot_download
 
     try:
-        return str(snapshot_download(str(given), allow_patterns=[*VOCABULARY_FILES, *_CONFIG_FILES]))
+        return str(snapshot_download(str(given), allow_patterns=list(TOKENIZER_FILES)))
     except Exception as error:  # the exception classes depend on the hub client's HTTP library
         reason = str(error).strip().partition("\n")[0]
         raise Absent(

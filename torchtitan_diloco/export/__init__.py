@@ -9,6 +9,7 @@ import torch
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.atomic import appearing_folder
+from torchtitan_diloco.data.megatron import is_megatron
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
 from torchtitan_diloco.titan import cpu
@@ -19,11 +20,15 @@ Dtype = Literal["float32", "bfloat16"]
 
 @dataclass(slots=True)
 class Exported:
-    """An export's size in bytes, whether ``transformers`` can load it, and notes for the user."""
+    """An export's size in bytes, whether ``transformers`` can load it, and notes for the user.
+
+    ``warnings`` says where the export computes something other than the trained model.
+    """
 
     bytes: int
     for_transformers: bool = False
     notes: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
 
 def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dtype: Dtype) -> Exported:
@@ -50,6 +55,7 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
             )
         if buffers:
             done.notes.append(f"without {some(buffers)}, which Hugging Face's model does not have")
+            done.warnings.append(_changed_outputs(buffers))
     parts = formats.cast(model.global_parameters(checkpoint), kind)
     try:
         with appearing_folder(to, clean=False) as folder, reading(checkpoint):
@@ -60,9 +66,23 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
             else:
                 formats.write_safetensors(folder, map(model.adapter().to_hf, parts))
                 source = resolve(config.model.hf_assets_path)
-                done.notes += write_assets(source, folder, shape_of(model.spec.model), dtype)
+                sources = config.data.sources
+                pretokenized = bool(sources) and all(is_megatron(each.path) for each in sources)
+                done.notes += write_assets(
+                    source, folder, shape_of(model.spec.model), dtype, not pretokenized
+                )
                 done.for_transformers = (folder / "config.json").is_file()
-            done.bytes = sum(file.stat().st_size for file in folder.iterdir())
+            done.bytes = sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
     except OSError as error:
         raise unwritable(to, error, "--to") from None
     return done
+
+
+def _changed_outputs(buffers: list[str]) -> str:
+    warning = (
+        f"the outputs of this export differ from the trained model's, because it lacks {len(buffers)} trained "
+        "buffer(s); --format dcp and safetensors keep them"
+    )
+    if any("expert_bias" in name for name in buffers):
+        warning += ". To train without the routing bias, set model.expert_bias = false"
+    return warning

@@ -1,4 +1,4 @@
-"""Write the config.json that ``transformers`` needs beside exported weights."""
+"""Write the tokenizer and configs that ``transformers`` needs beside exported weights."""
 
 import json
 from pathlib import Path
@@ -6,15 +6,20 @@ from typing import Any
 
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.shape import Shape
-from torchtitan_diloco.data.tokenizer import load_tokenizer
+from torchtitan_diloco.data.tokenizer import CorpusTokenizer, load_tokenizer
+from torchtitan_diloco.data.tokenizer_files import read_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.formats import copy_assets
+from torchtitan_diloco.export.tokenizer import SETTING, token_ids, write_tokenizer
 
 _SPECIAL = ("bos_token", "eos_token", "pad_token")
 
 
-def write_assets(source: Path, folder: Path, shape: Shape, dtype: str) -> list[str]:
-    """Copy the tokenizer and write config.json, which outside Llama and Qwen must come from ``source``. Return notes."""
+def write_assets(source: Path, folder: Path, shape: Shape, dtype: str, add_bos: bool = True) -> list[str]:
+    """Write the tokenizer and the configs. Outside Llama and Qwen, config.json must come from ``source``. Return notes.
+
+    ``add_bos``: training started each document with the tokenizer's BOS token, if it has one.
+    """
     lacking = copy_assets(source, folder, shape.dim, shape.n_layers, shape.vocab_size)
     original, target = source / hf_config.FILE, folder / hf_config.FILE
     fields = _optional(original)
@@ -29,6 +34,16 @@ def write_assets(source: Path, folder: Path, shape: Shape, dtype: str) -> list[s
         notes.append(lacking)
     if not source.is_dir():
         notes.append(f"without a tokenizer, because there is no folder {source} (model.hf_assets_path)")
+        return notes
+    try:
+        trained = CorpusTokenizer(source)
+    except UserError as error:
+        return [*notes, f"the tokenizer files are copied as they are: {error}"]
+    write_tokenizer(trained, folder, add_bos)
+    inherited = _token_ids(source, fields)
+    for file in (folder / "generation_config.json", *([target] if target.is_file() else [])):
+        declared = inherited | read_config(file, SETTING)
+        file.write_text(json.dumps(declared | token_ids(trained, declared), indent=2) + "\n")
     return notes
 
 
