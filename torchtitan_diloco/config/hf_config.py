@@ -2,6 +2,7 @@
 
 import json
 import math
+from collections.abc import Collection
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,9 @@ FILE = "config.json"
 MAX_BYTES = 1 << 20
 KEYS = ("name", "n_layers", "vocab_size", *SHAPE_KEYS)
 """Keys of [model] that a config.json determines."""
+
+ROPE_KEYS = ("rope_theta", "rope_scaling")
+"""Keys of [model], and fields of a config.json, that may differ from the loaded weights', as in context extension."""
 
 _FIELDS = {
     "dim": "hidden_size",
@@ -118,8 +122,11 @@ def model_settings(path: Path) -> dict[str, Any]:
     return {f"model.{key}": value for key, value in values.items()}
 
 
-def require_same_architecture(shape: Shape, folder: Path) -> str:
-    """Raise UserError if the weights in ``folder`` are declared for another architecture. Return a warning, or ""."""
+def require_same_architecture(shape: Shape, folder: Path, chosen: Collection[str] = ()) -> str:
+    """Raise UserError if the weights in ``folder`` are declared for another architecture. Return a warning, or "".
+
+    ``chosen`` lists the `ROPE_KEYS` that the user has set.
+    """
     key, file = "checkpoint.initial_load_path", folder / FILE
     if not file.is_file():
         return f"{key}: {folder} has no {FILE}, so only the tensor shapes are checked"
@@ -128,11 +135,19 @@ def require_same_architecture(shape: Shape, folder: Path) -> str:
     except UserError as error:
         raise UserError(f"{key}: {error}") from error
     found, layers = differences(shape, fields), fields.get("num_hidden_layers")
+    warnings = [f"{found.pop(name)}, as model.{name} asks" for name in chosen if name in found]
     if list(found) == ["num_hidden_layers"] and isinstance(layers, int) and layers > shape.n_layers:
-        return f"{key}: only the first {shape.n_layers} of {layers} layers are loaded"
-    if found:
-        remedy = (
-            f'Set model.hf_config = "{folder}"' if fields.get("model_type") in _FAMILIES else "Change [model]"
-        )
+        warnings.append(f"only the first {shape.n_layers} of {layers} layers are loaded")
+    elif found:
+        remedy = _remedy(folder, found) if fields.get("model_type") in _FAMILIES else "Change [model]"
         raise UserError(f"{key}: {file} describes another model: {'; '.join(found.values())}. {remedy}")
-    return ""
+    return f"{key}: {'; '.join(warnings)}" if warnings else ""
+
+
+def _remedy(folder: Path, fields: Collection[str]) -> str:
+    remedy = f'Set model.hf_config = "{folder}"'
+    if keys := [f"model.{key}" for key, field in _FIELDS.items() if field in fields and key not in ROPE_KEYS]:
+        remedy += f" and do not override {', '.join(keys)}"
+    if keys := [f"model.{key}" for key in ROPE_KEYS if key in fields]:
+        remedy += f". To change RoPE on purpose, set {' and '.join(keys)}"
+    return remedy

@@ -136,7 +136,7 @@ def flavors(module: Any) -> list[str]:
 
 
 def _sized(spec: Any, model: ModelConfig) -> Any:
-    """Return ``spec`` with the configured vocabulary size and number of layers."""
+    """Return ``spec`` with the configured vocabulary size, number of layers and routing bias."""
     layers = spec.model.layers
     if model.n_layers > len(layers):
         raise UserError(
@@ -146,6 +146,10 @@ def _sized(spec: Any, model: ModelConfig) -> Any:
         del layers[model.n_layers :]
     if model.vocab_size:
         _set_vocabulary(spec, model.vocab_size)
+    if not model.expert_bias:
+        for layer in layers:
+            if moe := getattr(layer, "moe", None):
+                moe.load_balance_coeff = None
     return spec
 
 

@@ -5,6 +5,7 @@ from typing import Any
 
 from torchtitan.models import llama3, qwen3
 from torchtitan.models.common import RMSNorm
+from torchtitan.models.common.config_utils import make_gqa_config
 
 from torchtitan_diloco.config.hf_config import LLAMA3_ROPE
 from torchtitan_diloco.config.schema.shape import Shape
@@ -69,6 +70,15 @@ def reshape(model: Any, shape: Shape, attn_backend: str) -> None:
     if shape.name == "llama3":
         family, model.layers = llama3, llama3._build_llama3_layers(**layers)
         model.lm_head.param_init = llama3._output_linear_init(shape.dim)
+        if shape.head_dim * shape.n_heads != shape.dim:  # Llama's layer builder takes no head size
+            for layer in model.layers:
+                layer.attention = make_gqa_config(
+                    **{key: layers[key] for key in ("dim", "n_heads", "n_kv_heads", "rope", "fuse_qkv")},
+                    head_dim=shape.head_dim,
+                    wqkv_param_init=llama3._LINEAR_INIT,
+                    wo_param_init=layer.attention.wo.param_init,
+                    inner_attention=layer.attention.inner_attention,
+                )
     else:
         family, model.layers = qwen3, qwen3._build_qwen3_layers(head_dim=shape.head_dim, **layers)
     embeddings = model.tok_embeddings

@@ -8,6 +8,7 @@ import json
 import logging
 import pickle
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +33,13 @@ PATH = "checkpoint.initial_load_path"
 class WarmStart(CheckpointManager):
     """Extends the ``initial_load_*`` handling of TorchTitan's checkpoint manager."""
 
+    @dataclass(kw_only=True, slots=True)
+    class Config(CheckpointManager.Config):
+        chosen_rope: list[str] = field(default_factory=list)
+        """RoPE keys of [model] that the user has set, and that may therefore differ from the initial weights'."""
+
     _ranks: Ranks
+    _config: Config
 
     began_with: str | None = None
     """The initial checkpoint that this incarnation loaded; None after a resume or random initialization."""
@@ -44,7 +51,9 @@ class WarmStart(CheckpointManager):
                 require_checkpoint(Path(path), self.initial_load_in_hf)
                 if not self.initial_load_in_hf:
                     require_undamaged(Path(path), self._ranks)
-                elif warning := require_same_architecture(shape_of(self.sd_adapter.model_config), Path(path)):
+                elif warning := require_same_architecture(
+                    shape_of(self.sd_adapter.model_config), Path(path), self._config.chosen_rope
+                ):
                     logger.warning("%s", warning)
             self.began_with = path
         return bool(super()._load(step))

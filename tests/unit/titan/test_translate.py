@@ -92,7 +92,7 @@ CONTEXT: dict[str, dict[str, Any]] = {
         "activation_checkpoint.mode": "memory_budget",
         "compile.enable": True,
     },
-    "model.head_dim": {"model.name": "qwen3"},
+    "model.expert_bias": {"model.name": "deepseek_v3"},
     "debug.spmd_typechecking": {"activation_checkpoint.mode": "none"},
     "training.steps": {"lr_scheduler.total_steps": None},
 }

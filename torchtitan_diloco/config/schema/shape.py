@@ -44,6 +44,8 @@ def custom_keys(model: ModelConfig) -> list[str]:
 
 def configured_shape(flavor: Shape, model: ModelConfig) -> Shape:
     """Apply [model] to a flavor's shape. Raises UserError if the result cannot be built."""
+    if not (model.expert_bias or flavor.experts):
+        raise UserError("model.expert_bias: this model has no experts; remove it")
     custom = custom_keys(model)
     shape = replace(
         flavor,
@@ -67,17 +69,13 @@ def configured_shape(flavor: Shape, model: ModelConfig) -> Shape:
     if shape.name == "llama3":
         if shape.dim % shape.n_heads:
             raise UserError(f"model.n_heads: ({shape.n_heads}) must divide model.dim ({shape.dim})")
-        shape = replace(shape, head_dim=shape.dim // shape.n_heads)
-        if model.head_dim not in (0, shape.head_dim):
-            raise UserError(
-                f"model.head_dim: must be dim / n_heads ({shape.head_dim}) for llama3; set it to 0"
-            )
+        shape = replace(shape, head_dim=model.head_dim or shape.dim // shape.n_heads)
     elif shape.rope_scaling != 1:
         raise UserError("model.rope_scaling: only llama3 supports it; set it to 0")
     if shape.n_heads % shape.n_kv_heads:
         raise UserError(f"model.n_kv_heads: ({shape.n_kv_heads}) must divide model.n_heads ({shape.n_heads})")
     if shape.head_dim % 2:
         raise UserError(
-            f"model.head_dim: ({shape.head_dim}) must be even for RoPE; for llama3 it is dim / n_heads"
+            f"model.head_dim: ({shape.head_dim}) must be even for RoPE; for llama3 its default is dim / n_heads"
         )
     return shape

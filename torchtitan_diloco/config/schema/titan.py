@@ -65,6 +65,8 @@ class ModelConfig:
     """Context length, the upper limit of training.seq_len; 0 = the flavor's."""
     tie_embeddings: bool | None = None
     """Share the embedding with the output layer; absent = as the flavor."""
+    expert_bias: bool = True
+    """Keep the routing bias that balances the load of experts. Hugging Face's Qwen3 and gpt-oss cannot hold it."""
     converters: list[
         Literal[
             "quantize.linear.float8",

@@ -20,6 +20,7 @@ AGREED: dict[str, str] = {
     "model.flavor": _PARAMETERS,
     "model.vocab_size": _PARAMETERS,
     "model.n_layers": _PARAMETERS,
+    "model.expert_bias": _PARAMETERS,
     **{f"model.{key}": _PARAMETERS for key in SHAPE_KEYS},
     "training.seq_len": "corpora are packed to it, and slots count tokens by it",
     "training.steps": "all islands end at the same last slot",
@@ -36,6 +37,7 @@ AGREED: dict[str, str] = {
 
 OMITTED_AT_DEFAULT = (
     *(f"model.{key}" for key in SHAPE_KEYS),
+    "model.expert_bias",
     "data.held_out",
     "semi_sync.decoupled.",
     "semi_sync.gossip.",
