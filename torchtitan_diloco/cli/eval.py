@@ -1,6 +1,7 @@
 """``torchtitan-diloco eval``: measure the held-out loss and perplexity of a run's global model."""
 
 import json
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
@@ -10,6 +11,7 @@ import tyro
 from torchtitan_diloco.cli.export import run_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.validation.held_out import overlap_warnings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.scores import describe, scores
 
@@ -59,6 +61,8 @@ def main(argv: list[str]) -> int:
             "--data: this run validates on neither a data.held_out share nor a prepared corpus; give a corpus made with "
             "`torchtitan-diloco data prepare`"
         )
+    for warning in overlap_warnings(config, data.corpus, data.setting) if data.corpus else ():
+        print(f"warning: {warning}", file=sys.stderr)
     from torchtitan_diloco.export.evaluate import evaluate
 
     loss, tokens = evaluate(chosen, config, data, options.batch_size, options.sequences)

@@ -16,6 +16,7 @@ from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import SLURM_PATHS, require_expanded, unexpanded
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.validation.held_out import held_out_warnings
 from torchtitan_diloco.config.validation.paths import absent_paths
 from torchtitan_diloco.data.checks import corpus_problems, unverified_corpora
 from torchtitan_diloco.errors import UserError, unwritable
@@ -119,6 +120,8 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
         raise UserError(f"--chain {options.chain}: give a number above 0")
     resolved = load_config(options.file, overrides).with_model()
     run = resolved.config
+    for warning in held_out_warnings(run):
+        warn(warning)
     several = not run.semi_sync.traits.standalone and run.semi_sync.num_islands > 1
     if options.island is None and several and not run.islands:
         last = run.semi_sync.num_islands - 1

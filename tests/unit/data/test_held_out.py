@@ -6,9 +6,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import DataConfig, DataSource, RunConfig, ValidationConfig
 from torchtitan_diloco.data.corpus import Sequences
 from torchtitan_diloco.data.held_out import HeldOutSet, batches, split
+from torchtitan_diloco.data.prepare import prepare
 from torchtitan_diloco.data.samples import Samples
 from torchtitan_diloco.errors import UserError
 
@@ -76,3 +78,21 @@ def test_named_data_takes_precedence_over_the_share(
 ) -> None:
     config = RunConfig(validation=validation, data=DataConfig(sources=SOURCES, held_out=0.1))
     assert HeldOutSet.of(config) == expected
+
+
+def test_validating_on_training_data_gets_a_warning(tmp_path, monkeypatch) -> None:
+    def warns(*lines: str) -> bool:
+        (tmp_path / "run.toml").write_text("\n".join(["validation.enable = true", *lines]))
+        return any("not a held-out loss" in note for note in load_config("run.toml").notes)
+
+    monkeypatch.chdir(tmp_path)
+    for name, text in {"a": "the king " * 9, "b": "the land " * 9, "c": "the king " * 9 + "\n"}.items():
+        (tmp_path / f"{name}.txt").write_text(text)
+    for name in ("a", "b", "c", "ab"):
+        prepare([f"{letter}.txt" for letter in name], "bundled:bpe2048", 4, name)
+    sources = 'data.sources = [{path = "a"}, {path = "absent"}, {path = "tokens.bin"}]'
+    for path in ("a", "c", "ab", "./absent/", "tokens.idx", "b"):
+        assert warns(sources, f'validation.dataset_path = "{path}"') == (path != "b")
+    assert warns('validation.dataset_path = "a"', "[[islands]]", "id = 0", sources)
+    assert warns('training.dataset = "c4"', 'validation.dataset = "c4"')
+    assert not warns(sources, "data.held_out = 0.1")

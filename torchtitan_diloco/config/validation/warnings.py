@@ -2,11 +2,12 @@
 
 from collections.abc import Callable, Mapping
 
-from torchtitan_diloco.config.schema.catalog import base_values
+from torchtitan_diloco.config.schema.catalog import base_values, flavor_shape
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import custom_keys
 from torchtitan_diloco.config.validation.errors import DEFAULT
+from torchtitan_diloco.config.validation.held_out import held_out_warnings
 from torchtitan_diloco.config.validation.merging import merging_notes
 from torchtitan_diloco.config.validation.tuning import tuning_notes
 
@@ -52,6 +53,19 @@ _OF_ITS_LOADER = (
     "training.dataset_path",
     *(key for key in keys() if key.startswith("training.dataloader.")),
 )
+
+
+def _expert_notes(config: RunConfig) -> list[str]:
+    model = config.model
+    if not model.expert_bias:
+        return ["model.expert_bias = false: no routing bias balances the load of the experts"]
+    shape = flavor_shape(model.name, model.flavor) if model.name in ("qwen3", "gpt_oss") else None
+    if shape is None or not shape.experts:
+        return []
+    return [
+        f"model.expert_bias: Hugging Face's {model.name} has no routing bias, so `export --format hf` will change the "
+        "model's outputs; set it to false to train without one"
+    ]
 
 
 def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
@@ -151,6 +165,8 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone; when '
             "such islands connect later, the history with more committed tokens is kept and the other is put aside"
         )
+    found += held_out_warnings(c)
+    found += _expert_notes(c)
     found += merging_notes(c)
     found += tuning_notes(c.semi_sync)
     if not c.checkpoint.enable:

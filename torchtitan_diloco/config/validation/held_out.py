@@ -1,0 +1,53 @@
+"""Detect evaluation on training data."""
+
+import os
+from contextlib import suppress
+
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
+
+_CONSEQUENCE = "so its loss is not a held-out loss; use a separate corpus, or data.held_out"
+
+
+def held_out_warnings(config: RunConfig) -> list[str]:
+    """Return a warning for each validation set that any island trains on."""
+    found = []
+    for own in _islands(config):
+        training, validation = own.training, own.validation
+        if not validation.enable:
+            continue
+        if validation.dataset_path:
+            found += overlap_warnings(config, validation.dataset_path, "validation.dataset_path")
+        paths = {path and os.path.realpath(path) for path in (training.dataset_path, validation.dataset_path)}
+        if not own.data.sources and training.dataset == validation.dataset and len(paths) == 1:
+            found.append(f'validation.dataset: "{training.dataset}" is also training.dataset, {_CONSEQUENCE}')
+    return list(dict.fromkeys(found))
+
+
+def overlap_warnings(config: RunConfig, corpus: str, setting: str) -> list[str]:
+    """Return a warning for each source that is ``corpus``, is a copy of it, or has an input file in common with it."""
+    marks = _marks(corpus)
+    paths = dict.fromkeys(source.path for own in _islands(config) for source in own.data.sources)
+    return [
+        f"{setting}: {corpus} holds data of the training source {path}, {_CONSEQUENCE}"
+        for path in paths
+        if marks & _marks(path)
+    ]
+
+
+def _islands(config: RunConfig) -> list[RunConfig]:
+    return [for_island(config, table.id) for table in config.islands] or [config]
+
+
+def _marks(corpus: str) -> set[str]:
+    """Identify a corpus by its path and, if it is on this machine, by its contents and input files."""
+    from torchtitan_diloco.data.manifest import load_manifest
+
+    marks = set()
+    with suppress(UserError, OSError, ValueError):
+        marks.add(os.path.realpath(corpus).removesuffix(".bin").removesuffix(".idx"))
+        manifest = load_manifest(corpus)
+        marks.add(manifest.content_sha256)
+        marks |= {f"{file.sha256} {manifest.text_key}" for file in manifest.sources if file.bytes}
+    return marks
