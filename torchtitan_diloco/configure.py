@@ -3,6 +3,7 @@
 from dataclasses import fields
 from typing import Any
 
+from torchtitan_diloco.config.hf_config import ROPE_KEYS
 from torchtitan_diloco.config.load import Resolved
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.titan import cpu
@@ -75,6 +76,7 @@ def trainer_config(resolved: Resolved) -> Any:
         **sections,
         **replaced,
     )
+    trainer.checkpoint.chosen_rope = [key for key in ROPE_KEYS if getattr(config.model, key)]
     if config.validation.enable and (held_out := HeldOutSet.of(config)):
         # Report a wrong corpus now, before the island joins the run.
         held_out.open(trainer.hf_assets_path, config.training.seq_len, spec.model.vocab_size)

@@ -113,6 +113,24 @@ def test_so_it_is_after_a_resume_from_disk(straight: tuple[Seen, Path], tmp_path
         assert rates == resumed.scheduled[step] == there.rates[step], step
 
 
+def test_a_joiner_that_saves_before_its_first_step_still_warms_up(
+    straight: tuple[Seen, Path], tmp_path: Path
+) -> None:
+    options = {"checkpoint": {"interval": 1000}, "island.rewarm_steps": 4}
+    continues = DiLoCoTrainer.should_continue_training
+
+    def stop(self: DiLoCoTrainer) -> bool:
+        self.drain.request("walltime")
+        return continues(self)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(method_setup, "make_transport", lambda *parts: FromAnother(parts[-1]))
+        patch.setattr(DiLoCoTrainer, "should_continue_training", stop)
+        assert not run(tmp_path, **options).rates
+    first, rates = next(iter(run(tmp_path, **options).rates.items()))
+    assert first == HEALED_AT + 1 and rates == [rate / 4 for rate in straight[0].rates[first]]
+
+
 def test_the_outer_learning_rate_is_a_function_of_the_slot_which_a_heal_and_a_resume_take_over() -> None:
     optimizer = OuterSGD(0.7, 0.9, True, Schedule("cosine", 0.1, SlotClock(1, 40)))
     assert len({optimizer.at(slot).lr for slot in range(40)}) == 40

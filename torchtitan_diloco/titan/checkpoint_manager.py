@@ -7,6 +7,7 @@ outer state (``outer.json`` and safetensors; identical on every island) and the 
 import logging
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -15,11 +16,12 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.state_dict_saver import AsyncSaveResponse
-from torchtitan.components.checkpointer import MODEL, OPTIMIZER, TRAIN_STATE, CheckpointManager
+from torchtitan.components.checkpointer import MODEL, OPTIMIZER, TRAIN_STATE
 from torchtitan.components.checkpointer.dcp import AsyncMode
 from torchtitan.tools import filesystem
 
 from torchtitan_diloco.checkpoint.disk_space import space_shortage
+from torchtitan_diloco.checkpoint.empty_optimizer import has_trained, lacks_moments, zero_moments_if_empty
 from torchtitan_diloco.checkpoint.fused_weights import keep_qkv_sharded
 from torchtitan_diloco.checkpoint.outer import Allocate, OuterParts, State
 from torchtitan_diloco.checkpoint.saving import Ranks, Save, Saving
@@ -28,7 +30,7 @@ from torchtitan_diloco.checkpoint.staging import KeptCopy, local
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.titan.checkpoint_group import checkpoint_group
-from torchtitan_diloco.titan.warm_start import WarmStart
+from torchtitan_diloco.titan.warm_start import WarmStart, names_in
 
 logger = logging.getLogger(__name__)
 
@@ -44,7 +46,7 @@ class IslandCheckpointManager(WarmStart):
     """
 
     @dataclass(kw_only=True, slots=True)
-    class Config(CheckpointManager.Config):
+    class Config(WarmStart.Config):
         """TorchTitan's checkpoint settings, extended."""
 
         load: Literal["auto", "required", "optional"] = "auto"
@@ -58,6 +60,8 @@ class IslandCheckpointManager(WarmStart):
 
         slow_save_s: float = 300.0
         """Seconds after which an unfinished save is reported, with the ranks that are still writing."""
+
+    _config: Config
 
     def __init__(self, config: Config, **arguments: Any) -> None:
         self.outer_state: Callable[[], State] = lambda: ({}, {})
@@ -113,12 +117,13 @@ class IslandCheckpointManager(WarmStart):
             logger.warning("step %d is not saved: the model has values that are not finite", curr_step)
             return False
         self._last = last_step
-        try:
-            saved = bool(super()._save(curr_step, last_step))
-        except OSError:
-            if not self._saving.made_room:
-                raise
-            saved = bool(super()._save(curr_step, last_step))
+        with zero_moments_if_empty(self.states[OPTIMIZER].optimizers):
+            try:
+                saved = bool(super()._save(curr_step, last_step))
+            except OSError:
+                if not self._saving.made_room:
+                    raise
+                saved = bool(super()._save(curr_step, last_step))
         self._saved = curr_step, self.taken()
         return saved
 
@@ -245,6 +250,10 @@ class IslandCheckpointManager(WarmStart):
             if words := space_shortage(folder, 5 * weights, self.keep_latest_k):
                 logger.warning("%s", words)
         loaded = bool(super()._load(-1))
+        optimizers = self.states[OPTIMIZER].optimizers
+        if not any(self._ranks.collect(has_trained(optimizers))):
+            for optimizer in optimizers:  # as when it was saved, so that the learning rate warms up again
+                optimizer.state.clear()
         self._step = 0 if choice.seal is None else choice.seal.step
         trainer = self.states[TRAIN_STATE]
         if choice.seal is not None and hasattr(trainer, "ntokens_seen"):  # counted per rank
@@ -275,6 +284,9 @@ class IslandCheckpointManager(WarmStart):
 
     def dcp_load(self, state_dict: dict[str, Any], checkpoint_id: str, *arguments: Any, **named: Any) -> None:
         """Load the DCP files. Raises UserError on all ranks if the model, optimizer or data does not match."""
+        with suppress(UserError, AttributeError, ImportError):  # the load reports unreadable metadata
+            if OPTIMIZER in state_dict and lacks_moments(names_in(checkpoint_id)):
+                del state_dict[OPTIMIZER]
         try:
             with checkpoint_group(self.pg):
                 super().dcp_load(state_dict, checkpoint_id, *arguments, **named)

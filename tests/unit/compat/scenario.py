@@ -78,9 +78,9 @@ def tiny_model() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def hub(run_id: str, folder: Path | None = None, **options: Any) -> Iterator[str]:
+def hub(run_id: str, folder: Path | None = None, lease_s: float = 60, **options: Any) -> Iterator[str]:
     """Serve a hub on loopback and yield its URL."""
-    server = HubServer("127.0.0.1", 0, run_id, Rules(lease_s=60), folder, **options)
+    server = HubServer("127.0.0.1", 0, run_id, Rules(lease_s=lease_s), folder, **options)
     thread = server.in_thread()
     try:
         yield server.url

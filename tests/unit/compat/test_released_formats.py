@@ -52,6 +52,13 @@ def test_a_stored_run_resumes_with_the_same_losses(name: str, values: Any) -> No
     assert_contains(plain(getattr(formats, name)()), values[name], TRAINING_TOLERANCE)
 
 
+def test_a_checkpoint_without_adam_state_resumes() -> None:
+    Path("outputs/nan/island-0/events.jsonl").unlink()  # its incarnation has the name of the new one
+    with scenario.hub("nan") as url:
+        result = scenario.train("tiny.toml", "nan", *formats.NAN, "--transport.urls", url)
+    assert list(result["losses"]) == [5, 6, 7, 8] and result["slots"] == [[1, True]]
+
+
 def assert_continued_to_the_end(island: int) -> None:
     def split(kind: str) -> list[list[dict[str, Any]]]:
         found = formats.events("decoupled", island, kind)
@@ -69,7 +76,7 @@ def assert_continued_to_the_end(island: int) -> None:
 
 def test_one_island_finishes_a_stopped_decoupled_run() -> None:
     run_id = formats.run_id("decoupled")
-    with scenario.hub(run_id, DECOUPLED / "syncer") as url:
+    with scenario.hub(run_id, DECOUPLED / "syncer", lease_s=5) as url:  # it waits so long for island 1
         scenario.train(DECOUPLED / "config.toml", run_id, "--transport.urls", url, "--island.id", "0")
     assert_continued_to_the_end(0)
 

@@ -1,12 +1,14 @@
 """Tiny models go from transformers through training and back."""
 
+import json
 import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.helpers import round_trip, tiny
-from tests.helpers.evaluated import train
+from tests.helpers.evaluated import train, validations
+from torchtitan_diloco import cli
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.catalog import flavor_shape
@@ -32,7 +34,7 @@ def save_model(folder: Path, kind: str, **options: object) -> Path:
     "kind, options",
     [
         ("llama", {"tie_word_embeddings": True}),
-        ("llama", {"rope_parameters": SCALED}),
+        ("llama", {"rope_parameters": SCALED, "head_dim": 12}),
         ("qwen3", {"head_dim": 16}),
     ],
 )
@@ -52,9 +54,39 @@ def test_a_warm_start_refuses_another_architecture_with_equal_tensor_shapes(tmp_
     other = ["--model.n_heads=8", "--model.n_kv_heads=4", "--model.head_dim=0", "--model.rope_theta=500000"]
     with (
         tiny.single_rank(),
-        pytest.raises(UserError, match=r"heads is 4 in the file and 8.*rope_theta is 10000"),
+        pytest.raises(UserError, match=r"heads is 4 in the file and 8.*do not override model.n_heads"),
     ):
         train(run=str(tmp_path), overrides=other)
+
+
+def test_rope_theta_of_loaded_weights_changes_only_if_it_is_set(tmp_path: Path) -> None:
+    model = save_model(tmp_path / "model", "llama")
+    fields = json.loads((model / "config.json").read_text())
+    fields["rope_parameters"]["rope_theta"] = 5e5
+    longer = shutil.copytree(model, tmp_path / "longer")
+    (longer / "config.json").write_text(json.dumps(fields))
+    file = round_trip.write_config(tmp_path, model, islands=1)
+    with tiny.single_rank(), pytest.raises(UserError, match=r"on purpose, set model\.rope_theta"):
+        train(run=str(tmp_path), overrides=["--model.rope_theta=0"])  # the flavor's
+    file.write_text(file.read_text().replace("model = {", "model = {rope_theta = 5e5, "))
+    with tiny.single_rank():
+        train(run=str(tmp_path), overrides=[])
+    round_trip.check_losses(file, longer)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bias", ["true", "false"])
+def test_experts_export_exactly_or_with_a_warning(tmp_path: Path, bias: str, capsys) -> None:
+    file = round_trip.write_config(tmp_path, tmp_path, islands=1)
+    lines = [line for line in file.read_text().splitlines() if not line.startswith(("model", "checkpoint"))]
+    model = f'model = {{name = "qwen3", flavor = "debugmodel_moe", n_layers = 1, expert_bias = {bias}}}'
+    file.write_text("\n".join([*lines, model, "checkpoint.enable = true"]))
+    with tiny.single_rank():
+        train(run=str(tmp_path), overrides=[])
+    assert cli.dispatch(f"export {tmp_path}/run --config {file} --to {tmp_path}/hf --format hf".split()) == 0
+    error = abs(round_trip.transformers_loss(tmp_path / "hf", file) - validations(tmp_path / "run")[4])
+    assert (error > 1e-5) == ("model.expert_bias = false" in capsys.readouterr().out) == (bias == "true")
+    shutil.rmtree(tmp_path)
 
 
 @pytest.mark.parametrize("name, flavor, billions", [("llama3", "8B", 8.03), ("qwen3", "30B-A3B", 30.53)])
