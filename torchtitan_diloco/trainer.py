@@ -240,8 +240,11 @@ class DiLoCoTrainer(Trainer):
         self.trace.state(
             "resume", reason if saved else f"{reason}; step {self.step} has yet to be saved", phase
         )
-        self.method.pause()
-        self.method.leave("drain")  # a save may take minutes, and the others need not wait for it
-        if not saved and self.step > 0 and (why := self.checkpointer.save_for_drain(self.step)):  # type: ignore[attr-defined]
-            reason += f"; step {self.step} is not saved: {why}"
-        self.trace.state("resume", reason, phase)
+
+        def save() -> None:
+            why = not saved and self.step > 0 and self.checkpointer.save_for_drain(self.step)  # type: ignore[attr-defined]
+            self.trace.state(
+                "resume", f"{reason}; step {self.step} is not saved: {why}" if why else reason, phase
+            )
+
+        self.method.save_and_leave(save, self.walltime.end if self.walltime else None)

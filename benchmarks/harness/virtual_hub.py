@@ -69,7 +69,7 @@ def _fill(upload: Upload, data: torch.Tensor) -> None:
 class VirtualTransport(HubTransport):
     """Calls the hub directly, and is its own follower. Islands must start with equal weights."""
 
-    is_cut_off = False
+    is_cut_off, address = False, "the virtual hub"
 
     def __init__(self, run: "VirtualRun", merge: Merge) -> None:
         self.run, self.hub, self.replayed = run, run.hub, []
@@ -103,6 +103,12 @@ class VirtualTransport(HubTransport):
         if self.hub.slots.announce(self.member, header)["missing"]:
             upload = self.hub.slots.upload(self.member, header.slot)
             self.run.after(self.run.upload_s(header), partial(_fill, upload, payload))
+
+    def uploading(self) -> set[int]:
+        return set()
+
+    def offline_reason(self) -> str:
+        return ""
 
     def receipt(self, number: int) -> None:
         """The log is unbounded, so the records suffice."""

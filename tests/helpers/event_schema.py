@@ -65,6 +65,10 @@ KINDS: dict[str, dict[str, Check]] = {
             isinstance(v, dict) and all(each(lambda _: True)(w) and len(w) == 2 for w in v.values())
         ),
     },
+    "account": {
+        "counts": lambda v: v["trained"] >= v["merged"] + sum(v["lost"].values()) and WHOLE(v["steps"])
+    },
+    "alert": {"kind": TEXT, "message": lambda v: isinstance(v, str)},
     "error": {"kind": TEXT, "message": TEXT},
     "end": {"tokens": POSITIVE},
 }
@@ -75,6 +79,7 @@ OPTIONAL: dict[str, dict[str, Check]] = {
     "consensus": {"fragment": WHOLE, "norm_ratio": maybe(NUMBER), "js_error": SECONDS},
     "round": {
         "empty": FLAG,
+        "flush_s": SECONDS,
         "missed": each(WHOLE),
         "total_tokens": WHOLE,
         "delta_norm": SECONDS,

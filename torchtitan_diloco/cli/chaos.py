@@ -23,6 +23,8 @@ from torchtitan_diloco.launcher.launch import Dependencies, launch
 from torchtitan_diloco.launcher.signals import stop_requests
 from torchtitan_diloco.observe.goodput import Goodput, measure
 from torchtitan_diloco.observe.reading import EventTail
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields
 
 WITHOUT_END = 1_000_000
 """Effectively unlimited restarts, because islands are killed on purpose."""
@@ -105,7 +107,10 @@ def _report(
     lost_steps = 0 if keeps_overlap else semi_sync.overlap
     found = measure(events, chaos.done, chaos.began, chaos.ended, semi_sync.fragments, every, lost_steps)
     found.problems += [f"ledger: {problem}" for problem in audit_run([folder]).problems]
-    (folder / "chaos.json").write_text(json.dumps(found.to_json() | {"seed": plan.seed}, indent=1) + "\n")
+    tokens = token_fields(*accounts_of(read_folders(folder)).values())
+    (folder / "chaos.json").write_text(
+        json.dumps(found.to_json() | tokens | {"seed": plan.seed}, indent=1) + "\n"
+    )
     _print(console, found, chaos, plan)
     return 1 if found.problems or chaos.left_over else 0
 

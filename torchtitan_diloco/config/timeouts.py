@@ -18,6 +18,7 @@ _ALL = {
     "lighthouse.patience_s": "the wait for peers at bootstrap and join",
     "comm.train_timeout_seconds": "a collective inside an island",
     "comm.init_timeout_seconds": "the same, until the first step",
+    "island.offline_timeout_s": "an unreachable hub, until the island saves and exits",
     "island.stuck_after_s": "a stalled training loop, until the island ends",
 }
 

@@ -80,8 +80,8 @@ def _will_continue(state: Path) -> bool:
         return False
 
 
-def describe(report: Report) -> str:
-    """Format a table of epochs, the lost ranges with their causes, and the problems."""
+def describe(report: Report, tokens: Sequence[str] = ()) -> str:
+    """Format a table of epochs, the lines of the token account, the lost ranges with their causes, and the problems."""
     if report.empty and report.ok:
         return "no island has joined the run yet: there is nothing to audit"
     lines = [f"up to slot {report.slot}"] if report.slot >= 0 else ["no slot was committed"]
@@ -95,6 +95,7 @@ def describe(report: Report) -> str:
         )  # fmt: skip
         name = f"{row.source} {row.path[-20:]}"
         lines.append(f"{name:<34} {row.epoch:>5} " + " ".join(f"{n:>10}" for n in counts))
+    lines += tokens
     for row in report.epochs:
         for lost in row.ranges[:SHOWN]:
             lines.append(

@@ -14,6 +14,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Header, Member
+from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.registry import TRANSPORT, add, load_declared
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep, OuterStepResult
@@ -94,6 +95,7 @@ class Joined:
         present: The islands present.
         anew: The island was not a member before and continues at the run's next slot, regardless of its own.
         late: The other islands are already training.
+        receipts: The outcomes of this island's latest deltas, if the transport knows them.
     """
 
     step: int
@@ -101,6 +103,7 @@ class Joined:
     present: tuple[int, ...] = ()
     anew: bool = False
     late: bool = False
+    receipts: Receipts | None = None
 
     def as_one_heal(self) -> Heal:
         """Combine repeated catch-up downloads into a single heal."""
@@ -226,6 +229,10 @@ class Transport(ABC):
     def is_cut_off(self) -> bool:
         """Whether outcomes may be delayed because the coordinator is unreachable or awaiting islands. Takes no lock."""
         return False
+
+    def offline_reason(self) -> str:
+        """Return why the island should save and leave because the coordinator is unreachable, or ""."""
+        return ""
 
     @property
     def confirming(self) -> bool:

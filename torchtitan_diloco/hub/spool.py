@@ -11,6 +11,7 @@ import json
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -117,6 +118,8 @@ class SpoolReader:
             await self._take(message)
         for sender in list(self._senders.values()):
             for name, message in sorted(sender.pending.items(), key=lambda item: item[1].name.sequence):
+                if name not in sender.pending:
+                    continue  # the island has left
                 if name not in self._inbox.listed:
                     del sender.pending[name]  # the island cancelled the request
                     await self._cancel_contribution(message)
@@ -332,7 +335,10 @@ class SpoolReader:
         return True
 
     async def _leave(self, sender: Sender, message: Message, _: int) -> bool:
-        sender.done.add(str(message.name))
+        if not await self._has_submissions(message):
+            return False
+        sender.done |= sender.pending.keys()
+        sender.pending.clear()
         try:
             await self._request(message.member, "POST", "/leave", message.body)
         except RequestError as refusal:
@@ -341,6 +347,18 @@ class SpoolReader:
         self._hub.seats.succession.end(message.member)
         await self._hub.store.writes.flushed()
         self._outbox.remove(lambda n: n.member == message.member and n.kind != NOTE)
+        return True
+
+    async def _has_submissions(self, leave: Message) -> bool:
+        """Whether the deltas that an island sent as it stopped have arrived. A mirror copies files in any order."""
+        numbers = leave.body.get("submissions")
+        with suppress(RequestError):
+            for number in numbers if isinstance(numbers, list) else ():
+                self._hub.seats[leave.member].step_s = 0.0  # no slot waits for it
+                if type(number) is int:
+                    reply = await self._request(leave.member, "GET", f"/slots/{number}/outcome", wait=0)
+                    if reply["status"] == "unknown" or reply.get("missing"):
+                        return False
         return True
 
     def _catch_up(self, offer: dict[str, Any], holds: Any) -> dict[str, Pin]:

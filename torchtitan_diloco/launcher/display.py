@@ -13,6 +13,9 @@ from rich.text import Text
 from torchtitan_diloco.launcher.supervisor import Island, Phase
 from torchtitan_diloco.observe.reading import Agreement, anchors
 from torchtitan_diloco.observe.scores import describe
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.alerts import alerts_of
+from torchtitan_diloco.observe.views.tokens import accounts_of, token_lines
 
 LIVE_EVERY_S = 0.5
 PLAIN_EVERY_S = 5.0
@@ -126,11 +129,11 @@ class View:
 
 
 def print_closing(console: Console, islands: Sequence[Island], agreement: Agreement, folder: Path) -> None:
-    """Print the summary table, whether the anchors agree, the held-out loss and the run folder."""
+    """Print the summary table, the token accounts, whether the anchors agree, the held-out loss and the run folder."""
     table = _table(
         "island",
         "state",
-        "steps",
+        "step",
         "tokens",
         "first\nloss",
         "last\nloss",
@@ -156,6 +159,9 @@ def print_closing(console: Console, islands: Sequence[Island], agreement: Agreem
             f"{digests[last][:SHORT]} @ {last}" if last is not None and digests[last] else "-",
         )
     console.print(table)
+    run = read_folders(folder)
+    for line in token_lines(accounts_of(run)):
+        say(console, line)
     if agreement.slot is not None and agreement.equal:
         say(
             console,
@@ -166,6 +172,8 @@ def print_closing(console: Console, islands: Sequence[Island], agreement: Agreem
         say(console, f"global parameters DIFFER at slot {agreement.slot}: {held}", style="bold red")
     for line in _held_out_lines(islands):
         say(console, line)
+    for alert in alerts_of(run):
+        say(console, f"warning: {alert}", style="yellow")
     say(console, f"run folder: {folder}")
 
 

@@ -1,7 +1,7 @@
 """Run spec, join request and slot record. Islands supply the spec, so the hub needs neither model nor TOML."""
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from itertools import accumulate
 from math import prod
 from typing import Any, Literal, TypeVar, get_args
@@ -83,6 +83,10 @@ class RunSpec:
         return int(self.settings["semi_sync.num_islands"])
 
     @property
+    def overlap(self) -> int:
+        return int(self.settings.get("semi_sync.overlap", 0))
+
+    @property
     def found(self) -> str:
         """Rule for bootstrapping after the timeout. Islands of earlier versions omit it."""
         return str(self.settings.get("semi_sync.found", "wait_all"))
@@ -90,7 +94,7 @@ class RunSpec:
     def _section(self, name: str, table: type[Section]) -> Section:
         """Rebuild ``[semi_sync.<name>]``. Islands omit some keys at their defaults."""
         keys = {f.name: f"semi_sync.{name}.{f.name}" for f in fields(table)}
-        return table(**{field: self.settings[key] for field, key in keys.items() if key in self.settings})
+        return table(**{name: self.settings[key] for name, key in keys.items() if key in self.settings})
 
     @property
     def _merging(self) -> tuple[MergeConfig, OptimizerStateConfig]:
@@ -193,7 +197,7 @@ class RunSpec:
             if terms.settings["semi_sync.merge.weight"] not in get_args(Weight):
                 raise ValueError(f"weight {terms.settings['semi_sync.merge.weight']!r}")
             terms._check_merging()
-            terms.clock(), build_codec(terms._section("codec", CodecConfig)), terms.optimizer()
+            terms.overlap, terms.clock(), build_codec(terms._section("codec", CodecConfig)), terms.optimizer()
         except (KeyError, TypeError, AttributeError, ArithmeticError) as error:
             raise ValueError(f"the run's settings are malformed: {error!r}") from error
         return terms
@@ -277,15 +281,24 @@ class SlotRecord(SlotResult):
         takers: Islands that can apply the result.
         digest: Digest of the new anchor and checksum of the merged delta.
         nbytes: Size of the encoded result.
+        numbers: With "decoupled", the number of each taker's submission. Only the hub stores them.
     """
 
     status: Literal["committed", "failed"]
     takers: tuple[int, ...] = ()
     digest: str = ""
     nbytes: int = 0
+    numbers: Mapping[int, int] = field(default_factory=dict, compare=False)
+
+    def number_of(self, island: int) -> int:
+        return self.numbers.get(island, self.slot)
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self)
+        """Return the record for islands, whose earlier versions reject unknown fields."""
+        return {name: value for name, value in asdict(self).items() if name != "numbers"}
+
+    def to_stored(self) -> dict[str, Any]:
+        return asdict(self) if self.numbers else self.to_json()
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "SlotRecord":
@@ -296,6 +309,7 @@ class SlotRecord(SlotResult):
                 values[name] = tuple(int(i) for i in values[name])
             for name in ("positions", "skipped", "members"):
                 values[name] = {int(i): dict(of) for i, of in values[name].items()}
+            values["numbers"] = {int(i): int(number) for i, number in values.get("numbers", {}).items()}
             return cls(**{**values, "weights": tuple(float(w) for w in values["weights"])})
         except (KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"malformed outcome: {error!r}") from error

@@ -59,6 +59,12 @@ class Trace:
         for notify in (self.listener, *self.observers):
             notify({**head, **fields})
 
+    def alert(self, kind: str, message: str) -> None:
+        """Have `run`, `status` and the dashboard show a warning, until an empty one of the same kind or a restart."""
+        if message and self.folder is not None:
+            logger.warning("island %d: %s", self.island, message)
+        self.event("alert", kind=kind, message=message)
+
     def state(self, state: str, reason: str = "", phase: str = "") -> None:
         """Record ``state`` ("running", "done", "resume" or "fatal") and the ``phase`` in which the island stopped."""
         if self.folder is None:

@@ -204,6 +204,8 @@ class IslandFigures:
                 self.taken_from = event.get("source", self.taken_from)
             elif kind == "error" and event.get("kind") in ("fork", "checkpoint", "amend"):
                 self.troubles.append(str(event.get("message") or event["kind"]))
+            elif kind == "alert" and event.get("message"):
+                self.troubles.append(str(event["message"]))
             elif kind == "error":
                 self.error = str(event.get("message") or event.get("kind") or "")
                 self.disk_full = event.get("kind") == "disk"

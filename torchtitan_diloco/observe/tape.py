@@ -6,6 +6,7 @@ Each line is a JSON object with a ``kind``:
 - ``heal``: the island loaded the hub's state instead of replaying results.
 - ``apply``: after ``step``, it applied the result of ``slot``: takers, participants, weights and digest.
 - ``send``: after ``step``, it sent ``fragment``: base version, steps, tokens and proposed amendments.
+- ``discard``: after ``step``, it discarded its unsent progress, because some of its work was too stale.
 - ``jump``: after ``step``, it continued from the hub's step ``to``.
 - ``end``: it holds the final model.
 
@@ -25,6 +26,7 @@ FIELDS = {
     "heal": {"step"},
     "apply": {"step", "slot", "takers", "digest"},
     "send": {"step", "fragment", "asked"},
+    "discard": {"step"},
     "jump": {"step", "to"},
     "end": {"step"},
 }

@@ -31,6 +31,11 @@ def _mark(entry: Mapping[str, Any], version: int) -> str | None:
     return trail[start : start + MARK] if start >= 0 else None
 
 
+def has_ancestor(entry: Mapping[str, Any], version: int, lineage: str) -> bool:
+    """Return whether a fragment's history includes this version, or is too long to tell."""
+    return version <= entry["version"] and _mark(entry, version) in (None, lineage[:MARK])
+
+
 def _has_parted(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> bool:
     version = min(mine["version"], theirs["version"])
     if version == 0:  # initial weights are not history

@@ -7,6 +7,7 @@ from torchtitan_diloco.outer.amendments import Changes
 
 IDLE = "no island has made a step since it last applied the fragment"
 """Reason for a harmless uncommitted slot, such as at the end of a run with overlap."""
+NOT_FINITE = "the outer step is not finite"
 
 
 @dataclass(frozen=True, slots=True)

@@ -138,6 +138,12 @@ class SemiSync(ABC):
     def pause(self) -> None:  # noqa: B027 - most methods have nothing under way between inner steps
         """Finalize pending work before the island checkpoints and stops."""
 
+    def save_and_leave(self, save: Callable[[], None], deadline: float | None = None) -> None:
+        """Stop before the end of the run. ``save`` writes a checkpoint, and the job ends at ``deadline`` (epoch seconds)."""
+        self.pause()
+        self.leave("drain")  # a save may take minutes, and the others need not wait for it
+        save()
+
     def complete(self) -> bool:
         """Return whether nothing is left to exchange after the last inner step. Identical on all ranks."""
         return True

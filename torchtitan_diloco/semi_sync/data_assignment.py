@@ -109,6 +109,24 @@ class DataAssignment:
             self._feed.assign(positions)
         self.stepped(outer)
 
+    def positions(self) -> dict[str, int]:
+        """Return the read positions; none if they are untracked or were not restored."""
+        return {} if self._feed is None or self._lost else self._feed.positions()
+
+    def seek(self, outer: OuterState | None, kept: Mapping[str, int], cause: str = "") -> None:
+        """With permanent shards, continue after the samples that are committed, skipped, or before ``kept``.
+
+        Later ones are read again, because their updates were discarded for ``cause``.
+        """
+        if self._feed is None:
+            return
+        if cause and self._ledger is not None:
+            self._ledger.drop(cause)
+        ends = (outer.positions if outer else {}, self._skipped, kept)
+        positions = {name: max(each.get(name, 0) for each in ends) for name in self._feed.positions()}
+        self._feed.assign(self._group.broadcast(positions))
+        self.stepped(outer)
+
     def _assign(self, outer: OuterState | None, present: Collection[int]) -> None:
         if self._feed is None:
             return

@@ -83,7 +83,9 @@ def adopt(
         outer.storage.release()  # a heal needs more buffers at once than a slot
     # A joining island with a diverged history may be past slots that the run has yet to attempt.
     loop.next_slot = slot if joined.anew else max(loop.next_slot, slot)
-    if loop.hand_over or joined.anew or diverged:
+    # If no fragment keeps the progress since the last commit, its samples are read again.
+    keeps_nothing = len(changed) == len(loop.fragments) and not (late or loop.flights)
+    if loop.hand_over or joined.anew or diverged or keeps_nothing:
         loop.data.enter(outer, joined.present, healed=bool(changed))
     else:
         loop.data.catch_up(outer)
@@ -116,6 +118,7 @@ def reset_non_finite(loop: "OuterLoop") -> None:
         flight.overdue = None  # snapshot again from the reset weights
     for i in range(len(loop.fragments)):
         loop.begin_at_anchor(i)
+    loop.count_lost("non_finite")
     if loop.setup.replica is not None:
         loop.setup.replica.drop_moments()
         loop.rewarm.start()

@@ -4,6 +4,7 @@ Subclasses define what an inner step and a slot do (see ``methods/diloco.py``).
 """
 
 import logging
+import math
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
@@ -20,6 +21,7 @@ from torchtitan_diloco.island.data_path import gathered
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.island.routing import Shards
 from torchtitan_diloco.net.outer_factory import build_optimizer
+from torchtitan_diloco.observe.tokens import Cause
 from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.kernels import buffer_pool
@@ -39,6 +41,7 @@ from torchtitan_diloco.semi_sync.partition import dump, partition
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
+from torchtitan_diloco.semi_sync.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.waiting import in_background, wait_for
 
 logger = logging.getLogger(__name__)
@@ -76,6 +79,7 @@ class OuterLoop(SemiSync):
         self.data_path, self.storage, self.wire = build_gateways(setup, self.fragments, self.make_wire)
         self.rewarm = Rewarm(setup.replica.optimizers if setup.replica else (), setup.rewarm_steps)
         self._left = False
+        self.token_account = TokenAccount(setup.trace, setup.run_id, [f.numel for f in self.fragments])
         self.moments = MomentSync(setup, self.fragments, self.data_path)
         # Shards can be reassigned only if every island stops reading until the slot ends.
         blocks = setup.config.overlap == 0 and not setup.config.traits.hub_clock
@@ -128,7 +132,7 @@ class OuterLoop(SemiSync):
             return step
         if self.group.broadcast(self.outer is None):
             self._start_from_local_weights(step)
-        step = self._take_state(self._enter, step)
+        step = self._resume(step)
         replica = self.setup.replica
         if self.group.broadcast(self.outer and self.outer.turn and replica and not replica.has_moments):
             self.rewarm.start()
@@ -140,10 +144,15 @@ class OuterLoop(SemiSync):
             )
         self.setup.trace.step = step
         self.setup.trace.event("join", slot=self.next_slot)
+        self.token_account.open([self.unmerged_tokens(i) for i in range(len(self.fragments))])
         if self.setup.dump_sends and self.outer and step == 0:
             self._dump("founding", list(enumerate(unsharded(state.anchor) for state in self.outer.states)))
         # The island may have stopped or joined between a slot's last inner step and its outcome.
         return self.exchange(step)
+
+    def _resume(self, step: int) -> int:
+        """Enter the run with the restored state, and return the step to continue from."""
+        return self._take_state(self._enter, step)
 
     def _start_from_local_weights(self, step: int) -> None:
         """Create the outer state of an island without a checkpoint, which may have to bootstrap the run."""
@@ -225,6 +234,8 @@ class OuterLoop(SemiSync):
         )
         joined = self._wait(partial(self._poll_join, future), self._stop_waiting, "membership wait")
         change = self.group.broadcast(healing.compare(self, outer, before, sent) if outer else None)
+        if outer is not None:
+            self.token_account.reconcile(outer, joined.receipts, math.inf if joined.anew else outer.slot)
         self._follow(change.amendments)
         self.moments.heal(outer, [i for i in change.changed if i not in change.late])
         return healing.adopt(self, joined, change, sent, step)
@@ -283,7 +294,19 @@ class OuterLoop(SemiSync):
 
     def inner_step(self, step: int, train: Callable[[int], None]) -> int:
         self.rewarm.before_step()
+        self._stop_if_offline()
         return super().inner_step(step, train)
+
+    def unmerged_tokens(self, index: int) -> int:
+        """Return a fragment's tokens that can still be merged."""
+        if any(flight.landed and flight.fragment == index for flight in self.flights):
+            return 0  # the result will replace the steps since the send
+        return max(self.tokens[index], self.token_account.in_flight(index))
+
+    def count_lost(self, cause: Cause, fragments: Sequence[int] | None = None) -> None:
+        """Attribute to ``cause`` the pending tokens that these fragments, by default all, no longer hold."""
+        for index in range(len(self.fragments)) if fragments is None else fragments:
+            self.token_account.retain(index, self.unmerged_tokens(index), cause)
 
     def complete(self) -> bool:
         return not self.flights and self.next_slot >= self.clock.slots
@@ -295,6 +318,10 @@ class OuterLoop(SemiSync):
         return self.clock.last_step
 
     # ---- waiting -----------------------------------------------------------------------------------------------------
+
+    def _stop_if_offline(self) -> None:
+        if isinstance(self.transport, Transport) and (reason := self.transport.offline_reason()):
+            self.setup.drain.request(reason)
 
     def _withdraw(self) -> None:
         if self.transport:
@@ -313,8 +340,13 @@ class OuterLoop(SemiSync):
     ) -> T:
         setup = self.setup
         waiting = lambda: self.transport.waiting() if self.transport else None
+
+        def watch() -> T | None:
+            self._stop_if_offline()
+            return poll()
+
         with setup.drain.during(phase):
-            return wait_for(setup.group, setup.trace, setup.drain, poll, waiting=waiting, on_drain=on_drain)
+            return wait_for(setup.group, setup.trace, setup.drain, watch, waiting=waiting, on_drain=on_drain)
 
     # ---- checkpointing and leaving -----------------------------------------------------------------------------------
 
@@ -329,6 +361,7 @@ class OuterLoop(SemiSync):
         own["sync_every"] = self._sync_intervals()
         own["founders"] = self.founders
         own["landed"] = [(f.slot, f.fragment, f.apply_at) for f in self.flights if f.landed]
+        own["account"] = self.token_account.state()
         own |= self.data.state()
         return {"outer": self.outer.describe(), "own": own}, self.outer.tensors() | self.wire.residuals()
 
@@ -355,6 +388,7 @@ class OuterLoop(SemiSync):
         self.steps, self.tokens = list(map(int, own["steps"])), list(map(int, own["tokens"]))
         self.flights = [PendingSync(slot, i, at, landed=True) for slot, i, at in own.get("landed", ())]
         self.data.restore(own)
+        self.token_account.restore(own.get("account"), self.tokens)
         # Older checkpoints lack "founders"; with permanent shards, it equals the number of members with unknown shards.
         unknown = [holds for holds in description["outer"]["members"].values() if holds is None]
         keeps = self.setup.feed is not None and not self.hand_over
@@ -379,6 +413,7 @@ class OuterLoop(SemiSync):
 
     def leave(self, reason: str) -> None:
         buffer_pool.release()
+        self.token_account.close(reason)
         if self.transport is not None:
             if ends := self.transport.leave(reason):
                 logger.warning("%s", ends)

@@ -52,7 +52,13 @@ class PendingSync:
 
 
 def trace_round(
-    trace: Trace, method: str, fragment: int, state: FragmentState, outcome: Outcome, stall_s: float
+    trace: Trace,
+    method: str,
+    fragment: int,
+    state: FragmentState,
+    outcome: Outcome,
+    stall_s: float,
+    **more: float,
 ) -> None:
     """Record a slot's outcome. ``state`` is the fragment's state after the slot."""
     committed = outcome.status == "committed"
@@ -74,6 +80,7 @@ def trace_round(
         total_tokens=state.tokens,
         **(state.norms.metrics() if committed and state.norms else {}),
         **({"empty": True} if outcome.empty else {}),
+        **more,
     )
     if committed and state.consensus is not None:
         trace.event("consensus", round=outcome.slot, fragment=fragment, js=None, **state.consensus.metrics())

@@ -49,6 +49,7 @@ class StreamingLoop(OuterLoop):
         step = self.apply_and_send(step, at_once)
         step = shard_handover.wait_for_shards(self, step)
         self.data.weigh(self.amending.weights(self.next_slot))
+        self.token_account.publish()
         return step
 
     def is_due(self, flight: PendingSync, step: int) -> bool:
@@ -85,6 +86,7 @@ class StreamingLoop(OuterLoop):
             asked=self.amending.wanted(slot, self.clock, self.data.sources()),
             **self.data.header(self.outer),
         )
+        self.token_account.send(index, slot, header.tokens, None if self.hand_over else header.positions)
         transport = self.transport
         outer_step = partial(self._step_and_prefetch, index, self.outer.outer_step(index, slot))
 
@@ -137,6 +139,9 @@ class StreamingLoop(OuterLoop):
         self.wire.settle(flight.fragment, flight.slot, committed, counted)
         parent, positions = self.outer.lineage, dict(self.outer.positions)
         outcome.apply(self.outer, flight.fragment)
+        if committed or outcome.status == "failed":
+            state = self.outer.states[flight.fragment]
+            self.token_account.settle(flight.fragment, flight.slot, counted, state.version, state.lineage)
         if committed:
             self.data.committed(parent, positions, self.outer, outcome)
         self.transport.publish(self.outer)
@@ -150,11 +155,16 @@ class StreamingLoop(OuterLoop):
         self.failures = self.failures + 1 if failed else 0
         if outcome.status == "committed":
             self.take_over(flight)
+            if flight.finite:
+                self.count_lost(
+                    "duplicate" if self.setup.island in outcome.contested else "overwrite", [index]
+                )
             if outcome.asked:
                 self._follow(self.group.broadcast(self.outer.amendments if self.outer else None))
         elif outcome.status == "behind":
             entries = self.entries
             step = self._take_state(self._heal, step, [flight])
+            self.count_lost("stale")
             if self.group.broadcast(
                 self.outer and (self.outer.slot <= flight.slot and self.entries == entries)
             ):
@@ -203,6 +213,7 @@ class StreamingLoop(OuterLoop):
                 flight.landed = True
             landed.append(self.flights.pop(0))
         self.flights = landed
+        self.count_lost("overwrite", [flight.fragment for flight in landed])
 
     def _outcome(self, flight: PendingSync, patient: bool = True) -> Outcome:
         phase: Callable[[], Phase] = lambda: (

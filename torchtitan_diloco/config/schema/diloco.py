@@ -68,6 +68,9 @@ class IslandConfig:
     stuck_after_s: float = 300.0
     """Seconds without an inner step before the island records where it is stuck and exits for a restart. Extended for slow
     steps; suspended while waiting for peers, saving or validating. 0 = never."""
+    offline_timeout_s: float | None = None
+    """Seconds without a response from the hub before the island saves and exits resumable; 0 = never; absent = 7200, and
+    never over a spool."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -51,6 +51,7 @@ class Follower:
         self._view = HubView(state.copy())
         self._changed = threading.Condition()
         self._allowed = -1 if gated else float("inf")
+        self._paused = False
         transport.repeat(self._poll_announcement)
         transport.repeat(self._poll_results)
 
@@ -71,6 +72,10 @@ class Follower:
             self._changed.notify_all()
             return self._changed.wait_for(lambda: self._view.state.slot > slot, wait_s)
 
+    def pause(self) -> None:
+        """Download no more results, which leaves the link and the memory to a stopping island."""
+        self._allowed, self._paused = -1, True
+
     def _update(self, change: Callable[[HubView], HubView]) -> None:
         with self._changed:
             self._view = change(self._view)
@@ -83,6 +88,8 @@ class Follower:
         )
 
     def _poll_results(self) -> None:
+        if self._paused and not self._is_allowed(0):
+            return
         transport, state = self._transport, self._view.state.copy()
         entries = transport.long_poll("/log", {"from": state_key(state.describe())})["entries"]
         for entry in entries or ():

@@ -94,6 +94,8 @@ class SpoolLink:
         self._joined_as = -1  # sequence of the last join; notes about earlier requests are ignored
         self._why, self._stranger = "", ""
         self._note_seen = -1
+        self.heard = time.monotonic()
+        """When the latest message from the hub arrived."""
         self._beat_body: Any = {"step": 0, "slot": 0, "idle_s": 0.0}
         self._noted_at, self._looked_at = float("-inf"), float("-inf")
 
@@ -213,15 +215,18 @@ class SpoolLink:
 
     def _leave(self, body: dict[str, Any]) -> Answer:
         with self._lock:
-            self._drop(*self._requests)
+            kept = {
+                f"slot-{number}" for number in body.get("submissions", ())
+            }  # the mirror has yet to copy them
+            self._drop(*self._requests.keys() - kept)
             self._send(Request("leave", self._next(), body))
         return {}
 
     def _beat(self, body: dict[str, Any]) -> Answer:
         with self._lock:
-            self._beat_body = body
+            went_back, self._beat_body = body["step"] < self._beat_body["step"], body
             self._look()
-            if time.monotonic() - self._noted_at >= self._notes_s:
+            if went_back or time.monotonic() - self._noted_at >= self._notes_s:
                 self._note()
             if self._stranger:
                 raise RequestError("stranger", self._stranger)
@@ -434,7 +439,7 @@ class SpoolLink:
         if time.monotonic() - self._looked_at < LOOK_S:
             return
         for message in self._inbox.scan():
-            name = message.name
+            name, self.heard = message.name, time.monotonic()
             if name.member != self._member:
                 if message.started < self._started:
                     self._done(message)
@@ -477,6 +482,7 @@ class SpoolTransport(HubTransport):
 
     notes_s = NOTES_S
     withdraw_s = 10.0  # a working mirror takes a few seconds each way
+    offline_timeout_s = 0.0  # the hub writes to a spool only when it has news
     passes = 1  # the island learns of newer commits with its first slot
 
     def __init__(
@@ -487,6 +493,14 @@ class SpoolTransport(HubTransport):
                 'transport.dir is empty: with transport.kind = "spool" it names the folder that is mirrored to the hub'
             )
         super().__init__(island, lighthouse, transport, merge)
+
+    @property
+    def offline_s(self) -> float:
+        return time.monotonic() - self._link.heard if isinstance(self._link, SpoolLink) else 0.0
+
+    @property
+    def address(self) -> str:
+        return f"the hub through the spool {self._url}"
 
     def _require_address(self) -> None:
         """Skip the check: a spool needs no address."""

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from typing import Any, Literal, TypeVar
 
+import msgspec
 import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
@@ -41,6 +42,7 @@ from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.state import OuterState, OuterStep
 
 
@@ -53,6 +55,7 @@ class Offer:
     withdrawn: bool = False
     merged: Upload | None = None  # possibly incomplete
     retrying: bool = False  # a request failed, so the hub may not have the header
+    uploaded: bool = False  # the hub, or the spool, has the whole payload
 
 
 HUB_SOURCE = -1
@@ -78,6 +81,7 @@ ASK_AGAIN_S = 0.5  # while the hub has nothing new
 SLOWEST_RETRY_S = 1.0  # once the hub is back, the others wait for this island's header
 SILENCE_S = 2.0  # beyond two heartbeats; on a full link that loses packets an answer has taken up to 0.7 s
 STREAMS = 8  # default number of payload connections
+STALL_S = 60.0  # a stopping island gives up an upload that makes no progress for this long
 PASSES = 3  # catch-up passes for slots committed during a joiner's download
 
 
@@ -87,12 +91,15 @@ class HubTransport(Transport):
 
     passes = PASSES
     withdraw_s = 5.0  # see WithdrawalTimeout
+    offline_timeout_s = 7200.0  # default of island.offline_timeout_s
 
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
     ) -> None:
         self._config, self._amend = transport, island.amend
         self._require_address()
+        if island.offline_timeout_s is not None:
+            self.offline_timeout_s = island.offline_timeout_s
         self._patience_s = lighthouse.patience_s
         self._beat_s = lighthouse.heartbeat_interval_s
         self._merge = merge
@@ -108,6 +115,7 @@ class HubTransport(Transport):
         self._alive = self._heard = time.monotonic()
         self._settling = False  # the hub is back, and waits for islands that may have died meanwhile
         self._last_progress = float("-inf")  # time.monotonic() of the latest transferred chunk of a state
+        self._last_upload = float("-inf")  # and of a payload
         self._step = 0
         self._link: Link | None = None
         self._joined = self._entered = self._following = (
@@ -172,7 +180,7 @@ class HubTransport(Transport):
             logger.info("the hub holds the run's last state; no island needs this one's")
         heals = tuple(heal for each in taken for heal in each.joined.heals)
         late = admitted.get("late", False)  # unknown over a spool
-        joined = Joined(int(admitted["step"]), heals, taken[-1].joined.present, late=late)
+        joined = replace(taken[-1].joined, step=int(admitted["step"]), heals=heals, late=late)
         return replace(joined, heals=(joined.as_one_heal(),)) if heals else joined
 
     def _deadline(self) -> Deadline:
@@ -273,6 +281,21 @@ class HubTransport(Transport):
     def is_cut_off(self) -> bool:
         return self._settling or time.monotonic() - self._heard > SILENCE_S + 2 * self._beat_s
 
+    @property
+    def offline_s(self) -> float:
+        """Seconds since the hub last responded."""
+        return time.monotonic() - self._heard
+
+    def offline_reason(self) -> str:
+        if not self._entered or not 0 < self.offline_timeout_s < self.offline_s:
+            return ""
+        return f"no response from {self.address} for {self.offline_s:.0f} s (island.offline_timeout_s)"
+
+    @property
+    def address(self) -> str:
+        """The other end of the link, for messages."""
+        return f"the hub at {self._url}"
+
     def publish(self, state: OuterState) -> None:
         self._published = state.copy()
         self._live()
@@ -301,9 +324,9 @@ class HubTransport(Transport):
         self._left.set()
         self._beat_now.set()
         if self._link is not None:
-            notify_leave(
-                lambda: self._ask("POST", "/leave", {"reason": reason}), f"the hub at {self._link.url}"
-            )
+            kept = [n for n, offer in list(self._offers.items()) if self._following and offer.uploaded]
+            body = {"reason": reason, **({"submissions": kept} if kept and reason != "done" else {})}
+            notify_leave(lambda: self._ask("POST", "/leave", body), f"the hub at {self._link.url}")
             self._link.close()
         return ""
 
@@ -340,7 +363,8 @@ class HubTransport(Transport):
         self.publish(state)
         heal = Heal(HUB_SOURCE, received, time.monotonic() - began, max(s.version for s in state.states))
         present = tuple(int(i) for i in offered["present"])
-        joined = Joined(int(offered["step"]), (heal,) if received else (), present)
+        receipts = msgspec.convert(offered.get("receipts"), Receipts | None)  # earlier hubs send none
+        joined = Joined(int(offered["step"]), (heal,) if received else (), present, receipts=receipts)
         return DownloadedState(joined, bool(offered["settled"]), state_key(offered["state"]))
 
     def _replay(self, state: OuterState, target: str) -> int:
@@ -381,6 +405,19 @@ class HubTransport(Transport):
     def submit(self, header: Header, payload: torch.Tensor) -> None:
         """Keep a delta at the hub, across hub restarts, until a slot consumes it. Does not block."""
         self._start(Offer(header, payload, None, time.monotonic()))
+
+    def uploading(self) -> set[int]:
+        """Return the numbers of the submissions that the hub does not hold completely."""
+        return {number for number, offer in list(self._offers.items()) if not offer.uploaded}
+
+    def await_uploads(self, since: float, timeout_s: float) -> bool:
+        """Wait briefly. Return whether the uploads that began at ``since`` have finished or cannot finish."""
+        self._live()
+        with self._news:
+            if self._news.wait_for(lambda: self._fault is not None or not self.uploading(), timeout_s):
+                return True
+        stalled_s = time.monotonic() - max(since, self._last_upload)
+        return stalled_s > (self.withdraw_s if self.is_cut_off else STALL_S)
 
     def receipt(self, number: int) -> Outcome | None:
         """Return, once, the slot that consumed a submission and its participants."""
@@ -461,7 +498,7 @@ class HubTransport(Transport):
             try:
                 return self._carry(offer)
             except (Unreachable, RequestError):
-                offer.retrying = True
+                offer.retrying, offer.uploaded = True, False
                 raise
 
         with self._reporting_faults():
@@ -505,6 +542,9 @@ class HubTransport(Transport):
                 target = tuple(int(i) for i in reply["islands"]) or "the hub"
                 why = f"{reply['phase']} of slot {slot}, through the hub at {self._url}"
                 self._note(Waiting(target, since, why, slot))
+                with self._news:
+                    offer.uploaded = not reply["missing"]
+                    self._news.notify_all()
                 if reply["missing"]:
                     self._traffic.expect(slot, sum(stop - start for start, stop in reply["missing"]))
                     path = reply.get("at") or f"/slots/{slot}/payload"
@@ -513,7 +553,9 @@ class HubTransport(Transport):
                     except RequestError as refusal:
                         if refusal.kind != "gone":  # "gone": the upload is complete or the slot is finalized
                             raise
-                reply = self._ask("GET", f"/slots/{slot}/outcome", wait_s=POLL_S, wait=int(POLL_S))
+                # A stopping island is waiting for the hub to confirm its submission.
+                wait_s = 0.0 if offer.outer_step is None and not offer.uploaded else POLL_S
+                reply = self._ask("GET", f"/slots/{slot}/outcome", wait_s=wait_s, wait=int(wait_s))
             else:
                 return self._outcome(offer, reply)
 
@@ -644,6 +686,7 @@ class HubTransport(Transport):
                 if self._stop.is_set():
                     raise Resumable("stopped while transferring the run's state")
             else:
+                self._last_upload = time.monotonic()
                 self._traffic.add(slot, **{which: size})
 
         return moved

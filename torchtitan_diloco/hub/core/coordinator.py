@@ -14,11 +14,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+import msgspec
 import torch
 
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase
+from torchtitan_diloco.hub.core.receipts import ReceiptLog
 from torchtitan_diloco.hub.core.recovery import RETURN_S, Recovery, apply_commit, later, replay_log
 from torchtitan_diloco.hub.core.rounds import QuorumRounds, Script
 from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
@@ -33,7 +35,9 @@ from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.amendments import amended
+from torchtitan_diloco.outer.outcome import NOT_FINITE
 from torchtitan_diloco.outer.quorum import Header, Member
+from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, is_over, keeps_own
 
@@ -55,6 +59,7 @@ class Hub:
         self.state: OuterState | None = None
         self.open: dict[int, OpenSlot] = {}
         self.records: dict[int, SlotRecord] = {}
+        self.receipts = ReceiptLog()
         self.payloads: dict[int, torch.Tensor] = {}
         """The encoded results that some member may still fetch, by slot."""
         self.log, self._script = log or ResultLog(), script
@@ -80,6 +85,7 @@ class Hub:
             self.terms, self.state = stored.terms, stored.state
             self.records = {record.slot: record for record in stored.records}
             self._recovery.begin(stored)
+            self._rebuild_receipts()
             self.rounds = self._rounds_for(stored.terms)
             if self.rounds:
                 self._recovery.hurry()
@@ -87,6 +93,15 @@ class Hub:
                 self._gathering = True
                 for island in stored.members:  # none of them is still training
                     self._recovery.back(island)
+
+    def _rebuild_receipts(self) -> None:
+        """Keep the receipts of the slots that the state includes."""
+        assert self.state is not None
+        records = [record for record in self._stored_records() if record.slot < self.state.slot]
+        self.receipts = ReceiptLog(len(self.state.states), records)
+
+    def _stored_records(self) -> list[SlotRecord]:
+        return [record for _, record in sorted((self.receipts.records() | self.records).items())]
 
     def _rounds_for(self, terms: RunSpec) -> QuorumRounds | None:
         if not method_traits(terms.settings["semi_sync.method"]).hub_clock:
@@ -117,7 +132,10 @@ class Hub:
             return {"status": "wait", "why": entry}
         if entry.phase is Phase.MEMBER:  # duplicate request
             return self._offer_state(entry)
+        entry.limit = 0 if self._ran_ahead(hello) else None
         entry.state, entry.step, entry.offered = hello.state, hello.step, False
+        if self.rounds and not self.rounds.release(hello.member):
+            return {"status": "wait", "why": "the merge of a delta that this island sent before it restarted"}
         entry.overdue = entry.overdue or hello.overdue
         if owed := self.uploads.owed(hello.member, hello.terms.sizes):
             return {"status": "upload", "missing": owed}
@@ -132,6 +150,14 @@ class Hub:
             self._drop(self.seats.leave(hello.member, str(refusal)))
             raise
         return self._offer_state(entry)
+
+    def _ran_ahead(self, hello: Hello) -> bool:
+        """Whether a joiner has trained past the run on an outdated anchor, so that its steps may not count."""
+        if self.terms is None or self.state is None or not later(self.state.describe(), hello.state):
+            return False
+        if self.rounds:
+            return hello.step > self.clock.due(self.state.slot - 1)
+        return hello.step > self.clock.due(self.state.slot) + self.terms.overlap
 
     def admit(self, member: Member, slot: int, warming: bool = False) -> dict[str, Any]:
         """Admit an island whose state has ``slot`` as its next slot. Idempotent. Raises RequestError.
@@ -182,6 +208,8 @@ class Hub:
     def evict(self, island: int) -> None:
         """Remove an island and bar its current incarnation from rejoining. Raises RequestError."""
         self._drop(self.seats.evict(island))
+        if self.rounds:
+            self.rounds.discard(island)
 
     def tick(self) -> list[MemberEntry]:
         """Apply timeouts and return the members that were dropped."""
@@ -274,8 +302,9 @@ class Hub:
             return {"status": "wait", "why": f"islands {awaited}, which may hold later state"}
         # Committed slots that no island applied can be repeated.
         self.records = {s: r for s, r in self.records.items() if s < self.state.slot}
+        self._rebuild_receipts()
         if self.rounds:
-            self.rounds.resume(self.records.values())
+            self.rounds.resume()
         if self._gathering:
             self._start_together()
         return self._offer_state(entry)
@@ -318,7 +347,7 @@ class Hub:
             if not is_due and self.log.backs(self._saved_key, self.state):
                 return
             self._saved_key, self._saved_at = state_key(self.state.describe()), self.now()
-        what = self.terms, self.state.copy(), list(self.records.values()), self._merger.residuals()
+        what = self.terms, self.state.copy(), self._stored_records(), self._merger.residuals()
         self.store.save(Snapshot(*what), at_once or interval_s > 0)
 
     def make_room(self) -> bool:
@@ -360,7 +389,9 @@ class Hub:
         if not entry.offered:
             raise RequestError("stranger", f"island {member.island} has not been offered the run's state yet")
         assert self.state is not None
+        since = min([self.state.slot, *self.records, *self.receipts.records()])
         return {
+            "receipts": msgspec.to_builtins(Receipts(since, self.receipts.of(member.island))),
             "settled": not any(number < entry.first for number in self.open),
             "log": True,  # release 0.1 has no result log
             "key": self.shelf.put(self.state, member),
@@ -378,7 +409,7 @@ class Hub:
         seats = self.seats.of(Phase.MEMBER) + self.seats.of(Phase.JOINING)
         # The islands present before a hub restart may be gone.
         slots = self.clock.due(self.state.slot - 1) if self.terms and self.state else 0
-        return max([slots, *(entry.step for entry in seats)])
+        return max([slots, *(entry.progress for entry in seats)])
 
     @property
     def clock(self) -> SlotClock:
@@ -551,7 +582,7 @@ class Hub:
         assert self.state is not None and self.terms is not None
         if not job.advance.finite:
             self._merger.settle(job.fragment, job.slot, committed=False)
-            self.fail(slot, slot.roll.members, "the outer step is not finite")
+            self.fail(slot, slot.roll.members, NOT_FINITE)
             return
         record = slot.committed(job, tuple(sorted(self.seats.members)))
         self._merger.settle(job.fragment, job.slot, committed=True)
@@ -566,7 +597,7 @@ class Hub:
     def fail(self, slot: OpenSlot, takers: tuple[int, ...], reason: str) -> None:
         """Finalize a slot without changing the anchor."""
         assert self.state is not None
-        record = SlotRecord(slot.slot, "failed", takers=takers, reason=reason)
+        record = SlotRecord(slot.slot, "failed", takers=takers, reason=reason, numbers=slot.numbers)
         self.store.commit(record, self._members())
         parent = state_key(self.state.describe())
         self.state.fail(record.slot)
@@ -582,6 +613,11 @@ class Hub:
         assert self.state is not None
         child = state_key(self.state.describe())
         self.log.append(LogEntry(parent, child, record, self.payloads.get(record.slot)), self.state)
+        self.receipts.add(record)
+        for member in slot.headers:
+            entry, is_idle = self.seats.holder(member.island), self.rounds and not slot.headers[member].steps
+            if entry and (member.island in record.participants or is_idle):
+                entry.limit = None
         if self.rounds:
             self.rounds.finalized(record)
             self.payloads.clear()  # decoupled islands read the log

@@ -16,6 +16,11 @@ def grace_s(step_times: Sequence[float], quorum_s: float, overlap: int, sync_eve
         step_times: Seconds per inner step of each training island.
         quorum_s: Time from the announcement to the quorum, including uploads.
     """
-    slowest, fastest = max(step_times, default=0.0), min(step_times, default=0.0)
+    slowest = max(step_times, default=0.0)
     slack = overlap * slowest - quorum_s
-    return min(max(GAMMA * slack, slowest + quorum_s), max(sync_every / 2, 2) * fastest)
+    return min(max(GAMMA * slack, slowest + quorum_s), longest_grace_s(step_times, sync_every))
+
+
+def longest_grace_s(step_times: Sequence[float], sync_every: int) -> float:
+    """Return half a sync interval of the fastest island, and at least two of its steps."""
+    return max(sync_every / 2, 2) * min(step_times, default=0.0)

@@ -44,6 +44,7 @@ class MemberEntry:
         step_s: Seconds per inner step as a decoupled island reports them; 0 until it has compiled.
         warming: Whether it joined a running run and may still be compiling.
         late: Whether other islands were already taking steps when it was admitted.
+        limit: The step beyond which it does not advance the run, while its work may yet be dropped.
     """
 
     member: Member
@@ -65,6 +66,12 @@ class MemberEntry:
     step_s: float = 0.0
     warming: bool = False
     late: bool = False
+    limit: int | None = None
+
+    @property
+    def progress(self) -> int:
+        """The run step for which this island vouches."""
+        return self.step if self.limit is None else min(self.step, self.limit)
 
     @property
     def tokens_total(self) -> int:
@@ -72,6 +79,8 @@ class MemberEntry:
 
     def moved(self, step: int, now: float) -> None:
         """Record a reported run step and update the step time."""
+        if step < self.step and self.limit is not None:  # it has discarded its work and gone back
+            self.step, self.stepped = step, now - self.idle_s
         if step <= self.step:
             return
         made = now - self.idle_s
@@ -81,8 +90,8 @@ class MemberEntry:
 
     def expected(self, now: float) -> int:
         """Extrapolate the current step from the last report, which is a few steps old."""
-        if self.stepped is None or not self.pace_s:
-            return self.step
+        if self.stepped is None or not self.pace_s or self.limit is not None:
+            return self.progress
         return self.step + int((now - self.stepped) / self.pace_s)
 
 

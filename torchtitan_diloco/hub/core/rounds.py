@@ -1,19 +1,21 @@
 """The syncer of Decoupled DiLoCo (arXiv 2604.21428), free of I/O.
 
-The hub announces a slot when the run's progress makes it due, and merges it after a quorum and a grace window. An island has
-at most one submission per fragment. It waits at the hub for that fragment's next merge, so a late delta is stale, not lost.
+The hub announces a slot when the run's progress makes it due, and merges it after a quorum and a grace window. A submission
+waits at the hub for its fragment's next merge, even if the island has left, so a late delta is stale, not lost.
 A submission is numbered by the first slot that could merge it. A slot's record lists the submissions it consumed as
 ``takers``; those that are not also ``participants`` were dropped.
 """
 
-from collections.abc import Collection, Mapping
+import math
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
-from torchtitan_diloco.hub.core.grace import grace_s
+from torchtitan_diloco.hub.core.grace import grace_s, longest_grace_s
 from torchtitan_diloco.hub.core.membership import MemberEntry
 from torchtitan_diloco.hub.core.slot import OpenSlot
+from torchtitan_diloco.hub.core.submissions import Submission, Submissions
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
 from torchtitan_diloco.net.receive_buffer import Upload
@@ -29,19 +31,6 @@ Script = Mapping[int, Collection[int]]
 """Slot -> islands whose submissions it consumes, from an event tape."""
 
 FINAL_GRACE = 4.0  # multiple of the grace window for a fragment's last slot, after which a late delta is lost
-
-
-@dataclass(slots=True)
-class Submission:
-    """An island's delta for one fragment. ``upload`` is None if the header announces no payload."""
-
-    header: Header
-    received: float
-    upload: Upload | None
-
-    @property
-    def complete(self) -> bool:
-        return self.upload is None or self.upload.complete
 
 
 @dataclass(slots=True)
@@ -69,8 +58,7 @@ class QuorumRounds:
         if bool(options.replay) != (script is not None):
             raise ValueError("semi_sync.decoupled.replay must be set for the hub and the islands alike")
         self.announced: list[Round] = []
-        self._inbox: dict[int, dict[Member, Submission]] = {}  # by fragment
-        self._receipts: dict[tuple[int, int], SlotRecord] = {}  # by island and fragment
+        self._inbox = Submissions()
         self._started = hub.now()
 
     # ---- requests --------------------------------------------------------------------------------------------------
@@ -87,7 +75,8 @@ class QuorumRounds:
             upload = None
             if header.finite and header.steps > 0:
                 upload = hub.workshop.upload("payload", header.fragment, hub.nbytes(header.slot), member)
-            self.submissions(header.slot)[member] = Submission(header, hub.now(), upload)
+            version = self._state.states[header.fragment].version
+            self._inbox.add(member, Submission(header, hub.now(), upload, version))
         return self.outcome(member, header.slot)
 
     def upload(self, member: Member, number: int, nbytes: int | None = None) -> Upload:
@@ -104,45 +93,56 @@ class QuorumRounds:
         if (found := self._find(member, number)) is not None:
             missing = found.upload.missing() if found.upload else []
             return {"status": "open", "phase": "quorum", "islands": [], "missing": missing}
-        fragment = number % len(self._state.states)
-        record = self._receipts.get((member.island, fragment))
-        if record is not None and number <= record.slot:
+        if record := self._hub.receipts.consumer(member.island, number):
             return {"status": "consumed", "slot": record.slot, "participants": record.participants}
-        if any(slot.fragment == fragment and member in slot.headers for slot in self._hub.open.values()):
+        if any(slot.numbers.get(member.island) == number for slot in self._hub.open.values()):
             return {"status": "open", "phase": "merge", "islands": [], "missing": []}
         return {"status": "unknown"}
 
     def withdraw(self, member: Member, number: int) -> dict[str, Any]:
         """Remove a submission unless its merge has begun. Raises RequestError."""
-        if self._find(member, number) is None:
+        if (found := self._find(member, number)) is None:
             return self.outcome(member, number)
-        del self.submissions(number)[member]
+        self._inbox.remove(member, found)
         return {"status": "withdrawn"}
 
     def submissions(self, slot: int) -> dict[Member, Submission]:
-        """Return the waiting submissions for a slot's fragment."""
-        return self._inbox.setdefault(slot % len(self._state.states), {})
+        """Return the waiting submissions that a slot can consume."""
+        return self._inbox.next_for(slot % len(self._state.states), slot)
 
     def _find(self, member: Member, number: int) -> Submission | None:
         self._hub.admitted(member)
-        found = self.submissions(number).get(member)
-        return found if found is not None and found.header.slot == number else None
+        return self._inbox.find(member, number % len(self._state.states), number)
 
     def drop(self, member: Member) -> None:
-        """Discard a departed member's submissions. It sends them again if it reconnects."""
-        for waiting in self._inbox.values():
-            waiting.pop(member, None)
+        """Discard a departed member's incomplete submissions. It sends them again if it reconnects."""
+        self._inbox.discard(lambda sender, each: sender == member and not (each.upload and each.complete))
+
+    def discard(self, island: int) -> None:
+        """Discard all of an island's submissions."""
+        self._inbox.discard(lambda sender, _: sender.island == island)
+
+    def release(self, joiner: Member) -> bool:
+        """Discard the submissions of the joiner's earlier incarnations, which it restores from its checkpoint.
+
+        Returns False while one of them is being merged, since its receipt is not final.
+        """
+        is_earlier = lambda sender: sender.island == joiner.island and sender != joiner
+        self._inbox.discard(lambda sender, _: is_earlier(sender))
+        return not any(is_earlier(sender) for slot in self._hub.open.values() for sender in slot.headers)
 
     def finalized(self, record: SlotRecord) -> None:
-        """Remember which submissions a slot consumed, so that a repeated request cannot count twice."""
-        for island in record.takers:
-            self._receipts[island, record.slot % len(self._state.states)] = record
+        """Let an island that missed a merge advance the run by one more sync interval, until it takes part again."""
+        if record.status == "committed":
+            for island, entry in self._hub.seats.members.items():
+                if island not in record.participants and entry.limit is None:
+                    entry.limit = entry.step + self._hub.clock.every(record.slot)
 
-    def resume(self, records: Collection[SlotRecord]) -> None:
-        """Restart the schedule from a stored or adopted state whose recent slots are ``records``."""
-        self.announced, self._receipts = [], {}
+    def resume(self, records: Collection[SlotRecord] = ()) -> None:
+        """Restart the schedule from a stored or adopted state. ``records`` adds to the hub's receipts."""
+        self.announced = []
         for record in records:
-            self.finalized(record)
+            self._hub.receipts.add(record)
 
     # ---- scheduling ------------------------------------------------------------------------------------------------
 
@@ -166,15 +166,39 @@ class QuorumRounds:
         hub = self._hub
         if hub.open or not self.announced or (quorum_at := self.announced[0].quorum_at) is None:
             return None
-        oldest = self.announced[0]
-        wait_s = 0.0
-        if self._expects_more(oldest.slot) and self._script is None:
-            times = [entry.step_s for entry in hub.seats.members.values() if entry.step_s]
-            window = grace_s(times, quorum_at - oldest.began, self._overlap, hub.clock.every(oldest.slot))
-            final = max(FINAL_GRACE * window, hub.rules.lease_s) if self._is_final(oldest.slot) else 0.0
-            wait_s = max(self._options.grace * window, final)
         # After an outage every island holds a large delta. Merge them together, not in order of reconnection.
-        return max(quorum_at + wait_s, self._started + hub.rules.lease_s * hub.is_recovering)
+        recovered = self._started + hub.rules.lease_s * hub.is_recovering
+        waits = self._waits(self.announced[0], quorum_at) if self._script is None else ()
+        return max([quorum_at, recovered, *waits])
+
+    def _waits(self, round_: Round, quorum_at: float) -> Iterator[float]:
+        """Yield the times until which a slot waits for the islands that are missing."""
+        hub, options, slot = self._hub, self._options, round_.slot
+        if not self._missing(slot):
+            return
+        times, every = [e.step_s for e in hub.seats.members.values() if e.step_s], hub.clock.every(slot)
+        longest_s = longest_grace_s(times, every)
+        rescue_s = max(options.max_staleness * every * min(times, default=0.0), hub.rules.lease_s)
+        rescue_until = quorum_at + min(rescue_s, hub.rules.wait_s)
+        if self._expects_more(slot):
+            window_s = grace_s(times, quorum_at - round_.began, self._overlap, every)
+            yield quorum_at + options.grace * window_s
+            if self._is_final(slot):
+                yield quorum_at + max(FINAL_GRACE * window_s, hub.rules.lease_s)
+        # A delta that missed a fragment's last but one slot would take the place of the island's final one.
+        if self._is_final(slot + hub.clock.fragments):
+            yield rescue_until
+        for each in self.submissions(slot).values():
+            if not each.complete and self._is_usable(each.header):
+                limit = rescue_until if self._is_expiring(each) else quorum_at + options.grace * longest_s
+                limit = math.inf if self._is_final(slot) else limit
+                yield each.wait_until(hub.now(), limit, max(longest_s, hub.rules.lease_s))
+
+    def _is_expiring(self, submission: Submission) -> bool:
+        """Whether another merge would make this delta too stale, or the one that accumulates during its upload."""
+        most, header = self._options.max_staleness, submission.header
+        missed = self._state.states[header.fragment].version - submission.version
+        return self._staleness(header) >= most or 2 * (missed + 1) >= most
 
     @property
     def _state(self) -> OuterState:
@@ -183,7 +207,7 @@ class QuorumRounds:
 
     @property
     def _progress(self) -> int:
-        return max((entry.step for entry in self._hub.seats.members.values()), default=0)
+        return max((entry.progress for entry in self._hub.seats.members.values()), default=0)
 
     def _is_final(self, slot: int) -> bool:
         return slot >= self._hub.clock.slots - len(self._state.states)
@@ -193,13 +217,18 @@ class QuorumRounds:
         self.announced = [each for each in self.announced if state.slot <= each.slot < clock.slots]
         # Islands answer at their next step boundary, so announce one step ahead, except for the final slots.
         due = clock.reached(progress + (progress + 1 < clock.steps))
+        members = self._hub.seats.members.values()
+        if not any(entry.step_s and entry.progress == entry.step for entry in members):
+            # No island may advance the run. One more slot shows whether their work can be merged.
+            ahead = max((entry.step for entry in members), default=0)
+            due = max(due, min(state.slot + 1, clock.reached(ahead)))
         while len(busy := [*self._hub.open, *(each.slot for each in self.announced)]) < clock.fragments:
             slot = busy[-1] + 1 if busy else state.slot
             if self._script is not None:
                 slot, due = min((s for s in self._script if s >= slot), default=clock.slots), clock.slots
             elif slot < due:  # skip the sync intervals that an outage or a slow link has missed
                 latest = slot + (due - 1 - slot) // clock.fragments * clock.fragments
-                slot = max(slot, min(latest, clock.slots - clock.fragments))
+                slot = max(slot, min(latest, clock.slots - 2 * clock.fragments))
             if slot >= due or any((slot - other) % clock.fragments == 0 for other in busy):
                 return
             self.announced.append(Round(slot, self._hub.now()))
@@ -207,13 +236,13 @@ class QuorumRounds:
     def _complete(self, slot: int) -> dict[Member, Submission]:
         return {
             member: each
-            for member, each in sorted(self.submissions(slot).items())
+            for member, each in self.submissions(slot).items()
             if each.complete and (self._script is None or member.island in self._script[slot])
         }
 
     def _missing(self, slot: int) -> list[MemberEntry]:
-        """List the members without a complete submission. A joiner counts once it has reported a step time."""
-        complete, final = self._complete(slot), self._is_final(slot)
+        """List the members without a complete submission. A joiner counts once it has a step time, or near the end."""
+        complete, final = self._complete(slot), self._is_final(slot + len(self._state.states))
         members = self._hub.seats.members.values()
         return [entry for entry in members if (entry.step_s or final) and entry.member not in complete]
 
@@ -248,7 +277,8 @@ class QuorumRounds:
         hub = self._hub
         slot = hub.open[number] = OpenSlot(number, hub.clock.fragment_of(number), hub.now())
         for member, each in self._complete(number).items():
-            del self.submissions(number)[member]
+            self._inbox.remove(member, each)
+            slot.numbers[member.island] = each.header.slot
             slot.headers[member] = self._without_settled_samples(each.header)
             if each.upload is not None and self._is_usable(each.header):
                 slot.uploads[member] = each.upload

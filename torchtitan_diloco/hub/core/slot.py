@@ -24,6 +24,7 @@ class OpenSlot:
         behind: Islands whose delta is not based on the run's anchor.
         moved: Time of the last upload progress, and the ranges missing then.
         factors: Weight factors of stale contributors, by island.
+        numbers: See ``SlotRecord``.
     """
 
     slot: int
@@ -36,6 +37,7 @@ class OpenSlot:
     merging: bool = False
     moved: tuple[float, Any] = (0.0, None)
     factors: dict[int, float] = field(default_factory=dict)
+    numbers: dict[int, int] = field(default_factory=dict)
 
     def stuck(self, now: float, wait_s: float) -> list[int]:
         """List the awaited contributors if no upload has progressed for ``wait_s``. Must be polled regularly."""
@@ -126,6 +128,7 @@ class OpenSlot:
             nbytes=job.payload.nbytes,
             weights=job.weights,
             present=present,
+            numbers=self.numbers,
             **settled(self.roll, self.by_island()),
         )
 

@@ -249,7 +249,7 @@ class FileStore(Store):
     # ---- writing ---------------------------------------------------------------------------------------------------
 
     def commit(self, record: SlotRecord, members: Sequence[int]) -> None:
-        line = {"number": self._count, "record": record.to_json(), "members": list(members)}
+        line = {"number": self._count, "record": record.to_stored(), "members": list(members)}
         self.writes.submit(partial(self._append, line))
         self._count += 1
 
@@ -286,7 +286,7 @@ class FileStore(Store):
                 "terms": run.terms.to_json(),
                 "state": run.state.describe(),
                 "files": files,
-                "records": [record.to_json() for record in run.records],
+                "records": [record.to_stored() for record in run.records],
                 "journal": self._count,
             }
             self._release()

@@ -71,6 +71,7 @@ class Walltime:
             self.end = epoch_seconds(environment.get("SLURM_JOB_END_TIME", ""))
         left = max(0.0, self.end - now()) if self.end is not None else float("inf")
         self._first_save_s = min(FIRST_SAVE_S, left / 20)
+        self._flush_s, self._longest_flush_s = 0.0, left / 20  # for uploading unsent progress after the save
         for event in EventTail(folder / "events.jsonl", EARLIER_BYTES).read():
             self.learn(event)
         begun = epoch_seconds(environment.get("SLURM_JOB_START_TIME", ""))
@@ -109,13 +110,14 @@ class Walltime:
             return self._config.margin_s
         # Allow for two saves: one may be in progress when the drain starts.
         save_s = 2 * max(self._saves, default=self._first_save_s)
-        return save_s + self._step_s + self._config.slack_s
+        return save_s + self._flush_s + self._step_s + self._config.slack_s
 
     def learn(self, event: Mapping[str, Any]) -> None:
         if event["event"] == "checkpoint" and event.get("durable"):
             self._saves.append(float(event["seconds"]))
         elif event["event"] == "round":
             self._exchanges.append(float(event["exchange_s"]))
+            self._flush_s = min(float(event.get("flush_s") or 0.0), self._longest_flush_s)
         elif event["event"] == "inner":
             self._step_s = float(event.get("seconds") or 0.0)
 

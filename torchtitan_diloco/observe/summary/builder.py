@@ -54,6 +54,9 @@ class SummaryBuilder:
             if kind is records.Inner:
                 self._inner(list(group))
                 continue
+            if kind is records.Account:  # written within a step, so its time would hide a gap between steps
+                self.summary.account = list(group)[-1].counts
+                continue
             handle = getattr(self, HANDLERS[kind])
             for event in group:
                 handle(event, self._advance(event))
@@ -117,7 +120,7 @@ class SummaryBuilder:
                 loss_sum += event.loss
             if event.steps:  # the step number jumped, so the event says how many steps were trained
                 steps += step - counted + event.steps
-                counted = step = max(step, event.step)
+                counted = step = event.step
             elif event.step > step:
                 step = event.step
         totals.step, totals.loss_sum = step, loss_sum
@@ -142,7 +145,9 @@ class SummaryBuilder:
                 series.pop()
         kept, steps = summary.curve()[-2], totals.step - step
         summary.repeated_s += min(steps * summary.step_s, totals.t - kept.t)
-        totals.tokens = max(kept.tokens, totals.tokens - steps * summary.step_tokens)
+        repeated = min(totals.tokens - kept.tokens, steps * summary.step_tokens)
+        summary.repeated_tokens += repeated
+        totals.tokens -= repeated
         totals.step, totals.loss_sum, totals.losses = step, kept.loss_sum, kept.losses
 
     def _validation(self, event: records.Validation, t: float) -> None:
@@ -176,10 +181,20 @@ class SummaryBuilder:
         totals.participants += len(event.participants)
         summary.merges.append(Merge(event.round, event.participants, event.weights))
         del summary.merges[:-RECENT]
+        summary.digest = (event.round, event.digest) if event.digest else None
+        for island in event.participants:
+            slots = summary.contributions.setdefault(island, {})
+            before = slots.get(event.fragment, (-1, -1))[1]
+            slots[event.fragment] = before if before < event.round else -1, event.round
         if self._island in event.participants:
             summary.contributed, self._contributed_t = event.round, t
             if len(event.participants) > 1:
                 self._add_landmark(event.round, t)
+
+    def _alert(self, event: records.Alert, t: float) -> None:
+        self.summary.alerts.pop(event.kind, None)
+        if event.message:
+            self.summary.alerts[event.kind] = event.message[:TEXT_LIMIT]
 
     def _add_landmark(self, slot: int, t: float) -> None:
         """Keep the latest slots and those divisible by high powers of two, so that islands keep the same ones."""
@@ -206,6 +221,7 @@ class SummaryBuilder:
     def _heal(self, event: records.Heal, t: float) -> None:
         summary, begin = self.summary, t - event.seconds
         summary.totals.bytes_received += event.bytes
+        summary.digest = None
         if self._joined:
             self._fault(self._contributed_t, "fell behind")
             summary.totals.step = max(summary.totals.step, event.step)
@@ -241,6 +257,7 @@ class SummaryBuilder:
             self._stop("down", "")
         self._book(outage_cause(summary.state), 0.0, t)
         summary.totals.starts += 1
+        summary.alerts = {}
         self._lost_count |= summary.totals.step > (summary.checkpoint_step or 0)
         summary.incarnation, summary.num_islands = event.incarnation, event.num_islands
         summary.method, summary.site = event.method or summary.method, event.site
@@ -257,7 +274,7 @@ class SummaryBuilder:
 
     def _rewind(self, event: records.Rewind, t: float) -> None:
         self._go_back(event.step)
-        self.summary.merges, self.summary.contributed = [], None
+        self.summary.merges, self.summary.contributed, self.summary.contributions = [], None, {}
 
     def _drain(self, event: records.Drain, t: float) -> None:
         self._trained_to(event.step)

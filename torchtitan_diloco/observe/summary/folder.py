@@ -135,6 +135,17 @@ class RunFolder:
                 report.summary.method = report.summary.method or str(config["semi_sync"]["method"])
 
 
+def read_folders(*paths: Path) -> Run:
+    """Combine the folders that one run has at several sites, leaving out those without events. Raises UserError."""
+    run = Run("")
+    for path in paths:
+        with suppress(NotARun):
+            for island, report in RunFolder(path).read().islands.items():
+                reports = (run.islands.get(island, report), report)
+                run.islands[island] = max(reports, key=lambda one: one.summary.totals.t)
+    return run
+
+
 def _worth_forking(logs: Collection[IslandLog]) -> bool:
     safe = threading.active_count() == 1
     return safe and len(logs) > 1 and sum(log.backlog() for log in logs) > PARALLEL_BYTES

@@ -8,6 +8,7 @@ from typing import Annotated
 from msgspec import Meta, Struct, field
 
 from torchtitan_diloco.observe.summary.series import Series, Timeline
+from torchtitan_diloco.observe.tokens import TokenCounts
 
 POINTS = 128
 """Default limit on the length of a curve."""
@@ -86,9 +87,13 @@ class Summary(Struct):
         interval_s: Length of that interval; 0 until this incarnation has one.
         contributed: The latest slot that merged this island's update.
         landmarks: Times of some slots shared with other islands, for aligning clocks.
-        repeated_s: Training time lost by resuming from an earlier step.
+        repeated_s, repeated_tokens: Training time and tokens lost by resuming from an earlier step.
         validated_on: Token count and checksum of the latest validation's data, if known.
         faults: The latest of ``fault_count`` faults.
+        account: The island's token counts, if its method keeps them.
+        contributions: Island -> fragment -> the latest two slots that merged its deltas.
+        digest: The latest committed slot and its digest, unless the island has loaded another state since.
+        alerts: The current messages, by kind.
     """
 
     origin: float | None = None
@@ -121,6 +126,11 @@ class Summary(Struct):
     landmarks: dict[int, float] = {}
     faults: list[Fault] = []
     validated_on: tuple[int, int] | None = None
+    repeated_tokens: int = 0
+    account: TokenCounts | None = None
+    contributions: dict[int, dict[int, tuple[int, int]]] = {}
+    digest: tuple[int, str] | None = None
+    alerts: dict[str, str] = {}
 
     def curve(self) -> list[Totals]:
         """Return the counters over time, from zero to their current values."""

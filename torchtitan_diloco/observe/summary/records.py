@@ -5,6 +5,8 @@ from typing import get_args
 
 import msgspec
 
+from torchtitan_diloco.observe.tokens import TokenCounts
+
 
 class Record(msgspec.Struct, tag_field="event", tag=str.lower, kw_only=True, gc=False):
     t: float
@@ -52,6 +54,17 @@ class Round(Record):
     bytes_sent: int = 0
     bytes_received: int = 0
     stall_s: float | None = None
+    fragment: int = 0
+    digest: str | None = None
+
+
+class Account(Record):
+    counts: TokenCounts
+
+
+class Alert(Record):
+    kind: str
+    message: str = ""
 
 
 class Consensus(Record):
@@ -93,7 +106,7 @@ class End(Record):
 
 
 Known = (
-    Start | Join | Rewind | Inner | Validation | Round | Consensus
+    Start | Join | Rewind | Inner | Validation | Round | Account | Alert | Consensus
     | Waiting | Heal | Checkpoint | Drain | Leave | Error | End
 )  # fmt: skip
 KINDS = frozenset(kind.__struct_config__.tag for kind in get_args(Known))

@@ -22,6 +22,7 @@ from torchtitan_diloco.observe.views.tables import (
     time_unit,
     to_csv,
 )
+from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields
 
 DECISION = (
     Column("run", "run"),
@@ -30,6 +31,8 @@ DECISION = (
     Column("held_out_loss", "held-out loss", loss),
     Column("training_loss", "training loss", loss),
     Column("tokens", "tokens", count),
+    Column("tokens_merged", "merged", count),
+    Column("tokens_lost", "lost", count),
     Column("wall_s", "wall time", duration),
     Column("time_to_loss_s", "time to target", duration),
     Column("bytes_sent", "sent", size),
@@ -131,6 +134,7 @@ class Comparison:
             for p in one.curves[self._metric]
             if p.loss is not None and target is not None and p.loss <= target
         )
+        tokens = token_fields(*accounts_of(one.run).values())
         return {
             "run": one.run.name,
             "method": one.run.method,
@@ -147,6 +151,7 @@ class Comparison:
             "stall_share": _mean([summary.stall_share() for summary in summaries]),
             "faults": sum(s.fault_count - sum(map(_is_final_stop, s.faults)) for s in summaries),
             "recovery_s": _mean([fault.recovery_s for summary in summaries for fault in summary.faults]),
+            **{key: tokens[key] for key in ("tokens_trained", "tokens_merged", "tokens_lost")},
         }
 
     def _charts(self, metric: str) -> Iterator[Json]:

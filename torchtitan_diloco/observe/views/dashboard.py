@@ -8,7 +8,14 @@ from torchtitan_diloco.observe.summary.clocks import start_times
 from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample, Summary, Totals
 from torchtitan_diloco.observe.summary.series import Series
 from torchtitan_diloco.observe.views.page import Json, axis, chart, content, label, line, table
-from torchtitan_diloco.observe.views.status import headline, run_status, state_of, status_table, timeline_of
+from torchtitan_diloco.observe.views.status import (
+    headline,
+    run_status,
+    state_of,
+    status_table,
+    timeline_of,
+    token_table,
+)
 from torchtitan_diloco.observe.views.tables import time_unit
 
 STATE_COLORS = {"training": "#4cb389", "waiting": "#f2b134", "healing": "#2f6fde", "down": "#d95454"}
@@ -26,6 +33,8 @@ def dashboard(run: Run) -> Json:
     """Return the content of the page."""
     status, charts = run_status(run), RunCharts(run)
     panels = [table(status_table(status)), charts.timeline(), *charts.curves(), charts.lost_time()]
+    if (tokens := token_table(status)).rows:
+        panels.insert(1, table(tokens))
     return content(run.name, headline(status), status["warnings"], panels)
 
 

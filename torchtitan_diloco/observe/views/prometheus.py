@@ -7,6 +7,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from torchtitan_diloco.observe.summary.model import ACTIVE, STATES, Run
+from torchtitan_diloco.observe.tokens import CAUSES
 from torchtitan_diloco.observe.views.status import run_status
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -17,6 +18,10 @@ METRICS = {
     "loss": ("loss", "Latest training loss"),
     "held_out_loss": ("held_out_loss", "Latest held-out loss"),
     "tokens": ("tokens", "Tokens trained"),
+    "steps_trained": ("trained_steps", "Inner steps made, with repeated ones and without skipped ones"),
+    "tokens_trained": ("trained_tokens", "Tokens of those steps"),
+    "tokens_merged": ("merged_tokens", "Trained tokens that have reached the model"),
+    "tokens_pending": ("pending_tokens", "Trained tokens that can still reach the model"),
     "tokens_per_s": ("tokens_per_second", "Throughput in the latest logging interval"),
     "mfu": ("mfu_ratio", "Model FLOPs utilization"),
     "merge_share": ("merge_ratio", "Share of the recent merges that included the island"),
@@ -53,12 +58,18 @@ class RunCollector(Collector):
             yield family
         states = GaugeMetricFamily(f"{PREFIX}state", "1 for the current state", labels=[*labels, "state"])
         lost = GaugeMetricFamily(f"{PREFIX}lost_seconds", "Time lost, by cause", labels=[*labels, "cause"])
+        tokens = GaugeMetricFamily(
+            f"{PREFIX}lost_tokens", "Trained tokens lost, by cause", labels=[*labels, "cause"]
+        )
         for values, row in islands:
+            if (causes := row["tokens_lost_by_cause"]) is not None:
+                for cause, amount in (dict.fromkeys(CAUSES, 0) | causes).items():
+                    tokens.add_metric([*values, cause], amount)
             for state in STATES:
                 states.add_metric([*values, state], state == row["state"])
             for cause, seconds in (row["lost_s"] or {}).items():
                 lost.add_metric([*values, cause], seconds)
-        yield from (states, lost)
+        yield from (states, lost, tokens)
 
 
 def metrics_of(run: Run) -> bytes:

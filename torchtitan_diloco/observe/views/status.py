@@ -8,6 +8,8 @@ from typing import Any
 from torchtitan_diloco.observe.summary.builder import outage_cause
 from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, IslandReport, Merge, Run
 from torchtitan_diloco.observe.summary.series import Timeline
+from torchtitan_diloco.observe.views import tokens
+from torchtitan_diloco.observe.views.alerts import alerts_of
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, duration, loss, percent
 
 SILENT_S = 60.0
@@ -56,14 +58,20 @@ def run_status(run: Run) -> dict[str, Any]:
         for merge in report.summary.merges:
             views[merge.slot].append(merge)
     recent = dict(sorted(views.items())[-RECENT:])
+    accounts = tokens.accounts_of(run)
     islands = [
-        {"id": i} | _figures(report) | _participation(i, report, recent) for i, report in run.islands.items()
+        {"id": i}
+        | _figures(report)
+        | _participation(i, report, recent)
+        | tokens.token_fields(accounts.get(i))
+        for i, report in run.islands.items()
     ]
     return {
         "run": run.name,
         "method": run.method or None,
         "last_slot": max(recent, default=None),
         "tokens": sum(row["tokens"] or 0 for row in islands),
+        **tokens.token_fields(*accounts.values()),
         "islands": islands,
         "warnings": warnings_of(run),
     }
@@ -121,7 +129,7 @@ def warnings_of(run: Run) -> list[str]:
     for island, report in run.islands.items():
         if damaged := report.summary.damaged_lines:
             found.append(f"island {island}: skipped {damaged} damaged line(s) of events.jsonl")
-    return found
+    return found + alerts_of(run)
 
 
 def headline(status: Row) -> str:
@@ -130,7 +138,9 @@ def headline(status: Row) -> str:
         status["method"],
         f"{running} of {len(status['islands'])} islands running",
         "" if status["last_slot"] is None else f"slot {status['last_slot']:,}",
-        f"{status['tokens']:,} tokens",
+        f"{status['tokens']:,} tokens"
+        if status.get("tokens_trained") is None
+        else f"{status['tokens_trained']:,} tokens trained, {status['tokens_merged']:,} merged, {status['tokens_lost']:,} lost",
     ]
     return ", ".join(filter(None, parts))
 
@@ -141,6 +151,16 @@ def detail(row: Row) -> str:
         return f"waiting for {row['waiting_for']}"
     overdue = row["state"] in ("silent", "down") and row["quiet_s"]
     return row["reason"] or (f"no event for {duration(row['quiet_s'])}" if overdue else "")
+
+
+def token_table(status: Row) -> Table:
+    """Return the accounts of the islands that have one."""
+    rows = [
+        row | {"causes": ", ".join(f"{cause} {n:,}" for cause, n in row["tokens_lost_by_cause"].items())}
+        for row in status["islands"]
+        if row.get("tokens_trained") is not None
+    ]
+    return Table("Tokens", [COLUMNS[0], *tokens.COLUMNS, Column("causes", "causes")], rows)
 
 
 def status_table(status: Row) -> Table:

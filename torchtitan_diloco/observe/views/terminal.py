@@ -8,7 +8,7 @@ from rich.cells import cell_len
 from rich.console import Console, Group
 from rich.text import Text
 
-from torchtitan_diloco.observe.views.status import COLUMNS, detail, headline
+from torchtitan_diloco.observe.views.status import COLUMNS, detail, headline, token_table
 from torchtitan_diloco.observe.views.tables import Column, Row, printable
 
 STYLES = {
@@ -30,10 +30,11 @@ def wide_console() -> Console:
 
 
 def status_screen(status: Row, width: int) -> Group:
-    rows = status["islands"]
+    rows, tokens = status["islands"], token_table(status)
     return Group(
         Text(printable(f"{status['run']}: {headline(status)}"), "bold"),
         *grids(COLUMNS, rows, width),
+        *(grids(tokens.columns, tokens.rows, width) if tokens.rows else ()),
         *(Text(printable(f"island {row['id']}: {detail(row)}")) for row in rows if detail(row)),
         *warning_lines(status["warnings"]),
     )

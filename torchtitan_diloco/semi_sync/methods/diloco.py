@@ -35,6 +35,7 @@ class DiLoCo(StreamingLoop):
         """Add an inner step to each fragment's counters, which determine the merge weights."""
         self.steps = [steps + 1 for steps in self.steps]
         self.tokens = [seen + tokens for seen in self.tokens]
+        self.token_account.train(tokens)
         self.data.stepped(self.outer)
         if self.transport:
             self.transport.progress(self.clock.progress(step))

@@ -69,7 +69,7 @@ def reference(config: SemiSyncConfig, steps: int, tapes: list[list[dict[str, Any
             pushed[slot] = theta[p].copy()
 
     def learner(m: int):
-        local, start = np.zeros((count, WIDTH)), np.zeros((count, WIDTH))
+        local, start, anchors = np.zeros((3, count, WIDTH))
         c_steps, held, base, step = np.zeros(count), [0] * count, [0] * count, 0
         for line in tapes[m]:
             while step < line["step"]:
@@ -78,6 +78,8 @@ def reference(config: SemiSyncConfig, steps: int, tapes: list[list[dict[str, Any
                 c_steps += 1
             if line["kind"] == "jump":
                 step = line["to"]
+            elif line["kind"] == "discard":
+                local, start, c_steps, base = anchors.copy(), anchors.copy(), np.zeros(count), list(held)
             elif line["kind"] == "send":
                 p = line["fragment"]
                 inbox[m, p] = (
@@ -94,8 +96,8 @@ def reference(config: SemiSyncConfig, steps: int, tapes: list[list[dict[str, Any
                         syncer(slot, line["takers"])
                     yield
                 if pushed[slot] is not None:
-                    held[p] += 1
-                    if options.apply == "overwrite" or held[p] - base[p] > options.max_staleness:
+                    held[p], anchors[p] = held[p] + 1, pushed[slot]
+                    if options.apply == "overwrite":
                         start[p], c_steps[p], base[p] = local[p], 0, held[p]
                     local[p], start[p] = pushed[slot] + local[p] - start[p], pushed[slot]
 
@@ -158,14 +160,15 @@ def test_a_slow_link_skips_slots_instead_of_blocking() -> None:
     assert [state.tokens for state in run.hub.state.states] == [30 * toys[0].trained] * 2
 
 
-def test_the_audit_counts_a_dropped_delta_as_lost(tmp_path: Path) -> None:
+def test_a_dropped_delta_is_lost_and_its_samples_are_read_again(tmp_path: Path) -> None:
     stuck_once = lambda header: 30 if (header.island, header.slot) == (2, 1) else 0.1
     config = config_of(3, {"max_staleness": 2}, fragments=1)
-    _, toys = simulate(config, 80, [1, 1, 1], tmp_path, upload_s=stuck_once)
+    run, toys = simulate(config, 80, [1, 1, 1], tmp_path, upload_s=stuck_once)
     report = audit_run([tmp_path])
     (epoch,) = report.epochs
-    assert report.ok and epoch.lost >= 8 and epoch.consumed + epoch.lost == sum(toy.trained for toy in toys)
-    assert all("island 2" in lost.cause and "too stale" in lost.cause for lost in epoch.ranges)
+    lost_steps = run.islands[2].token_account.counts().lost["stale"] // 30
+    assert report.ok and lost_steps >= 8 and epoch.lost == 0
+    assert epoch.consumed == sum(toy.trained for toy in toys) - lost_steps
 
 
 def test_an_island_recovers_from_non_finite_weights(tmp_path: Path) -> None:

@@ -1,0 +1,315 @@
+"""The production hub and hub client on a virtual clock. Direct calls replace HTTP, and events replace the threads."""
+
+import json
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+
+from benchmarks.harness.virtual_clock import VirtualClock
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.hub_client.follower import Follower, HubView
+from torchtitan_diloco.exchange.hub_client.shutdown import WithdrawalTimeout
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport, Offer
+from torchtitan_diloco.exchange.transport import Merge, Outcome
+from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.storage.store import NoStore, Snapshot, StoredState
+from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
+from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.quorum import Header, Member
+from torchtitan_diloco.outer.state import OuterState
+
+
+class Killed(BaseException):
+    """Ends the task of a killed job."""
+
+
+class WouldBlock(Exception):
+    """Interrupts a background request, which is repeated after a later event."""
+
+
+@dataclass
+class Route:
+    """A site's way to the hub: seconds per fragment in each direction, and the number of current outages."""
+
+    upload_s: float = 0.2
+    download_s: float = 0.2
+    outages: int = 0
+
+
+class MemoryStore(NoStore):
+    """A hub's disk. ``journal`` holds every finalized slot."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.journal: list[SlotRecord] = []
+        self.saved: Snapshot | None = None
+        self._members: Sequence[int] = ()
+
+    def commit(self, record: SlotRecord, members: Sequence[int]) -> None:
+        self.journal.append(record)
+        self._members = members
+
+    def save(self, run: Snapshot, at_once: bool = False) -> None:
+        self.saved = run
+
+    def load(self) -> StoredState | None:
+        if (run := self.saved) is None:
+            return None
+        records = [*run.records, *(record for record in self.journal if record.slot >= run.state.slot)]
+        return StoredState(run.terms, run.state.copy(), records, run.residuals, tuple(self._members))
+
+
+class VirtualNetwork:
+    """A hub, which is None while it is down, and its clients."""
+
+    def __init__(self, lease_s: float) -> None:
+        self.clock, self.store = VirtualClock(self._settle), MemoryStore()
+        self.lease_s, self.beat_s = lease_s, lease_s / 3
+        self.clients: list[VirtualClient] = []
+        self.hub: Hub | None = None
+        self.changes = 0  # of anything that a client may be waiting for
+        self._seen: object = None
+        self._deadline: float | None = None
+        self.start_hub()
+        self._tick()
+
+    def start_hub(self) -> None:
+        self.hub = Hub(Timeouts(self.lease_s), self.store, self.clock.monotonic)
+
+    def kill_hub(self) -> None:
+        self.hub = None
+
+    def _tick(self) -> None:
+        for client in self.clients:
+            client.heartbeat()
+        if self.hub:
+            self.hub.tick()
+        self.clock.at(self.clock.now + self.beat_s, self._tick)
+
+    def _settle(self) -> None:
+        """Run the hub and the clients' background requests until nothing more happens at this instant."""
+        while (hub := self.hub) and self.clients:
+            while job := hub.take_job():
+                job.run()
+                hub.done(job)
+            seen = len(self.store.journal), hub.rounds and [each.slot for each in hub.rounds.announced]
+            self.changes, self._seen = self.changes + (seen != self._seen), seen
+            if not sum(client.advance() for client in self.clients):
+                if hub.rounds and (deadline := hub.rounds.deadline()) not in (None, self._deadline):
+                    self._deadline = deadline
+                    self.clock.at(deadline)
+                return
+
+
+class VirtualLink:
+    """The hub's routes as direct calls. Transfers take the route's time and do not slow each other down."""
+
+    url = "virtual"
+
+    def __init__(self, client: "VirtualClient", member: Member) -> None:
+        self._client, self._member, self._clock = client, member, client.network.clock
+        self.transfers: dict[str, tuple[float, float]] = {}  # start and end, by path
+
+    @property
+    def _hub(self) -> Hub:
+        if self._client.route.outages or self._client.network.hub is None:
+            self.transfers.clear()
+            raise Unreachable("no route to the hub")
+        return self._client.network.hub
+
+    def beat(self, body: Any) -> dict[str, Any]:
+        return self._hub.beat(self._member, **body)
+
+    def ask(self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int) -> Any:
+        hub, member = self._hub, self._member
+        match path.split("/")[1:]:
+            case ["join"]:
+                body = json.loads(json.dumps(body))
+                return hub.join(Hello(member, **body | {"terms": RunSpec.from_json(body["terms"])}))
+            case ["admit"]:
+                return hub.admit(member, **body)
+            case ["leave"]:
+                return hub.leave(member, body["reason"])
+            case ["state"]:
+                return hub.shelve(member)
+            case ["rounds"]:
+                return hub.seats[member] and hub.rounds.announcement()
+            case ["log"]:
+                found = hub.results(member, body["from"], body.get("to", ""))
+                return {
+                    "entries": found
+                    and [{"record": e.record.to_json(), "at": f"/log/{e.parent}"} for e in found]
+                }
+            case ["slots", _, "header"]:
+                return hub.slots.announce(member, Header(**body))
+            case ["slots", number, request]:
+                reply = getattr(hub.slots, request)(member, int(number))
+                if wait_s and reply["status"] == "open" and not reply["missing"]:
+                    raise WouldBlock
+                return reply
+        raise ValueError(path)
+
+    def put(
+        self, path: str, data: torch.Tensor, ranges: Iterable[Any], moved: Callable[[int], None], **_: int
+    ) -> None:
+        kind, name = path.split("/")[1:3]
+        share = self._transfer(path, self._client.route.upload_s) if kind == "slots" else 1.0
+        hub, member, end = self._hub, self._member, int(share * data.nbytes)
+        upload = hub.slots.upload(member, int(name)) if kind == "slots" else hub.bring(member, name)
+        if end > (start := min(ranges)[0]):
+            upload.data.copy_(data)
+            upload.add(0, end)
+            moved(end - start)
+        if share < 1:
+            raise WouldBlock
+
+    def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None:
+        kind, *names = path.split("/")[1:]
+        if kind == "state":
+            data = self._hub.shelf.tensor(*names)
+        elif self._transfer(path, self._client.route.download_s) < 1:
+            raise WouldBlock
+        else:
+            data = (
+                self._hub.log.payload(*names)
+                if kind == "log"
+                else self._hub.payload(self._member, int(names[0]))
+            )
+        into.data.copy_(data.view(torch.uint8))
+        into.add(0, into.nbytes)
+        moved(into.nbytes)
+
+    def _transfer(self, path: str, seconds: float) -> float:
+        """Return the completed share of a background transfer. Those of a join are part of the job's start-up time."""
+        now = self._clock.now
+        if self._clock.in_task:
+            return 1.0
+        if path not in self.transfers:
+            self.transfers[path] = now, now + seconds
+            self._clock.at(now + seconds, self._client.wake)
+        start, end = self.transfers[path]
+        if now < end:
+            return min(0.999, (now - start) / (end - start))
+        del self.transfers[path]
+        return 1.0
+
+    def close(self) -> None:
+        self._client.network.clients.remove(self._client)
+
+
+class VirtualFollower(Follower):
+    def take(self, wait_s: float = 0.0) -> HubView:
+        if wait_s:
+            self._transport.sleep(wait_s)
+        return super().take()
+
+    def _is_allowed(self, slot: int) -> bool:
+        return slot <= self._allowed
+
+
+class VirtualClient(HubTransport):
+    """``sleep`` blocks the job's task, and raises ``Killed`` if the job is."""
+
+    def __init__(
+        self,
+        network: VirtualNetwork,
+        route: Route,
+        island: IslandConfig,
+        sleep: Callable[..., None],
+        merge: Merge,
+    ) -> None:
+        timing = LighthouseConfig(heartbeat_interval_s=network.beat_s)
+        super().__init__(island, timing, TransportConfig(urls=["virtual"]), merge)
+        self.network, self.route, self.sleep = network, route, sleep
+        self._withdrawal = WithdrawalTimeout(self.withdraw_s, network.clock.monotonic)
+        self._overdue = True  # the first job does not wait for the others
+        self._polls: list[Callable[[], None]] = []
+        self._seen, self._failed = -1, False
+
+    def wake(self) -> None:
+        self._seen = -1
+
+    def heartbeat(self) -> None:
+        if self._failed or self._link.transfers:
+            self.wake()
+        self._attempt(self._sign_of_life)
+
+    def advance(self) -> bool:
+        """Repeat the background requests if anything has changed, and return whether it had."""
+        if self._seen == self.network.changes:
+            return False
+        self._seen, self._failed = self.network.changes, False
+        for call in [*(partial(self._submit, offer) for offer in self._offers.values()), *self._polls]:
+            if not self._failed:
+                self._attempt(call)
+        return True
+
+    def _submit(self, offer: Offer) -> None:
+        self._finish(offer, self._carry(offer))
+
+    def _attempt(self, call: Callable[[], object]) -> None:
+        try:
+            call()
+        except WouldBlock:
+            pass
+        except (Unreachable, RequestError) as error:
+            self._failed, kind = True, getattr(error, "kind", "gone")
+            if kind not in ("gone", "stranger"):
+                raise
+            if kind == "stranger" and self._joined:
+                with suppress(WouldBlock):
+                    self._rejoin()
+                    self.wake()
+
+    # ---- what HubTransport does with sockets, threads and real time --------------------------------------------------
+
+    def _connect(self, hello: Any) -> VirtualLink:
+        self.network.clients.append(self)
+        return VirtualLink(self, self._member)
+
+    def _beat(self) -> None:
+        """The network calls ``heartbeat``."""
+
+    def report(self, step: int, step_s: float) -> None:
+        super().report(step, step_s)
+        with suppress(Unreachable, RequestError):
+            self._sign_of_life()
+
+    def _start(self, offer: Offer) -> None:
+        self._traffic.open(offer.header.slot)
+        self._offers[offer.header.slot] = offer
+        self.wake()
+
+    def repeat(self, call: Callable[[], None]) -> None:
+        self._polls.append(call)
+        self.wake()
+
+    def follow(self, state: OuterState, gated: bool, prepare: Any) -> Follower:
+        self._following = True
+        return VirtualFollower(self, state, gated, prepare)
+
+    def withdraw(self) -> None:
+        super().withdraw()
+        self.wake()
+
+    def result(self, slot: int, timeout_s: float) -> Outcome | None:
+        if timeout_s and slot not in self._outcomes:
+            self.sleep(self.network.beat_s, lambda: slot in self._outcomes)
+        return super().result(slot, 0.0)
+
+    def await_uploads(self, since: float, timeout_s: float) -> bool:
+        self.sleep(timeout_s)
+        return super().await_uploads(since, 0.0)
+
+    def _pause(self, seconds: float) -> None:
+        if not self.network.clock.in_task:
+            raise WouldBlock
+        self.sleep(seconds)
+        super()._pause(0.0)

@@ -1,0 +1,152 @@
+"""Sites that run production islands as batch jobs, with stops, kills and checkpoints, on a virtual network."""
+
+import copy
+import importlib
+import json
+import math
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from benchmarks.harness.virtual_hub import setup_of
+from benchmarks.harness.virtual_network import Killed, Route, VirtualClient, VirtualNetwork
+from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
+from torchtitan_diloco.data.ledger import Ledger
+from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.semi_sync import make_method
+
+TIMED = (
+    "exchange.hub_client.transport", "exchange.deadline", "exchange.drain_delay", "observe.events",
+    "semi_sync.outer_loop", "semi_sync.streaming_loop",
+)  # fmt: skip
+
+
+@contextmanager
+def virtual_network(lease_s: float = 5.0) -> Iterator[VirtualNetwork]:
+    """Put the package's timeouts on the clock of a new network."""
+
+    def at_once(call: Callable[..., Any], *arguments: Any) -> Future:
+        future: Future = Future()
+        future.set_result(call(*arguments))
+        return future
+
+    network = VirtualNetwork(lease_s)
+    with ExitStack() as stack:
+        for name in TIMED:
+            module = importlib.import_module(f"torchtitan_diloco.{name}")
+            stack.enter_context(mock.patch.object(module, "time", network.clock))
+        stack.enter_context(mock.patch("torchtitan_diloco.semi_sync.outer_loop.in_background", at_once))
+        yield network
+
+
+@dataclass
+class Site:
+    """One island's jobs. They call the method as the trainer does.
+
+    Attributes:
+        learner: The latest checkpoint's ``replica`` and ``train(step) -> tokens``. It may also be a data feed.
+        method: That of the current or latest job.
+        trained: Tokens of all steps made.
+    """
+
+    network: VirtualNetwork
+    config: SemiSyncConfig
+    steps: int
+    island: IslandConfig
+    learner: Any
+    folder: Path
+    step_s: float = 1.0
+    route: Route = field(default_factory=Route)
+    save_every: int = 30
+    save_s: float = 0.0
+    method: Any = None
+    step: int = 0
+    trained: int = 0
+    jobs: int = 0
+    done: bool = False
+    _saved: tuple[int, str, dict[str, Any]] | None = None
+    _killed: bool = False
+
+    def kill(self) -> None:
+        self._killed = True
+
+    def run_job(self, seconds: float = math.inf) -> str:
+        """Train in the calling task until the run or the walltime ends. Return "done", "killed" or why it stopped."""
+        clock, learner, number = self.network.clock, copy.deepcopy(self.learner), self.island.id
+        self.jobs, self._killed = self.jobs + 1, False
+        data = {}
+        if hasattr(learner, "holds"):
+            data = {"feed": learner, "ledger": Ledger(self.folder / f"island-{number}", number, clock.time)}
+        setup = setup_of(
+            self.config, self.steps, number, learner.replica, self.folder, incarnation=f"job{self.jobs}",
+            make_transport=partial(VirtualClient, self.network, self.route, self.island, self._sleep),
+            sync_every=self.island.own_sync_every, **data,
+        )  # fmt: skip
+        setup.trace.event("start", method=self.config.method)
+        self.method = method = make_method(setup)
+        method.now = clock.monotonic
+        clock.at(clock.now + seconds, partial(setup.drain.request, "walltime"))
+        try:
+            return self._train(learner)
+        except Killed:
+            return "killed"
+        finally:
+            with suppress(ValueError):
+                self.network.clients.remove(method.transport)
+            setup.trace.close()
+            if setup.ledger:
+                setup.ledger.close()
+
+    def _train(self, learner: Any) -> str:
+        method, drain, trace = self.method, self.method.setup.drain, self.method.setup.trace
+        self.step, save = 0, lambda: None
+        if self._saved is not None:
+            self.step, description, tensors = self._saved
+            method.restore(
+                json.loads(description), {name: tensor.clone() for name, tensor in tensors.items()}
+            )
+        try:
+            self.step = trace.step = method.join(self.step)
+            save = partial(self._save, learner, self.save_s)
+            while self.step < method.last_step() and not drain.is_set():
+                before = self.step
+                self.step = trace.step = method.inner_step(before + 1, lambda step: self._sleep(self.step_s))
+                tokens = learner.train(self.step)
+                self.trained += tokens
+                self.step = trace.step = method.after_inner_step(self.step, tokens)
+                if self.step // self.save_every > before // self.save_every:
+                    self._save(learner)
+        except Resumable as reason:
+            drain.request(str(reason))
+        if self.step >= method.last_step() and method.complete():
+            self.done = True
+            save()
+            method.leave("done")
+            trace.event("end", tokens=0)
+            return "done"
+        trace.event("drain", reason=drain.reason)
+        if hasattr(method, "save_and_leave"):
+            method.save_and_leave(save)
+        else:  # an earlier release
+            method.pause()
+            method.leave("drain")
+            save()
+        return drain.reason
+
+    def _save(self, learner: Any, seconds: float = 0.0) -> None:
+        description, tensors = self.method.state()
+        if seconds:
+            self._sleep(seconds)
+        if self.step:
+            self.learner = copy.deepcopy(learner)
+            self._saved = self.step, json.dumps(description), {name: t.clone() for name, t in tensors.items()}
+
+    def _sleep(self, seconds: float, ready: Callable[[], object] = lambda: False) -> None:
+        self.network.clock.sleep(seconds, lambda: self._killed or ready())
+        if self._killed:
+            raise Killed

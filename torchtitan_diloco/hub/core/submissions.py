@@ -1,0 +1,71 @@
+"""The deltas of a decoupled run that wait at the hub for their fragment's next merge."""
+
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from torchtitan_diloco.hub.core.receipts import OUTSTANDING
+from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.quorum import Header, Member
+
+
+@dataclass(slots=True)
+class Submission:
+    """An island's delta for one fragment. ``upload`` is None if the header announces no payload.
+
+    Attributes:
+        received, version: The time and the fragment's version when the header arrived.
+    """
+
+    header: Header
+    received: float
+    upload: Upload | None
+    version: int = 0
+    _arrived: int = 0  # bytes
+    _progress_s: float = 0.0  # from the header to the latest of them
+
+    @property
+    def complete(self) -> bool:
+        return self.upload is None or self.upload.complete
+
+    def wait_until(self, now: float, limit: float, stall_s: float) -> float:
+        """Return how long to wait for the upload: until it stalls, and not at all if it cannot finish by ``limit``."""
+        assert self.upload is not None
+        arrived = self.upload.nbytes - sum(stop - start for start, stop in self.upload.missing())
+        if arrived > self._arrived:
+            self._arrived, self._progress_s = arrived, now - self.received
+        if arrived and self.received + self._progress_s * self.upload.nbytes / arrived > limit:
+            return self.received
+        return min(limit, self.received + self._progress_s + stall_s)
+
+
+class Submissions:
+    """Each member's submissions per fragment, in the order of their numbers."""
+
+    def __init__(self) -> None:
+        self._queues: dict[int, dict[Member, list[Submission]]] = defaultdict(dict)
+
+    def add(self, member: Member, submission: Submission) -> None:
+        queues = self._queues[submission.header.fragment]
+        queue = sorted([*queues.get(member, ()), submission], key=lambda each: each.header.slot)
+        queues[member] = queue[-OUTSTANDING:]
+
+    def find(self, member: Member, fragment: int, number: int) -> Submission | None:
+        queue = self._queues[fragment].get(member, ())
+        return next((each for each in queue if each.header.slot == number), None)
+
+    def next_for(self, fragment: int, slot: int) -> dict[Member, Submission]:
+        """Return the submission of each member that ``slot`` would consume."""
+        queues = sorted(self._queues[fragment].items())
+        return {member: queue[0] for member, queue in queues if queue and queue[0].header.slot <= slot}
+
+    def remove(self, member: Member, submission: Submission) -> None:
+        self._queues[submission.header.fragment][member].remove(submission)
+
+    def discard(self, unwanted: Callable[[Member, Submission], bool]) -> None:
+        for fragment, queues in self._queues.items():
+            self._queues[fragment] = {
+                member: kept
+                for member, queue in queues.items()
+                if (kept := [each for each in queue if not unwanted(member, each)])
+            }

@@ -1,0 +1,63 @@
+"""The totals of an island's token account, as events and reports carry them."""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Literal
+
+from msgspec import Struct
+
+Cause = Literal["crash", "stop", "stale", "overwrite", "non_finite", "duplicate", "run_ended"]
+
+CAUSES: dict[str, str] = {
+    "crash": "a crash or a return to an earlier checkpoint",
+    "stop": "the run moved on while the island was stopped",
+    "stale": "the island fell behind the run; check its link",
+    "overwrite": 'results replaced the steps made during their exchange; lower semi_sync.overlap, or use "decoupled" '
+    'with apply = "rebase"',
+    "non_finite": "the weights were not finite",
+    "duplicate": "another island had read the same samples",
+    "run_ended": "the run ended before they were merged",
+}
+
+
+class TokenCounts(Struct):
+    """Tokens count as merged or lost in proportion to the parameters whose fragments received or lost them.
+
+    Attributes:
+        steps: Inner steps made, with repeated ones and without skipped ones.
+        lost: By cause.
+        sent: Fragment, number and tokens of each pending delta that the island has sent.
+    """
+
+    steps: int = 0
+    trained: int = 0
+    merged: int = 0
+    lost: dict[str, int] = {}
+    sent: list[tuple[int, int, float]] = []
+
+    @property
+    def total_lost(self) -> int:
+        return sum(self.lost.values())
+
+    @property
+    def pending(self) -> int:
+        return self.trained - self.merged - self.total_lost
+
+    def describe(self) -> str:
+        parts = [f"{self.trained:,} tokens trained in {self.steps:,} steps", f"{self.merged:,} merged"]
+        if self.trained:
+            parts[1] += f" ({1000 * self.merged // self.trained / 10:.1f}%)"  # never rounded up to 100%
+        if self.pending:
+            parts.append(f"{self.pending:,} pending")
+        causes = ", ".join(f"{cause} {tokens:,}" for cause, tokens in Counter(self.lost).most_common())
+        return ", ".join([*parts, f"{self.total_lost:,} lost" + (f" ({causes})" if causes else "")])
+
+
+def total(islands: Iterable[TokenCounts]) -> TokenCounts:
+    whole = TokenCounts()
+    for counts in islands:
+        whole.steps += counts.steps
+        whole.trained += counts.trained
+        whole.merged += counts.merged
+        whole.lost = dict(Counter(whole.lost) + Counter(counts.lost))
+    return whole

@@ -1,0 +1,90 @@
+"""What became of a run's tokens, from the accounts of its islands."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.observe.summary.model import Run, Summary
+from torchtitan_diloco.observe.tokens import CAUSES, TokenCounts, total
+from torchtitan_diloco.observe.views.tables import Column, count
+
+LOST_SHARE = 0.01
+"""An island that loses more of its tokens to one cause gets a warning."""
+OVERWRITTEN_SHARE = 0.25
+"""The same for overwritten steps, of which Streaming DiLoCo loses a few by design."""
+
+COLUMNS = (
+    Column("steps_trained", "steps made", count),
+    Column("tokens_trained", "trained", count),
+    Column("tokens_merged", "merged", count),
+    Column("tokens_pending", "pending", count),
+    Column("tokens_lost", "lost", count),
+)
+
+
+def accounts_of(run: Run) -> dict[int, TokenCounts]:
+    """Return the counts of each island that has any, completed with what the other islands have seen since."""
+    summaries = run.summaries()
+    latest = max(summaries.values(), key=lambda one: one.merges[-1].slot if one.merges else -1, default=None)
+    ended = latest is not None and latest.state == "done"
+    found = {}
+    for island, summary in summaries.items():
+        if (counts := summary.account or _without_slots(summary)) is not None:
+            merged = round(sum(_merged_since(island, counts, summaries)))
+            counts = replace(counts, merged=counts.merged + min(merged, counts.pending), sent=[])
+            if ended and counts.pending:
+                counts.lost = dict(Counter(counts.lost) + Counter(run_ended=counts.pending))
+            found[island] = counts
+    return found
+
+
+def _without_slots(summary: Summary) -> TokenCounts | None:
+    """Each step of a method without slots is in the model at once, and is lost only if it has to be repeated."""
+    if method_traits(summary.method).has_slots or not summary.step_tokens:
+        return None
+    merged, lost = summary.totals.tokens, summary.repeated_tokens
+    return TokenCounts(
+        (merged + lost) // summary.step_tokens, merged + lost, merged, {"crash": lost} if lost else {}
+    )
+
+
+def _merged_since(island: int, counts: TokenCounts, summaries: Mapping[int, Summary]) -> Iterator[float]:
+    """Yield the tokens of the island's outstanding deltas that were merged, for example after it had stopped."""
+    used = set()
+    for fragment, number, tokens in sorted(counts.sent):
+        seen = (one.contributions.get(island, {}).get(fragment, ()) for one in summaries.values())
+        if slots := {slot for slots in seen for slot in slots if slot >= number and slot not in used}:
+            used.add(min(slots))
+            yield tokens
+
+
+def token_fields(*accounts: TokenCounts | None) -> dict[str, Any]:
+    """Return the fields of `status --json` for the sum of these accounts. Without any, all are None."""
+    counts = total(filter(None, accounts))
+    fields = {
+        "steps_trained": counts.steps,
+        "tokens_trained": counts.trained,
+        "tokens_merged": counts.merged,
+        "tokens_pending": counts.pending,
+        "tokens_lost": counts.total_lost,
+        "tokens_lost_by_cause": counts.lost,
+    }
+    return fields if any(accounts) else dict.fromkeys(fields)
+
+
+def token_lines(accounts: Mapping[int, TokenCounts]) -> list[str]:
+    """Describe each island's account, and the run's if there are several."""
+    lines = [f"island {island}: {counts.describe()}" for island, counts in accounts.items()]
+    return [*lines, f"all islands: {total(accounts.values()).describe()}"] if len(lines) > 1 else lines
+
+
+def lost_work(accounts: Mapping[int, TokenCounts]) -> Iterator[str]:
+    """Yield a warning for each large loss."""
+    for island, counts in accounts.items():
+        for cause, tokens in counts.lost.items():
+            share = tokens / max(1, counts.trained)
+            if share > (OVERWRITTEN_SHARE if cause == "overwrite" else LOST_SHARE):
+                yield f"island {island} lost {share:.1%} of its trained tokens: {CAUSES.get(cause, cause)}"

@@ -1,0 +1,268 @@
+"""Account for every token that an island trains. In each fragment, trained = merged + pending + lost.
+
+The account is rewritten after each step, so that it includes the work that a crash destroys. A checkpoint holds a copy, for
+an island that resumes in another folder.
+"""
+
+import logging
+import os
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.observe.tokens import Cause, TokenCounts
+from torchtitan_diloco.outer.lineage import MARK, has_ancestor
+from torchtitan_diloco.outer.receipts import Receipts
+from torchtitan_diloco.outer.state import OuterState
+
+logger = logging.getLogger(__name__)
+
+FILE = "account.json"
+FORMAT = 1
+REPORT_STEPS = 10  # between events in which only the trained tokens differ
+HISTORY = 16  # merges remembered per fragment
+
+
+class Delta(Struct, array_like=True):
+    """A delta whose outcome is unknown. ``reach`` is a data position that the run commits if and only if it is merged."""
+
+    tokens: int
+    reach: tuple[str, int] | None = None
+
+
+class MergeTotal(Struct, array_like=True):
+    """The island's merged tokens as of one version of a fragment."""
+
+    version: int
+    lineage: str
+    merged: int
+
+
+class FragmentAccount(Struct):
+    merged: int = 0
+    lost: dict[str, int] = {}  # the latest cause is last
+    sent: dict[int, Delta] = {}  # by number
+    history: list[MergeTotal] = []
+
+
+class Stored(Struct):
+    run_id: str
+    fragments: list[FragmentAccount]
+    joins: int = 0
+    steps: int = 0
+    trained: int = 0
+    stopped: bool = False  # the latest incarnation left cleanly
+    format: int = FORMAT
+
+
+class TokenAccount:
+    """One island's account, over all its incarnations. Only the rank whose ``trace`` has a folder stores and reports it.
+
+    Args:
+        sizes: The number of parameters in each fragment.
+    """
+
+    def __init__(self, trace: Trace, run_id: str, sizes: Sequence[int]) -> None:
+        self._trace, self._shares = trace, [size / sum(sizes) for size in sizes]
+        self._stored = Stored(run_id, [FragmentAccount() for _ in sizes])
+        self._file: int | None = None
+        self._is_open, self._changed, self._reported_steps = False, False, 0
+        if trace.folder is not None:
+            try:
+                line = (trace.folder / FILE).read_bytes().partition(b"\n")[0]
+                found = msgspec.json.decode(line, type=Stored)
+                if (found.format, found.run_id, len(found.fragments)) == (FORMAT, run_id, len(sizes)):
+                    self._stored = found
+            except FileNotFoundError:
+                pass
+            except (OSError, ValueError) as error:
+                logger.warning(
+                    "%s is unreadable (%s); token counts continue from the checkpoint",
+                    trace.folder / FILE,
+                    error,
+                )
+
+    @property
+    def fragments(self) -> Sequence[FragmentAccount]:
+        return self._stored.fragments
+
+    @property
+    def joins(self) -> int:
+        """The number of incarnations that have joined the run."""
+        return self._stored.joins
+
+    def pending(self, index: int) -> int:
+        fragment = self.fragments[index]
+        return self._stored.trained - fragment.merged - sum(fragment.lost.values())
+
+    def in_flight(self, index: int) -> int:
+        return sum(delta.tokens for delta in self.fragments[index].sent.values())
+
+    # ---- entries ---------------------------------------------------------------------------------------------------
+
+    def train(self, tokens: int) -> None:
+        """Add an inner step."""
+        self._stored.steps += 1
+        self._stored.trained += tokens
+        self._write()
+
+    def send(self, index: int, number: int, tokens: int, positions: Mapping[str, int] | None = None) -> None:
+        """Record a delta before it leaves. Give its data ``positions`` if only its merge can commit them."""
+        self.fragments[index].sent[number] = Delta(tokens, min((positions or {}).items(), default=None))
+        self._changed = True
+        self._write()
+
+    def settle(self, index: int, number: int, merged: bool, version: int, lineage: str = "") -> None:
+        """Record a delta's outcome, given the fragment's state since. Tokens that were not merged stay pending."""
+        fragment = self.fragments[index]
+        if (delta := fragment.sent.pop(number, None)) is not None and merged:
+            self._reclaim(index, delta.tokens)
+            fragment.merged += delta.tokens
+            self._remember(fragment, MergeTotal(version, lineage[:MARK], fragment.merged))
+        self._changed = True
+
+    def retain(self, index: int, tokens: int, cause: Cause) -> None:
+        """Count all but ``tokens`` of a fragment's pending tokens as lost."""
+        if (excess := self.pending(index) - tokens) > 0:
+            lost = self.fragments[index].lost
+            lost[cause] = lost.pop(cause, 0) + excess
+            self._changed = True
+
+    def _reclaim(self, index: int, tokens: int) -> None:
+        """Have at least ``tokens`` pending. A checkpoint can bring back work that was counted as lost."""
+        lost = self.fragments[index].lost
+        while lost and (missing := tokens - self.pending(index)) > 0:
+            cause, amount = lost.popitem()
+            if amount > missing:
+                lost[cause] = amount - missing
+        self._stored.trained += max(0, tokens - self.pending(index))
+
+    @staticmethod
+    def _remember(fragment: FragmentAccount, latest: MergeTotal) -> None:
+        """Thin out the history, so that the gaps grow with their age."""
+        history = fragment.history
+        history.append(latest)
+        if len(history) > HISTORY:
+            age = lambda i: max(1, latest.version - history[i].version)
+            gap = lambda i: (history[i + 1].version - history[i - 1].version) / age(i)
+            del history[min(range(1, len(history) - 1), key=gap)]
+
+    # ---- joining and healing ---------------------------------------------------------------------------------------
+
+    def rewind(self, index: int, survives: Callable[[int, str], bool]) -> None:
+        """Return to pending the tokens of the merges, given by version and lineage, that the run has abandoned."""
+        fragment = self.fragments[index]
+        while fragment.history and not survives(fragment.history[-1].version, fragment.history[-1].lineage):
+            fragment.history.pop()
+            fragment.merged = fragment.history[-1].merged if fragment.history else 0
+            self._changed = True
+
+    def follow(self, outer: OuterState) -> None:
+        """``rewind`` every fragment to the history of a loaded state."""
+        for index, entry in enumerate(outer.describe()["fragments"]):
+            self.rewind(index, partial(has_ancestor, entry))
+
+    def reconcile(self, outer: OuterState, receipts: Receipts | None, before: float) -> None:
+        """Adopt a loaded state, and settle the deltas numbered below ``before``, whose outcomes the island missed."""
+        self.follow(outer)
+        for index, (fragment, state) in enumerate(zip(self.fragments, outer.states, strict=True)):
+            for number, delta in sorted(fragment.sent.items()):
+                if receipts and (receipt := receipts.find(number)):
+                    merged = receipt.merged and receipt.slot < outer.slot
+                else:
+                    name, end = delta.reach or ("", 1)
+                    merged = number < outer.slot and outer.positions.get(name, 0) >= end
+                if number < before:
+                    self.settle(index, number, merged, state.version, state.lineage)
+
+    def open(self, held: Sequence[int]) -> None:
+        """Begin an incarnation whose fragments hold these unmerged tokens. The other pending ones are lost."""
+        for index, tokens in enumerate(held):
+            self._reclaim(index, tokens)
+            self.retain(index, tokens, "stop" if self._stored.stopped else "crash")
+        self._stored.joins += 1
+        self._stored.stopped = False
+        self._is_open = self._changed = True
+        self._write(durable=True)
+        self.publish()
+
+    def close(self, reason: str) -> None:
+        """End the incarnation for the reason given to ``SemiSync.leave``. Idempotent."""
+        self._stored.stopped = reason != "failure"
+        for index, fragment in enumerate(self.fragments if reason == "done" else ()):
+            fragment.sent.clear()
+            self.retain(index, 0, "run_ended")
+        self._changed = True
+        self.publish()
+        if self._file is not None:
+            os.close(self._file)
+        self._file, self._is_open = None, False
+
+    # ---- storing and reporting -------------------------------------------------------------------------------------
+
+    def state(self) -> dict[str, Any]:
+        return dict(msgspec.to_builtins(self._stored, str_keys=True))
+
+    def restore(self, state: Mapping[str, Any] | None, held: Sequence[int]) -> None:
+        """Load a checkpoint's copy, unless the file is newer. Raises ValueError.
+
+        Older checkpoints have none. Their account begins with the tokens that they ``held`` unmerged.
+        """
+        if state is None:
+            if not self.joins:
+                self._stored.trained = max(held)
+                for fragment, tokens in zip(self.fragments, held, strict=True):
+                    fragment.merged = max(held) - tokens
+            return
+        saved = msgspec.convert(state, Stored, str_keys=True)
+        if (saved.joins, saved.steps) > (self.joins, self._stored.steps):
+            self._stored = msgspec.structs.replace(saved, run_id=self._stored.run_id)
+            return
+        for fragment, old in zip(self.fragments, saved.fragments, strict=True):
+            # The whole run may resume from this checkpoint, whose merge may have been thinned out.
+            if old.history and old.history[-1].merged < fragment.merged:
+                known = {each.version: each for each in (old.history[-1], *fragment.history)}
+                fragment.history = [known[version] for version in sorted(known)]
+
+    def counts(self) -> TokenCounts:
+        """Return the totals. A token counts in proportion to the parameters of each fragment."""
+        counts, total, lost = TokenCounts(self._stored.steps, self._stored.trained), 0.0, dict[str, float]()
+        for index, (fragment, share) in enumerate(zip(self.fragments, self._shares, strict=True)):
+            total += share * fragment.merged
+            for cause, tokens in fragment.lost.items():
+                lost[cause] = lost.get(cause, 0.0) + share * tokens
+            counts.sent += [
+                (index, n, share * delta.tokens) for n, delta in fragment.sent.items() if delta.tokens
+            ]
+        counts.merged = round(total)
+        for cause, amount in sorted(lost.items()):  # round the running sum, so that the parts add up
+            if whole := round(total + amount) - round(total):
+                counts.lost[cause] = whole
+            total += amount
+        return counts
+
+    def publish(self) -> None:
+        """Store any changes, and write an ``account`` event if one is due."""
+        if self._changed:
+            self._write()
+        due = self._changed or self._stored.steps >= self._reported_steps + REPORT_STEPS
+        if due and self._is_open and self._trace.folder is not None:
+            self._changed, self._reported_steps = False, self._stored.steps
+            self._trace.event("account", counts=msgspec.to_builtins(self.counts()))
+
+    def _write(self, durable: bool = False) -> None:
+        if self._trace.folder is None or not self._is_open:
+            return
+        data = msgspec.json.encode(self._stored) + b"\n"
+        with suppress(OSError):  # the disk may be full; the next step retries
+            if self._file is None:
+                self._file = os.open(self._trace.folder / FILE, os.O_CREAT | os.O_WRONLY, 0o666)
+            os.pwrite(self._file, data, 0)
+            os.ftruncate(self._file, len(data))
+            if durable:
+                os.fsync(self._file)
