@@ -19,6 +19,8 @@ from torchtitan_diloco.data.run_audit import audit_run, describe
 from torchtitan_diloco.data.stamp import open_corpus, verify_megatron, verify_once
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields, token_lines
 from torchtitan_diloco.sites.load import load_site
 from torchtitan_diloco.sites.transfer import Files, Place, Transfer
 
@@ -171,7 +173,7 @@ class Inspect:
 
 @dataclass(slots=True)
 class Audit:
-    """Count a run's consumed, lost, repeated and deferred samples, per source and epoch.
+    """Count a run's consumed, lost, repeated and deferred samples, per source and epoch, and its merged tokens.
 
     Exits with 1 when a sample was consumed twice, or the ledgers conflict.
     """
@@ -184,7 +186,11 @@ class Audit:
     def run(self) -> int:
         """The exit code."""
         report = audit_run(self.runs)
-        print(json.dumps(report.to_json(), indent=1) if self.json else describe(report))
+        accounts = accounts_of(read_folders(*self.runs))
+        if self.json:
+            print(json.dumps(report.to_json() | token_fields(*accounts.values()), indent=1))
+        else:
+            print(describe(report, token_lines(accounts)))
         return 0 if report.ok else 1
 
 

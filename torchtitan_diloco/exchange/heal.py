@@ -8,6 +8,7 @@ import torch
 
 from torchtitan_diloco.exchange.traffic import TransferProgress
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.lineage import is_too_old
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, extra_names, to_hold
 
@@ -50,7 +51,9 @@ class StateDownloader:
         """
         mine = state.describe()
         description = to_hold(mine, offered["state"], whole, clock)
-        state.storage.before_replace(description)
+        # After a long wait in a queue, a hub that has served the run all along vouches for the history in between.
+        vouched = "receipts" in offered and offered["receipts"]["since"] <= mine["slot"]
+        state.storage.before_replace(mine if vouched and is_too_old(mine, description) else description)
         tensors = state.tensors()
         coming: dict[str, Upload] = {}
         parts: dict[int, dict[str, Upload]] = {}  # by fragment and name

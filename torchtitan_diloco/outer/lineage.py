@@ -50,6 +50,14 @@ def have_diverged(mine: State, theirs: State) -> bool:
     return any(_has_parted(a, b) for a, b in zip(mine["fragments"], theirs["fragments"], strict=True))
 
 
+def is_too_old(mine: State, theirs: State) -> bool:
+    """Return whether ``mine`` counts as diverged only because ``theirs`` no longer keeps the lineage of its versions."""
+    pairs = zip(mine["fragments"], theirs["fragments"], strict=True)
+    return have_diverged(mine, theirs) and all(
+        not a["version"] or has_ancestor(b, a["version"], a["lineage"]) for a, b in pairs
+    )
+
+
 def require_one_beginning(mine: State, theirs: State) -> None:
     """Raise UserError if both states are still at their pretrained weights, and these differ."""
     for a, b in zip(mine["fragments"], theirs["fragments"], strict=True):

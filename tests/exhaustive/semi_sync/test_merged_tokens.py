@@ -6,6 +6,7 @@ from functools import partial
 
 import numpy as np
 import pytest
+import torch
 
 from benchmarks.harness.virtual_sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
@@ -93,22 +94,22 @@ def test_an_offline_island_leaves_and_its_progress_is_merged_after_the_restart(f
 
 @pytest.mark.parametrize("queue_s", [0, 40])
 def test_error_feedback_survives_a_stop(fleet_of, queue_s, monkeypatch):
-    """Top-k sends one of an island's two coordinates at a time, and the residual holds the other."""
-    codec = CodecConfig(wire="topk", density=0.25, error_feedback=True)
+    """Top-k sends two of an island's three coordinates, and the residual holds the smallest."""
+    codec = CodecConfig(wire="topk", density=1e-4, error_feedback=True)
     fleet = fleet_of([1, 1], 100, codec=codec)
     train = type(fleet.sites[0].learner).train
 
-    def train_two(self, step):
+    def train_more(self, step):
         for weight in self.model:
-            weight.data[self.island + 2] += 0.01
+            weight.data[2:] += torch.tensor([1, 0.001])
         return train(self, step)
 
-    monkeypatch.setattr(type(fleet.sites[0].learner), "train", train_two)
+    monkeypatch.setattr(type(fleet.sites[0].learner), "train", train_more)
     site = fleet.sites[1]
     fleet.run(fleet.sites[0].run_job, partial(chain, site, iter([28.5, 1000]).__next__, lambda: queue_s))
     for index in range(2):
         residual = site.method.wire.residuals()[f"residual.{index}"]
-        assert -residual[3] == pytest.approx(0.01 * site.trained / TOKENS, abs=1e-3)
+        assert -residual[3] == pytest.approx(0.001 * site.trained / TOKENS, abs=1e-4)
 
 
 def test_a_checkpoint_that_is_resumed_twice_is_merged_once(fleet_of):
@@ -163,3 +164,10 @@ def test_overwritten_steps_are_lost(fleet_of):
     fleet.run()
     assert fleet.check_accounts()["overwrite"] > 300 * TOKENS
     assert any('apply = "rebase"' in warning for warning in fleet.status()["warnings"])
+
+
+def test_a_long_wait_in_the_queue_is_not_mistaken_for_a_fork(fleet_of, monkeypatch):
+    monkeypatch.setattr("torchtitan_diloco.outer.lineage.KEPT", 4)
+    fleet = fleet_of([1, 1], 150)
+    fleet.run(fleet.sites[0].run_job, partial(chain, fleet.sites[1], lambda: 30, lambda: 70))
+    assert fleet.check_accounts() == {} and not list(fleet.folder.glob("*/forks"))

@@ -1,6 +1,8 @@
 """Decoupled islands in threads, over a real hub."""
 
+import copy
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +20,9 @@ from torchtitan_diloco.data.ledger import Ledger
 from torchtitan_diloco.data.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.workers.process import PoolConfig
+from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.tape import read_script, read_tape
+from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.semi_sync import live_config
 
 ENDLESS = 100_000
@@ -145,3 +149,34 @@ def test_a_spool_island_contributes_stale_deltas(start: Start, tmp_path: Path, l
         train(islands, lambda: islands[0].merges_with(1) >= 4)
         assert islands[0].merges_with(0) > islands[0].merges_with(1)
         finish(islands)
+
+
+@pytest.mark.parametrize("way", ["http", "workers", "spool"])
+def test_a_stopped_island_is_merged_once_although_the_hub_restarts(
+    start: Start, tmp_path: Path, way: str, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr("torchtitan_diloco.hub.core.coordinator.REMEMBERED", 1)
+    config, mirror = config_of(2, {"max_staleness": 500}), Mirror(tmp_path / "near", tmp_path / "far", 0.1)
+    options = {"http": {}, "workers": {"crewed": PoolConfig(1)}, "spool": {"spools": [mirror.hub]}}[way]
+    saved = []
+    with mirror:
+        with serving(tmp_path / "hub", **options) as hub:
+            place = mirror.island if way == "spool" else hub.url
+            islands = stays, stops = start(config, ENDLESS, hub.url, place)
+            train(islands, lambda: stays.merges_with(1) >= 2)
+            stops.method.save_and_leave(lambda: saved.append(copy.deepcopy(stops.method.state())))
+            stops.close()
+            stays.run(lambda: not accounts_of(read_folders(tmp_path))[1].pending)
+            merges = stays.merges_with(0)
+            stays.run(lambda: stays.merges_with(0) >= merges + 3)
+        with serving(tmp_path / "hub", hub.port, **options):
+            resumed = Island(config, ENDLESS, 1, place, tmp_path, incarnation="second")
+            resumed.toy.model.load_state_dict(stops.toy.model.state_dict())
+            resumed.method.restore(*saved[0])
+            with closing(resumed):
+                resumed.join()
+                assert resumed.method.token_account.counts().merged == 20 * stops.toy.trained
+                train([stays, resumed], lambda: resumed.toy.trained >= 10)
+                finish([stays, resumed])
+    trained = 10 * stays.toy.trained + 20 * (stops.toy.trained + resumed.toy.trained)
+    assert [state.tokens for state in stays.method.outer.states] == [trained] * 2

@@ -140,7 +140,9 @@ def headline(status: Row) -> str:
         "" if status["last_slot"] is None else f"slot {status['last_slot']:,}",
         f"{status['tokens']:,} tokens"
         if status.get("tokens_trained") is None
-        else f"{status['tokens_trained']:,} tokens trained, {status['tokens_merged']:,} merged, {status['tokens_lost']:,} lost",
+        else "{tokens_trained:,} tokens trained, {tokens_merged:,} merged, {tokens_lost:,} lost".format_map(
+            status
+        ),
     ]
     return ", ".join(filter(None, parts))
 

@@ -1,0 +1,160 @@
+"""Simulate six weeks on three Slurm sites, and report how much of the training reaches the model.
+
+    python -m benchmarks.campaign [--arms decoupled diloco] [--weeks 6] [--release CHECKOUT]
+
+The hub, its client and the methods are the production code on a virtual clock. As in the 14B recipe, a sync interval takes
+the fastest site three minutes, so a job has 480 of them. It has 24 steps and two fragments instead of 200 and 20.
+`--release` runs the same schedule on another checkout's `decoupled`.
+"""
+
+import argparse
+import json
+import logging
+import os
+import random
+import subprocess
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+
+import torch
+from torch import nn
+
+from benchmarks.harness.virtual_network import Route
+from benchmarks.harness.virtual_sites import Site, virtual_network
+from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
+from torchtitan_diloco.island.replica import Replica
+
+HOUR_S, WEEK_S = 3600.0, 7 * 86400.0
+SYNC_EVERY, TOKENS = 24, 1000  # steps of the fastest site; per step
+STEP_S = (7.5, 22.5, 22.5)
+TRANSFER_S = (1.6, 3.2, 6.4)  # the recipe's fragment of 0.4 GB at 2, 1 and 0.5 Gbit/s
+JOB_S, LONGEST_QUEUE_S, LONGEST_CUT_S = 24 * HOUR_S, 36 * HOUR_S, 2 * HOUR_S
+START_S, SAVE_S, MARGIN_S, HUB_RESTART_S = 300.0, 60.0, 240.0, 300.0
+
+
+class Learner:
+    def __init__(self) -> None:
+        self.replica = Replica([nn.ParameterList(torch.zeros(4) for _ in range(2))], [])
+
+    def train(self, step: int) -> int:
+        return TOKENS
+
+
+@dataclass
+class Result:
+    """Tokens. ``merged`` is the hub's count. ``lost`` is the islands' account, which earlier releases lack."""
+
+    possible: float
+    trained: int
+    merged: float
+    lost: dict[str, int]
+
+
+def allocations(rng: random.Random, end: float) -> Iterator[tuple[float, float]]:
+    now = 0.0
+    while (begin := now + rng.uniform(0, LONGEST_QUEUE_S)) < end:
+        now = begin + JOB_S
+        yield begin, min(now, end)
+
+
+def run_jobs(site: Site, jobs: list[tuple[float, float]]) -> None:
+    """After a crash, the trainer restarts within its allocation. Any other exit gives up the rest of it."""
+    clock = site.network.clock
+    for begin, end in jobs:
+        clock.sleep(begin - clock.now + START_S)
+        while clock.now < end - MARGIN_S and site.run_job(end - MARGIN_S - clock.now) == "killed":
+            clock.sleep(START_S)
+
+
+def schedule_faults(site: Site, jobs: list[tuple[float, float]], count: int, rng: random.Random) -> None:
+    """Every crash and proxy failure begins while the site has a job."""
+
+    def change_outages(change: int) -> None:
+        site.route.outages += change
+
+    clock, during_a_job = site.network.clock, lambda: rng.uniform(*rng.choice(jobs))
+    for _ in range(count if jobs else 0):
+        clock.at(during_a_job(), site.kill)
+        clock.at(begin := during_a_job(), partial(change_outages, 1))
+        clock.at(begin + rng.uniform(0, LONGEST_CUT_S), partial(change_outages, -1))
+
+
+def simulate(method: str, weeks: float, seed: int) -> Result:
+    rng, end, faults = random.Random(seed), weeks * WEEK_S, max(1, round(weeks))
+    config = SemiSyncConfig(
+        method=method, num_islands=3, sync_every=SYNC_EVERY, fragments=2, overlap=1, found="any"
+    )
+    sites, possible = [], 0.0
+    with virtual_network(lease_s=60.0) as network, tempfile.TemporaryDirectory() as folder:
+        for i, (step_s, transfer_s) in enumerate(zip(STEP_S, TRANSFER_S, strict=True)):
+            # With its own sync interval, a slow site does not hold back streaming DiLoCo.
+            own = round(SYNC_EVERY * min(STEP_S) / step_s) if method == "diloco" else None
+            island, route = IslandConfig(id=i, own_sync_every=own), Route(transfer_s, transfer_s)
+            site = Site(network, config, 10**9, island, Learner(), Path(folder), step_s, route, save_s=SAVE_S)
+            jobs = list(allocations(rng, end))
+            possible += sum(stop - start for start, stop in jobs) / step_s * TOKENS
+            schedule_faults(site, jobs, faults, rng)
+            network.clock.spawn(partial(run_jobs, site, jobs))
+            sites.append(site)
+        for week in range(faults):
+            network.clock.at(down := (week + 0.5) * end / faults, network.kill_hub)
+            network.clock.at(down + HUB_RESTART_S, network.start_hub)
+        network.clock.run(end + HOUR_S)
+    accounts = [site.method.token_account for site in sites if hasattr(site.method, "token_account")]
+    lost = sum((Counter(account.counts().lost) for account in accounts), Counter())
+    merged = fmean(state.tokens for state in network.hub.state.states)
+    return Result(possible, sum(site.trained for site in sites), merged, dict(lost))
+
+
+def simulate_release(checkout: Path, weeks: float, seed: int) -> Result:
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "benchmarks").symlink_to(Path(__file__).resolve().parent)
+        Path(folder, "torchtitan_diloco").symlink_to(checkout.resolve() / "torchtitan_diloco")
+        command = [sys.executable, "-m", "benchmarks.campaign", "--json", "--arms=decoupled"]
+        output = subprocess.check_output(
+            [*command, f"--weeks={weeks}", f"--seed={seed}"],
+            cwd=folder,
+            env=os.environ | {"PYTHONPATH": folder},
+        )
+    return Result(**json.loads(output)["decoupled"])
+
+
+def describe(name: str, result: Result) -> str:
+    causes = ", ".join(
+        f"{cause} {tokens / result.trained:.3%}" for cause, tokens in sorted(result.lost.items())
+    )
+    return (
+        f"{name}: merged {result.merged / result.trained:.2%} of the trained tokens and "
+        f"{result.merged / result.possible:.2%} of the possible ones; lost: {causes or 'no account'}"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--arms", nargs="*", choices=["decoupled", "diloco"], default=None)
+    parser.add_argument("--weeks", type=float, default=6.0)
+    parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--release", type=Path)
+    parser.add_argument("--json", action="store_true")
+    options = parser.parse_args()
+    if options.release and not (options.release / "torchtitan_diloco").is_dir():
+        parser.error(f"--release: {options.release} has no torchtitan_diloco/; give a checkout")
+    logging.disable(logging.WARNING)
+    arms = {arm: partial(simulate, arm) for arm in options.arms or ("decoupled", "diloco")}
+    if options.release:
+        arms["decoupled (release)"] = partial(simulate_release, options.release)
+    for name, run in arms.items():
+        result = run(options.weeks, options.seed)
+        print(json.dumps({name: asdict(result)}) if options.json else describe(name, result), flush=True)
+
+
+if __name__ == "__main__":
+    main()
