@@ -65,6 +65,18 @@ def build_text(verses: list[tuple[str, int, str]]) -> str:
     return "\n\n".join(documents) + "\n"
 
 
+def build_chat(text: str) -> str:
+    """Questions about the order and length of the books, as JSON Lines."""
+    chapters = dict(document.partition("\n")[0].rsplit(" ", 1) for document in text.split("\n\n"))
+    pairs = [(f"Which is the last chapter of {book}?", f"Chapter {last}.") for book, last in chapters.items()]
+    for first, second in itertools.pairwise(chapters):
+        pairs += [
+            (f"Which book comes after {first}?", f"{second}."),
+            (f"Which book comes before {second}?", f"{first}."),
+        ]
+    return "".join(json.dumps({"question": question, "answer": answer}) + "\n" for question, answer in pairs)
+
+
 def train_tokenizer(text: str) -> Tokenizer:
     """Byte-level BPE (GPT-2's splitting rule) of VOCAB_SIZE entries; BOS is 0, EOS is 1."""
     tokenizer = Tokenizer(models.BPE())
@@ -89,6 +101,7 @@ def main() -> None:
     text = build_text(read_verses())
     # mtime=0 and no file name: the same bytes whenever and wherever it is built with one zlib.
     (output / "kjv" / "kjv.txt.gz").write_bytes(gzip.compress(text.encode("ascii"), 9, mtime=0))
+    (output / "kjv" / "chat.jsonl").write_text(build_chat(text))
     train_tokenizer(text).save(str(output / "bpe2048" / "tokenizer.json"))
     settings = {
         "bos_token": BOS,

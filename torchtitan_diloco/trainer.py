@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torchtitan.trainer import Trainer
 
 from torchtitan_diloco import semi_sync
 from torchtitan_diloco.errors import Resumable
@@ -29,6 +28,7 @@ from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.api import Trainer, backward_passes, local_batch_size
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
 from torchtitan_diloco.titan.lr_schedule import apply_schedule, hold_at_end, move_schedule
@@ -83,7 +83,7 @@ class DiLoCoTrainer(Trainer):
         self.trace.event("start", **start_fields(config))
         self.trace.state("running")
         dims, training = self.parallel_dims, config.training
-        sequences = training.local_batch_size * dims.dp_replicate * dims.dp_shard
+        sequences = local_batch_size(self) * dims.dp_replicate * dims.dp_shard
         self.tokens_per_step = self.gradient_accumulation_steps * sequences * training.seq_len
         self.metrics_processor.trace, self.metrics_processor.tokens_per_step = (
             self.trace,
@@ -170,7 +170,8 @@ class DiLoCoTrainer(Trainer):
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
         loss: torch.Tensor = super().forward_backward_step(**batch)
-        self.method.after_backward()
+        for _ in range(backward_passes(self)):
+            self.method.after_backward()
         if self.parallel_dims.pp_enabled and self.metrics_processor.should_log(self.step):
             return last_stage_loss(loss, self.parallel_dims, self.pp_has_last_stage)
         return loss

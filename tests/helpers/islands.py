@@ -8,15 +8,13 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from torchtitan.components.checkpointer import CheckpointManager
-from torchtitan.trainer import Trainer
-
 from tests.helpers import tiny
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig, TransportConfig
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import whole_model
+from torchtitan_diloco.titan.api import CheckpointManager, Trainer
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.trainer import DiLoCoTrainer

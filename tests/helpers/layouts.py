@@ -10,13 +10,21 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Shard
-from torchtitan.distributed.activation_checkpoint import FullAC
 
 from tests.helpers import tiny
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import Fragment, balanced, whole_model
+from torchtitan_diloco.titan.probe import forward_batch
+from torchtitan_diloco.titan.version import V04
+
+if V04:
+    from torchtitan.distributed.activation_remat import FullActivationRematConfig as Recompute
+else:
+    from torchtitan.distributed.activation_checkpoint import FullAC
+
+    Recompute = FullAC.Config
 
 LAYOUTS: dict[str, dict[str, Any]] = {
     "alone": {},
@@ -34,7 +42,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "frozen": {},
     "bfloat16": {"training.dtype": "bfloat16"},
     "buffers": {},
-    "wrapped": {"activation_checkpoint": FullAC.Config},
+    "wrapped": {"activation_checkpoint": Recompute},
 }
 
 FRAGMENTS, ALPHA = 13, 0.25
@@ -100,7 +108,7 @@ def logits(trainer: Any) -> list[float] | None:
     if trainer.parallel_dims.pp_enabled:
         return None
     loader = tiny.SyntheticDataLoader
-    batch, labels = next(
+    batch, _ = next(
         iter(
             loader(
                 loader.Config(seed=5, vocab=trainer.config.dataloader.vocab),
@@ -112,9 +120,7 @@ def logits(trainer: Any) -> list[float] | None:
             )
         )
     )
-    inputs, _, extra = trainer.post_dataloading_process(batch, labels)
-    with trainer.train_context():
-        out = trainer.model_parts[0](inputs, **extra)
+    out = forward_batch(trainer, trainer.model_parts[0], batch)
     if trainer.parallel_dims.tp_enabled:  # each rank has the logits of its part of the vocabulary
         parts = [torch.empty_like(out) for _ in range(trainer.parallel_dims.tp)]
         dist.all_gather(parts, out.contiguous(), group=trainer.parallel_dims.get_mesh("tp").get_group())

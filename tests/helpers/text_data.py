@@ -1,18 +1,24 @@
 """Numbered documents for TorchTitan's text loader, and a tiny island that reads them."""
 
 import json
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from datasets import Dataset, load_dataset
-from torchtitan.components.metrics import MetricsProcessor
-from torchtitan.hf_datasets import DatasetConfig
-from torchtitan.hf_datasets.text_datasets import DATASETS, HuggingFaceTextDataLoader
 
 from tests.helpers import islands, saved, tiny
+from torchtitan_diloco.titan.api import MetricsProcessor
 from torchtitan_diloco.titan.validation import IslandValidator
+from torchtitan_diloco.titan.version import V04
+
+if V04:
+    from torchtitan_diloco.titan.v04 import grain_loader
+else:
+    from torchtitan.hf_datasets import DatasetConfig
+    from torchtitan.hf_datasets.text_datasets import DATASETS, HuggingFaceTextDataLoader
 
 SEQ_LEN = 16
 
@@ -35,23 +41,37 @@ def numbered(documents: int, files: int = 0, folder: Path = Path()) -> Any:
     for i, path in enumerate(paths):
         path.write_text("\n".join(map(json.dumps, rows[i::files])))
 
-    def load(_: str) -> Any:
+    def load(*_: Any, **__: Any) -> Any:
         if not files:
             return Dataset.from_list(rows)
         with mock.patch("datasets.config.HF_HUB_OFFLINE", True):
             return load_dataset(str(folder), split="train", streaming=True, cache_dir=str(folder / ".cache"))
 
+    if V04:
+        stack = ExitStack()
+        stack.enter_context(mock.patch("datasets.load_dataset", load))
+        if files:
+            stack.enter_context(mock.patch.dict(grain_loader.DATASETS, c4_test=grain_loader.DATASETS["c4"]))
+        return stack
     config = DatasetConfig(path="numbered", loader=load, sample_processor=lambda row: row["text"])
     return mock.patch.dict(DATASETS, c4_test=config)
 
 
+def text_loader(workers: int = 0) -> Any:
+    return (
+        grain_loader.text_loader("c4_test", None)
+        if V04
+        else HuggingFaceTextDataLoader.Config(num_workers=workers)
+    )
+
+
 def text_options() -> dict[str, Any]:
-    return {"dataloader": HuggingFaceTextDataLoader.Config(), "tokenizer": NumberTokenizer.Config()}
+    return {"dataloader": text_loader(), "tokenizer": NumberTokenizer.Config()}
 
 
 def validated(*, folder: str, documents: int, options: dict[str, Any], workers: int = 0) -> dict[str, float]:
     """A case of ``tests.helpers.world``: the training and validation loss of one step that changes no weight."""
-    loader = HuggingFaceTextDataLoader.Config(num_workers=workers)
+    loader = text_loader(workers)
     config = saved.config_of(
         Path(folder), 1, "none", lr=0.0, layers=2, tokenizer=NumberTokenizer.Config(),
         validator=IslandValidator.Config(enable=True, dataloader=loader), **options,
@@ -70,4 +90,6 @@ def documents_read(*, folder: str, steps: int, options: dict[str, Any]) -> list[
         mock.patch.object(tiny.Trainer, "forward_backward_step", autospec=True, side_effect=original) as step,
     ):
         islands.run_to_the_end(config)
+    if V04:
+        return [int(call.kwargs["microbatch_groups"][0][0].input[0]) for call in step.call_args_list]
     return [int(call.kwargs["input_dict"]["input"][0, 0]) for call in step.call_args_list]

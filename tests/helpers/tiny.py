@@ -7,23 +7,30 @@ import contextlib
 import os
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 from unittest import mock
 
 import numpy as np
 import torch
-from torchtitan.components.dataloader import BaseDataLoader
 from torchtitan.components.loss import CrossEntropyLoss
-from torchtitan.components.optimizer import default_adamw
 from torchtitan.components.tokenizer import BaseTokenizer
 from torchtitan.distributed.pipeline_parallel import pipeline_llm
 from torchtitan.models import llama3
 from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
-from torchtitan.protocols.model_spec import ModelSpec
-from torchtitan.trainer import Trainer
 
 from benchmarks.harness.ports import free_port
+from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.api import BaseDataLoader, ModelSpec, Trainer
+from torchtitan_diloco.titan.model import model_spec
+from torchtitan_diloco.titan.version import V04
+
+if V04:
+    from tests.helpers import titan04
+    from tests.helpers.titan04 import default_adamw
+else:
+    from torchtitan.components.optimizer import default_adamw
 
 
 class NoTokenizer(BaseTokenizer):
@@ -120,6 +127,18 @@ def tiny_model_spec(
     tied: bool = False,
 ) -> ModelSpec:
     """A llama3 with fused QKV and grouped-query attention, as the large flavors, in miniature."""
+    if V04:
+        shape = ModelConfig(
+            n_layers=layers,
+            dim=dim,
+            vocab_size=vocab,
+            n_heads=heads,
+            n_kv_heads=kv_heads,
+            ffn_dim=2 * dim,
+            tie_embeddings=tied,
+            max_seq_len=4096,
+        )
+        return ModelSpec("llama3", "tiny", model_spec(shape).model)
     rope = ComplexRoPE.Config(dim=dim // heads, max_seq_len=4096, theta=500000, scaling="llama")
     model = llama3.Llama3Model.Config(
         dim=dim,
@@ -178,7 +197,7 @@ def tiny_trainer_config(
     """
     cpu.install()
     spec = tiny_model_spec(layers=layers, dim=dim, vocab=vocab, tied=tied)
-    config = cls(
+    config = (partial(titan04.trainer_config, cls) if V04 else cls)(
         model_spec=spec,
         loss=CrossEntropyLoss.Config(global_vocab_size=vocab),
         optimizer=default_adamw(lr=lr),
@@ -196,12 +215,15 @@ def tiny_trainer_config(
         "comm.trace_buf_size": 0,
         "activation_checkpoint": None,
     }
-    for name, value in {**settings, **overrides}.items():
+    settings |= overrides
+    for name, value in (titan04.renamed(settings) if V04 else settings).items():
         *path, leaf = name.split(".")
         target = config
         for part in path:
             target = getattr(target, part)
         setattr(target, leaf, value)
+    if V04:
+        titan04.fit_model(config)
     cpu.adapt_config(config, user_set=overrides)
     return config
 

@@ -7,6 +7,7 @@ from torchtitan_diloco.errors import UserError
 PREFIX = "bundled:"
 _FILES = {
     "kjv": "kjv/kjv.txt.gz",  # text: one document per chapter, documents separated by a blank line
+    "chat": "kjv/chat.jsonl",  # questions and answers about that text
     "bpe2048": "bpe2048",  # tokenizer folder
 }
 

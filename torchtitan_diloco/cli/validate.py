@@ -18,6 +18,7 @@ from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT
 from torchtitan_diloco.config.validation.merging import merging_warnings
 from torchtitan_diloco.config.validation.model import shape_problems
 from torchtitan_diloco.config.validation.paths import absent_paths
+from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.data.checks import corpus_problems
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
@@ -76,6 +77,11 @@ def _views(resolved: Resolved) -> list[RunConfig]:
 
 def _model_problems(resolved: Resolved) -> list[str]:
     try:
+        elsewhere = {table.id for table in resolved.config.islands if table.site}
+        for view in _views(resolved):
+            # An island with its own environment may have another TorchTitan, and checks at startup.
+            if not (view.slurm.python or view.slurm.image or view.island.id in elsewhere):
+                require_supported(view)
         shape = _checked_shape(resolved.config)
     except UserError as e:
         return [str(e)]

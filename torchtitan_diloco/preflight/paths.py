@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 from tempfile import mkstemp
 
+from torchtitan_diloco.assets import PREFIX
 from torchtitan_diloco.checkpoint.disk_space import size
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -22,7 +23,7 @@ def place_probes(config: RunConfig) -> list[Probe]:
         ("initial checkpoint", config.checkpoint.initial_load_path),
         ("dataset", None if config.data.sources else config.training.dataset_path),
     ):
-        if path and "://" not in path:
+        if path and "://" not in path and not path.startswith(PREFIX):
             probes.append(_there(name, path))
     if not config.data.sources and not config.training.dataset_path and is_dataset(config.training.dataset):
         probes.append(_dataset(config.training.dataset))

@@ -1,5 +1,6 @@
 """The TorchTitan classes that we extend, with the interface of 0.3 whichever version is installed."""
 
+import logging
 from typing import TYPE_CHECKING
 
 from torchtitan_diloco.titan.version import V04, require_supported_pair
@@ -19,6 +20,9 @@ if TYPE_CHECKING or not V04:
     from torchtitan.tools.logging import init_logger
     from torchtitan.trainer import Trainer
 else:
+    # Grain warns at import that JAX is missing.
+    logging.getLogger("absl").addFilter(lambda record: "jax profiler" not in str(record.msg))
+
     from torchtitan.components.optim import LRSchedulersContainer
     from torchtitan.distributed import ParallelismContext as ParallelDims
     from torchtitan.models.base.module import Module
@@ -49,6 +53,23 @@ __all__ = [
     "ParallelDims",
     "Trainer",
     "Validator",
+    "backward_passes",
     "init_logger",
+    "local_batch_size",
     "metrics",
 ]
+
+
+def local_batch_size(trainer: Trainer) -> int:
+    """Return the sequences of one data-parallel rank in one gradient accumulation step."""
+    training = trainer.config.training
+    if V04:
+        return (
+            trainer.num_pp_microbatches * training.num_tokens_per_microbatch_per_dp_rank // training.seq_len
+        )
+    return training.local_batch_size
+
+
+def backward_passes(trainer: Trainer) -> int:
+    """Return the gradient accumulation steps in one call of ``forward_backward_step``."""
+    return trainer.gradient_accumulation_steps if V04 else 1

@@ -20,6 +20,7 @@ from torchtitan.components.checkpointer import MODEL, OPTIMIZER, TRAIN_STATE
 from torchtitan.components.checkpointer.dcp import AsyncMode
 from torchtitan.tools import filesystem
 
+from torchtitan_diloco.checkpoint.dcp_metadata import accept_newer_metadata, stored_keys
 from torchtitan_diloco.checkpoint.disk_space import space_shortage
 from torchtitan_diloco.checkpoint.empty_optimizer import has_trained, lacks_moments, zero_moments_if_empty
 from torchtitan_diloco.checkpoint.fused_weights import keep_qkv_sharded
@@ -71,6 +72,7 @@ class IslandCheckpointManager(WarmStart):
         self._saved = (0, 0)  # step and heal count of the last save
         self._step = 0  # last step passed to ``save``, or the loaded step
         self._last = False
+        accept_newer_metadata()
         keep_qkv_sharded(arguments["model_parts"])
         super().__init__(config, **arguments)
         if not self.enable:
@@ -176,7 +178,7 @@ class IslandCheckpointManager(WarmStart):
         )
         return self._finisher.submit(self._saving.finish, save, written)
 
-    def _purge_stale_checkpoints(self) -> None:
+    def _purge_stale_checkpoints(self, **_: Any) -> None:
         """Defer pruning, since a save in progress may still fail."""
 
     def _delete(self, path: Path) -> None:
@@ -291,6 +293,7 @@ class IslandCheckpointManager(WarmStart):
             with checkpoint_group(self.pg):
                 super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
         except CheckpointException as error:
+            stored_keys(checkpoint_id, "checkpoint.folder")  # raises if the metadata is the cause
             rank, (reason, _) = min(error.failures.items(), key=lambda failure: failure[0])
             what = (str(reason).strip() or type(reason).__name__).splitlines()[0]
             raise UserError(

@@ -5,7 +5,6 @@ from functools import partial
 from pathlib import Path
 
 from torchtitan.components.checkpointer import LR_SCHEDULER
-from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.data.ledger import Ledger
 from torchtitan_diloco.errors import UserError
@@ -21,6 +20,7 @@ from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 from torchtitan_diloco.semi_sync.sync.connect import open_lockstep
+from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.lr_schedule import move_schedule

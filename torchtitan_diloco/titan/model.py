@@ -1,15 +1,17 @@
 """TorchTitan's model spec from our [model], [quantize] and the expert-parallel backend. Imports TorchTitan lazily."""
 
 import importlib
-import inspect
+from functools import partial
 from typing import Any
 
-from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES
-from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
+from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES, flavor_shape, text_models
+from torchtitan_diloco.config.schema.run import ModelConfig, ParallelismConfig, RunConfig
 from torchtitan_diloco.config.schema.shape import configured_shape, custom_keys
+from torchtitan_diloco.config.validation.titan_version import removed_models
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
-from torchtitan_diloco.titan.generate_catalog import base_config, comm_backend
+from torchtitan_diloco.titan.generate_catalog import base_config, comm_backend, families
+from torchtitan_diloco.titan.version import V04
 
 
 def run_model(config: RunConfig) -> Any:
@@ -18,9 +20,16 @@ def run_model(config: RunConfig) -> Any:
     Raises:
         UserError: as `model_spec`, and as `generate_catalog.base_config`.
     """
-    base = base_config(config.job.base) if config.job.base else None
+    if V04 and (problems := list(removed_models(config))):
+        raise UserError("\n".join(problems))
+    base = base_config(config.job.base, config.parallelism) if config.job.base else None
     if base is None or not is_model_of_base(config, base):
-        return model_spec(config.model, config.parallelism.expert_parallel_comm_backend, converters(config))
+        return model_spec(
+            config.model,
+            config.parallelism.expert_parallel_comm_backend,
+            converters(config),
+            config.parallelism,
+        )
     return _sized(base.model_spec, config.model)
 
 
@@ -33,19 +42,21 @@ def is_model_of_base(config: RunConfig, base: Any) -> bool:
 
 
 def model_spec(
-    model: ModelConfig, moe_comm_backend: str = "standard", conversions: list[Any] | None = None
+    model: ModelConfig,
+    moe_comm_backend: str = "standard",
+    conversions: list[Any] | None = None,
+    parallelism: ParallelismConfig | None = None,
 ) -> Any:
-    """A fresh TorchTitan ``ModelSpec`` (trainers mutate theirs).
+    """A fresh TorchTitan ``ModelSpec`` (trainers mutate theirs). TorchTitan 0.4 builds it for one ``parallelism``.
 
     Raises:
         UserError: unknown model or flavor, listing the choices; a conversion that this machine cannot do.
     """
-    from torchtitan.models import _supported_models
     from torchtitan.models.common.decoder import Decoder
 
-    if model.name not in _supported_models:
+    if model.name not in families():
         raise UserError(
-            f'model.name: TorchTitan has no model "{model.name}"; there are {", ".join(sorted(_supported_models))}'
+            f'model.name: TorchTitan has no model "{model.name}"; there are {", ".join(families())}'
         )
     try:
         module = importlib.import_module(f"torchtitan.models.{model.name}")
@@ -53,7 +64,13 @@ def model_spec(
         raise UserError(
             f'model.name: TorchTitan\'s "{model.name}" needs the package "{e.name}"; install it'
         ) from e
-    registry = module.model_registry
+    parallelism = parallelism or ParallelismConfig()
+    if V04:
+        from torchtitan_diloco.titan.v04.model import build_flavor
+
+        registry = partial(build_flavor, model.name, parallelism)
+    else:
+        registry = module.model_registry
     known = flavors(module)
     flavor = model.flavor
     options: dict[str, Any] = {}
@@ -65,12 +82,16 @@ def model_spec(
             f'model.flavor: model "{model.name}" has no flavor "{model.flavor}"; there are {", ".join(known)}'
         )
     if moe_comm_backend != "standard":
-        if "moe_comm_backend" not in inspect.signature(registry).parameters:
+        if (
+            not any(shape.experts for each in known if (shape := flavor_shape(model.name, each)))
+            and model.name in text_models()
+        ):
             raise UserError(
                 f'parallelism.expert_parallel_comm_backend = "{moe_comm_backend}": model "{model.name}" '
                 'has no experts; set it to "standard"'
             )
-        options["moe_comm_backend"] = moe_comm_backend
+        if not V04:  # 0.4 needs the batch size: see `v04.transforms`
+            options["moe_comm_backend"] = moe_comm_backend
     if conversions and not custom_keys(model):
         options["converters"] = conversions
     with refused_by_torchtitan("model.converters" if conversions else "model"):
@@ -78,19 +99,29 @@ def model_spec(
     if not isinstance(spec.model, Decoder.Config):
         raise UserError(f'model.name: "{model.name}" is not a decoder language model')
     if custom_keys(model):
-        _customize(spec, model, options.get("attn_backend", "flex"), conversions or [])
+        _customize(spec, model, options.get("attn_backend", "flex"), conversions or [], parallelism)
     return _sized(spec, model)
 
 
-def _customize(spec: Any, model: ModelConfig, attn_backend: str, conversions: list[Any]) -> None:
+def _customize(
+    spec: Any, model: ModelConfig, attn_backend: str, conversions: list[Any], parallelism: ParallelismConfig
+) -> None:
     """Rebuild the layers in the configured shape, then convert them."""
-    from torchtitan.models.utils import validate_converter_order
+    if V04:
+        from torchtitan.config.transform import validate_converter_compatibility as validate_converters
+    else:
+        from torchtitan.models.utils import validate_converter_order as validate_converters  # type: ignore[no-redef]
 
     from torchtitan_diloco.titan.shape import reshape, shape_of
 
-    reshape(spec.model, configured_shape(shape_of(spec.model), model), attn_backend)
+    reshape(
+        spec.model,
+        configured_shape(shape_of(spec.model), model),
+        attn_backend,
+        parallelism.enable_sequence_parallel,
+    )
     with refused_by_torchtitan("model.converters"):
-        validate_converter_order(conversions)
+        validate_converters(conversions)
         for conversion in conversions:
             spec.model = conversion.build().convert(spec.model)
 
@@ -99,6 +130,10 @@ def converters(config: RunConfig) -> list[Any]:
     """Configs of TorchTitan's model converters, in the order of model.converters."""
     if not config.model.converters:
         return []
+    if V04:
+        from torchtitan_diloco.titan.v04 import transforms
+
+        return transforms.converters(config)
     from torchtitan.components import quantization as theirs
 
     dense, experts = config.quantize.linear, config.quantize.grouped_mm
@@ -127,6 +162,8 @@ def converters(config: RunConfig) -> list[Any]:
 
 def flavors(module: Any) -> list[str]:
     """Flavors in the registry of one of TorchTitan's model modules."""
+    if V04:
+        return [flavor for flavor in module.MODEL_FLAVORS if not flavor.endswith("_mm")]  # multimodal
     tables = [
         v
         for k, v in vars(module).items()
@@ -147,9 +184,10 @@ def _sized(spec: Any, model: ModelConfig) -> Any:
     if model.vocab_size:
         _set_vocabulary(spec, model.vocab_size)
     if not model.expert_bias:
-        for layer in layers:
-            if moe := getattr(layer, "moe", None):
-                moe.load_balance_coeff = None
+        from torchtitan.models.common.moe import MoE
+
+        for _, moe, *_ in spec.traverse(MoE.Config):
+            moe.load_balance_coeff = None
     return spec
 
 

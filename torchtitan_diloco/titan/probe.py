@@ -30,7 +30,7 @@ def probe_logits(trainer: Trainer) -> torch.Tensor:
     before = trainer.ntokens_seen, getattr(model, "_skip_lm_head", False)
     model._skip_lm_head = False  # set by the chunked loss, which applies the head itself
     model.eval()
-    logits = _forward(trainer, model, batch)
+    logits = forward_batch(trainer, model, batch)
     model.train()
     trainer.ntokens_seen, model._skip_lm_head = before
     replica = Replica([model], [])
@@ -39,18 +39,19 @@ def probe_logits(trainer: Trainer) -> torch.Tensor:
     return _whole_vocabulary(trainer, logits)[0]
 
 
-def _forward(trainer: Trainer, model: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+def forward_batch(trainer: Trainer, model: Any, batch: dict[str, torch.Tensor]) -> torch.Tensor:
+    """Return this rank's logits for a batch of sequences."""
     labels = batch["input"].clone()
     if not V04:
         inputs, _, arguments = trainer.post_dataloading_process(batch, labels)
         with trainer.train_context():
             return model(inputs, **arguments)
-    flat = {name: tensor[0] for name, tensor in (batch | {"labels": labels}).items()}
+    flat = {name: tensor.flatten() for name, tensor in (batch | {"labels": labels}).items()}
     with trainer.parallel_dims.activate_spmd():
         inputs, _, arguments, _ = model.preprocess_inputs(
             flat, parallelism_context=trainer.parallel_dims, parallelism=trainer.config.parallelism
         )
-        return model(inputs, **arguments)[None]
+        return model(inputs, **arguments).unflatten(0, labels.shape)
 
 
 def _whole_vocabulary(trainer: Trainer, logits: torch.Tensor) -> torch.Tensor:

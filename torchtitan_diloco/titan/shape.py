@@ -6,18 +6,24 @@ from typing import Any
 from torchtitan.models import llama3, qwen3
 from torchtitan.models.common import RMSNorm
 from torchtitan.models.common.config_utils import make_gqa_config
+from torchtitan.models.common.moe import MoE
 
 from torchtitan_diloco.config.hf_config import LLAMA3_ROPE
 from torchtitan_diloco.config.schema.shape import Shape
+from torchtitan_diloco.titan.version import V04
 
+if V04:
+    from torchtitan_diloco.titan.v04.model import scale_up_projections
+
+_LENGTH = "max_context_length" if V04 else "max_seq_len"
 _FAMILIES = {llama3.Llama3Model.Config: "llama3", qwen3.Qwen3Model.Config: "qwen3"}
 
 
 def shape_of(model: Any) -> Shape:
     """Return the shape of a ``Decoder.Config``."""
-    attention, last = model.first_attention, model.layers[-1]
+    attention, last = _first_attention(model), model.layers[-1]
     rope: Any = getattr(attention, "rope", None)
-    moe = getattr(last, "moe", None)
+    moe = next((found for _, found, *_ in last.traverse(MoE.Config)), None)
     shape = Shape(
         dim=model.dim,
         n_layers=len(model.layers),
@@ -25,7 +31,7 @@ def shape_of(model: Any) -> Shape:
         tie_embeddings=model.enable_weight_tying,
         n_heads=getattr(attention, "n_heads", 0),
         rope_theta=float(rope.theta) if rope else 0.0,
-        max_seq_len=rope.max_seq_len if rope else 0,
+        max_seq_len=getattr(rope, _LENGTH) if rope else 0,
         experts=moe.num_experts if moe else 0,
     )
     if type(model) not in _FAMILIES or not _is_standard(rope):
@@ -35,28 +41,39 @@ def shape_of(model: Any) -> Shape:
         name=_FAMILIES[type(model)],
         n_kv_heads=attention.n_kv_heads or attention.n_heads,
         head_dim=rope.dim,
-        ffn_dim=moe.routed_experts.inner_experts.hidden_dim if moe else last.feed_forward.w1.out_features,
+        ffn_dim=_expert_dim(moe.routed_experts) if moe else last.feed_forward.w2.in_features,
         rope_scaling=rope.scaling_factor if rope.scaling == "llama" else 1.0,
         norm_eps=model.norm.eps,
         top_k=moe.router.top_k if moe else 0,
     )
 
 
+def _first_attention(model: Any) -> Any:
+    return model.layers[0].attention if V04 else model.first_attention
+
+
+def _expert_dim(experts: Any) -> int:
+    return experts.w2.in_features if V04 else experts.inner_experts.hidden_dim
+
+
 def _is_standard(rope: Any) -> bool:
     return rope.scaling != "yarn" and all(getattr(rope, key) == value for key, value in LLAMA3_ROPE.items())
 
 
-def reshape(model: Any, shape: Shape, attn_backend: str) -> None:
+def reshape(model: Any, shape: Shape, attn_backend: str, sequence_parallel: bool = True) -> None:
     """Give a dense Llama or Qwen config another shape, with its family's layer builder and initialization."""
-    attention = model.first_attention
+    attention = _first_attention(model)
     rope = replace(
         attention.rope,
         dim=shape.head_dim,
         theta=shape.rope_theta,
-        max_seq_len=shape.max_seq_len,
         scaling="none" if shape.rope_scaling == 1 else "llama",
         scaling_factor=shape.rope_scaling,
+        **{_LENGTH: shape.max_seq_len},
     )
+    package = llama3 if shape.name == "llama3" else qwen3
+    family = package.flavors if V04 else package
+    options = {"enable_sp": sequence_parallel} if V04 else {"fuse_qkv": hasattr(attention.qkv_linear, "wqkv")}
     layers = {
         "n_layers": shape.n_layers,
         "dim": shape.dim,
@@ -64,23 +81,27 @@ def reshape(model: Any, shape: Shape, attn_backend: str) -> None:
         "n_kv_heads": shape.n_kv_heads,
         "hidden_dim": shape.ffn_dim,
         "rope": rope,
-        "fuse_qkv": hasattr(attention.qkv_linear, "wqkv"),
+        **options,
         "attn_backend": attn_backend,
     }
     if shape.name == "llama3":
-        family, model.layers = llama3, llama3._build_llama3_layers(**layers)
-        model.lm_head.param_init = llama3._output_linear_init(shape.dim)
+        model.layers = family._build_llama3_layers(**layers)
+        model.lm_head.param_init = family._output_linear_init(shape.dim)
         if shape.head_dim * shape.n_heads != shape.dim:  # Llama's layer builder takes no head size
             for layer in model.layers:
                 layer.attention = make_gqa_config(
-                    **{key: layers[key] for key in ("dim", "n_heads", "n_kv_heads", "rope", "fuse_qkv")},
+                    **{key: layers[key] for key in ("dim", "n_heads", "n_kv_heads", "rope", *options)},
                     head_dim=shape.head_dim,
-                    wqkv_param_init=llama3._LINEAR_INIT,
+                    wqkv_param_init=family._LINEAR_INIT,
                     wo_param_init=layer.attention.wo.param_init,
                     inner_attention=layer.attention.inner_attention,
                 )
     else:
-        family, model.layers = qwen3, qwen3._build_qwen3_layers(head_dim=shape.head_dim, **layers)
+        model.layers = family._build_qwen3_layers(head_dim=shape.head_dim, **layers)
+    if V04:
+        model.max_context_length = shape.max_seq_len
+        if package is llama3:
+            scale_up_projections(model)
     embeddings = model.tok_embeddings
     model.dim = model.norm.normalized_shape = model.lm_head.in_features = embeddings.embedding_dim = shape.dim
     model.enable_weight_tying = shape.tie_embeddings

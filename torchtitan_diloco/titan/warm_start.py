@@ -6,7 +6,6 @@ errors and restores the data position when it is still valid.
 
 import json
 import logging
-import pickle
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,15 +13,16 @@ from typing import Any
 
 import torch
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint._storage_utils import _storage_setup
 from torch.distributed.checkpoint.api import CheckpointException
-from torchtitan.components.checkpointer import DATALOADER, MODEL, TRAIN_STATE, CheckpointManager
+from torchtitan.components.checkpointer import DATALOADER, MODEL, TRAIN_STATE
 from torchtitan.components.checkpointer.utils import canonical_fqn
 
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, broken, read_marker
+from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
 from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.config.hf_config import require_same_architecture
 from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.titan.api import CheckpointManager
 from torchtitan_diloco.titan.shape import shape_of
 
 logger = logging.getLogger(__name__)
@@ -146,11 +146,7 @@ def unknown_to_hf(adapter: Any, state_dict: Mapping[str, torch.Tensor]) -> list[
 
 def names_in(folder: str) -> set[str]:
     """Return the flat keys of a TorchTitan checkpoint. Raises UserError if its metadata is unreadable."""
-    reader: Any = _storage_setup(None, folder, reader=True)  # TorchTitan takes remote addresses too
-    try:
-        return set(reader.read_metadata().state_dict_metadata)
-    except (OSError, EOFError, pickle.UnpicklingError) as error:
-        raise UserError(f"{PATH}: {folder}/.metadata cannot be read ({error})") from error
+    return stored_keys(folder, PATH)
 
 
 def go_on_reading(loader: Any, folder: str, held: set[str], group: Any = None) -> str:

@@ -9,6 +9,7 @@ import json
 import os
 import sys
 from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,7 @@ from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.spool_files import Inbox, folders
 from torchtitan_diloco.hub.store import FileStore
 from torchtitan_diloco.hub.tokens import digest
+from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.observe.reading import EventTail, read_island, read_state
 from torchtitan_diloco.train import import_trainer, main
 
@@ -49,6 +51,14 @@ def tiny_model() -> Iterator[None]:
     cpu.install()
     from torchtitan.models import llama3
     from torchtitan.models.common import ComplexRoPE, Embedding, Linear, RMSNorm
+
+    if hasattr(llama3, "MODEL_FLAVORS"):  # TorchTitan 0.4
+        from tests.helpers.tiny import tiny_model_spec
+
+        model = tiny_model_spec(layers=1, dim=8, vocab=VOCAB, heads=2, kv_heads=1).model
+        with mock.patch.dict(llama3.MODEL_FLAVORS, debugmodel=(lambda **_: deepcopy(model), 64)):
+            yield
+        return
 
     def build(attn_backend: str, dim: int = 8, **_: Any) -> Any:
         rope = ComplexRoPE.Config(dim=dim // 2, max_seq_len=64, theta=500000, scaling="llama")
@@ -106,7 +116,7 @@ def train(file: Path | str, run_id: str, *overrides: str) -> dict[str, Any]:
                 trainer.train()
                 weights = {
                     name: sample(p.full_tensor() if hasattr(p, "full_tensor") else p)
-                    for name, p in trainer.model_parts[0].named_parameters()
+                    for name, p in canonical_tensors(trainer.model_parts)
                 }
         finally:
             gc.enable()  # TorchTitan disables it

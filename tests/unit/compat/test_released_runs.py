@@ -101,8 +101,10 @@ def test_a_stored_run_resumes_with_the_same_losses_and_parameters(values: Any) -
     result = scenario.resume()
     assert list(result["losses"]) == [9, 10, 11, 12]
     assert_contains(plain(result), values["resume"], TRAINING_TOLERANCE)
+    assert_contains(plain(result["losses"]), values["resume"]["losses"], 1e-4)
 
 
+@pytest.mark.titan03  # 0.4 draws the initial weights in another order
 @pytest.mark.usefixtures("plugin")
 @pytest.mark.parametrize("name", ["train_with_plugin", "train_with_minimal_method"])
 def test_plugins_registered_by_entry_point_train_as_they_did(name: str, values: Any) -> None:

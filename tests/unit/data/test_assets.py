@@ -66,5 +66,5 @@ def test_licence_notes_lie_beside_the_assets() -> None:
 
 def test_only_bundled_names_are_looked_up_in_the_package() -> None:
     assert assets.resolve("data/kjv") == Path("data/kjv")
-    with pytest.raises(UserError, match="bundled:bpe2048, bundled:kjv"):
+    with pytest.raises(UserError, match="bundled:bpe2048, bundled:chat, bundled:kjv"):
         assets.resolve("bundled:other")

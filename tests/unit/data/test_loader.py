@@ -7,7 +7,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from torchtitan.components.dataloader import BaseDataLoader
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from tests.helpers.documents import numbered_documents
@@ -18,6 +17,7 @@ from torchtitan_diloco.data.order import permute
 from torchtitan_diloco.data.prepare import prepare
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.data_assignment import share_of
+from torchtitan_diloco.titan.api import BaseDataLoader
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 
 SEQ_LEN, BATCH = 8, 3

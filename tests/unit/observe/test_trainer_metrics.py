@@ -4,7 +4,6 @@ from unittest import mock
 
 import pytest
 import torch
-from torchtitan.components.metrics import MetricsProcessor
 
 from benchmarks.harness.events import events
 from tests.helpers import islands, tiny
@@ -13,6 +12,7 @@ from torchtitan_diloco.config.schema.diloco import WalltimeConfig
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import EventTail, IslandFigures
 from torchtitan_diloco.observe.summary.folder import IslandLog
+from torchtitan_diloco.titan.api import MetricsProcessor
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.validation import IslandValidator
 

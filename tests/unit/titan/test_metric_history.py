@@ -8,11 +8,10 @@ from unittest import mock
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 
 from tests.helpers import islands, tiny
 from tests.helpers.saved import config_of, train
-from tests.helpers.text_data import numbered, text_options
+from tests.helpers.text_data import numbered, text_loader, text_options
 from torchtitan_diloco.observe.wandb_run import RUN_ID, wandb_variables
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.titan import method_setup
@@ -27,7 +26,7 @@ def no_wandb_variables(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def logged_steps(folder: Path, log_freq: int) -> list[list[int]]:
     """Train to step 8; the steps of the training curve and of the validation curve."""
-    validator = IslandValidator.Config(enable=True, freq=2, dataloader=HuggingFaceTextDataLoader.Config())
+    validator = IslandValidator.Config(enable=True, freq=2, dataloader=text_loader())
     config = config_of(folder, 8, "none", validator=validator, **text_options())
     config.metrics.enable_tensorboard, config.metrics.log_freq = True, log_freq
     with numbered(2), tiny.single_rank():

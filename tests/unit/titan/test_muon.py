@@ -9,12 +9,12 @@ import torch.distributed as dist
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.debug import CommDebugMode
 from torch.distributed.tensor.placement_types import _StridedShard
-from torchtitan.trainer import Trainer
 
 from tests.helpers import evaluated, tiny
 from tests.helpers.world import facts, run_cases
 from torchtitan_diloco.config.schema.run import ModelConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.island.muon import Muon
+from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.translate import trainer_config
 
 MUON = [

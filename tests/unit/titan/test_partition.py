@@ -1,23 +1,33 @@
 """With TorchTitan's loader, no two islands, ranks or workers read the same document."""
 
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import pytest
-from torchtitan.hf_datasets.text_datasets import HuggingFaceTextDataLoader
 
 from tests.helpers import tiny
-from tests.helpers.text_data import SEQ_LEN, NumberTokenizer, documents_read, numbered
+from tests.helpers.text_data import SEQ_LEN, NumberTokenizer, documents_read, numbered, text_loader
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.partition import Reader, partition
 from torchtitan_diloco.titan.upstream_loader import PartitionState
+from torchtitan_diloco.titan.version import V04
 
 SECOND_OF_TWO = {"island.id": 1, "semi_sync.num_islands": 2}
 
 
 def loader_of(reader: Reader | None, workers: int = 0, infinite: bool = False) -> Any:
-    loader = HuggingFaceTextDataLoader.Config(num_workers=workers, infinite=infinite).build(
+    if V04:
+        from torchtitan_diloco.titan.v04.grain_loader import build_loader
+
+        if workers or reader is None:
+            pytest.skip("only the loader of TorchTitan 0.3 has workers and unlabelled positions")
+        tokenizer = NumberTokenizer.Config().build(tokenizer_path="")
+        return build_loader(
+            replace(text_loader(), repeat=infinite), reader, "training", tokenizer, SEQ_LEN, SEQ_LEN
+        )[0]
+    loader = replace(text_loader(workers), infinite=infinite).build(
         dp_world_size=1,
         dp_rank=0,
         tokenizer=NumberTokenizer.Config().build(tokenizer_path=""),
@@ -29,8 +39,16 @@ def loader_of(reader: Reader | None, workers: int = 0, infinite: bool = False) -
     return loader
 
 
+def state_of(loader: Any, reader: Reader) -> PartitionState:
+    if V04:
+        from torchtitan_diloco.titan.v04.grain_loader import GrainState
+
+        loader = GrainState(loader, reader)
+    return PartitionState(loader, reader)
+
+
 def read(loader: Any, count: int | None = None) -> list[int]:
-    return [int(inputs["input"][0, 0]) for inputs, _ in islice(loader, count)]
+    return [int(batch.input[0] if V04 else batch[0]["input"][0, 0]) for batch in islice(loader, count)]
 
 
 def train(folder: Path, steps: int, options: dict[str, Any]) -> list[int]:
@@ -56,7 +74,7 @@ def test_a_reader_resumes_at_its_position(files: int, workers: int, tmp_path: Pa
     with numbered(12, files, tmp_path):
         straight, before, after = (loader_of(reader, workers, infinite=True) for _ in range(3))
     seen = read(before, 3)
-    PartitionState(after, reader).load_state_dict(PartitionState(before, reader).state_dict())
+    state_of(after, reader).load_state_dict(state_of(before, reader).state_dict())
     assert seen + read(after, 6) == read(straight, 9)
 
 

@@ -7,9 +7,9 @@ from unittest import mock
 
 import pytest
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-from torchtitan.components.optimizer import default_adamw
 
 from tests.helpers.saved import train
+from tests.helpers.tiny import default_adamw
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 
 CONSTANT = {"lr_scheduler.min_lr_factor": 1.0}

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 import torch.distributed.checkpoint as dcp
 from torch.utils.data import IterableDataset
-from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from tests.helpers import islands, tiny
@@ -183,7 +182,10 @@ class Numbers(IterableDataset):
         self.next = state["next"]
 
 
+@pytest.mark.titan03
 def test_torchtitans_loader_resumes_only_with_the_same_rank_count(tmp_path: Path) -> None:
+    from torchtitan.components.dataloader import ParallelAwareDataloader
+
     loader = ParallelAwareDataloader(Numbers(), dp_rank=0, dp_world_size=1, batch_size=2)
     read = iter(loader)
     assert [next(read).tolist() for _ in range(2)] == [[0, 1], [2, 3]]

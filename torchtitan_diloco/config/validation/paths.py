@@ -2,8 +2,8 @@
 
 import glob
 from collections.abc import Iterator
-from pathlib import Path
 
+from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.parsing.expansion import Unexpanded, island_paths, unexpanded
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
@@ -36,6 +36,6 @@ def absent_paths(config: RunConfig) -> Iterator[str]:
 
 def _absent(path: str) -> bool:
     try:
-        return not isinstance(path, Unexpanded) and not Path(path).exists()
-    except (OSError, ValueError):
+        return not isinstance(path, Unexpanded) and not resolve(path).exists()
+    except (OSError, ValueError, UserError):
         return True

@@ -8,7 +8,7 @@ from typing import Any
 from torchtitan_diloco.config.parsing.expansion import ISLAND_OUTPUTS
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan_names import DATASETS, is_dataset
+from torchtitan_diloco.config.schema.titan_names import CHAT, DATASETS, is_dataset
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.decoupled import broken_decoupled
 from torchtitan_diloco.config.validation.gateways import broken_gateways
@@ -204,10 +204,18 @@ RULES: tuple[Rule, ...] = (
     ),
     *(
         _rule(
+            f"{section}.dataset {section}.dataset_path",
+            lambda name, path: name.lower() != CHAT or bool(path),
+            f'("chat") needs {section}.dataset_path, a JSON Lines file of conversations',
+        )
+        for section in ("training", "validation")
+    ),
+    *(
+        _rule(
             f"{section}.dataset {used} job.base",
             # A base may have a loader of its own, which is asked for with no name.
             lambda name, used, base, needed=needed: used != needed or is_dataset(name) or (base and not name),
-            '("{0}") is not a data set of TorchTitan 0.3, which has ' + f"{', '.join(DATASETS)}; {remedy}",
+            '("{0}") is not a data set of TorchTitan, which has ' + f"{', '.join(DATASETS)}; {remedy}",
         )
         for section, used, needed, remedy in (
             ("training", "data.sources", [], "prepare your own as [[data.sources]]"),

@@ -12,7 +12,7 @@ from torchtitan_diloco.titan.cpu.init import WholeTensorInit, make_init_independ
 
 
 def initialisers(spec):
-    from torchtitan.protocols.module import Module
+    from torchtitan_diloco.titan.api import Module
 
     nodes = [module for _, module, _, _ in spec.traverse(Module.Config, recurse=True)]
     return [init for module in nodes for init in (module.param_init or {}).values()]

@@ -1,0 +1,161 @@
+"""TorchTitan 0.3 and 0.4 resume each other's checkpoints and train one run together. Runs in the 0.4 environment."""
+
+import json
+import os
+import shutil
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from benchmarks.harness.real_run import REPO, HandStarted, write_config
+from tests.helpers import evaluated
+from tests.helpers.world import facts, run_cases
+from tests.unit.compat.scenario import hub
+from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
+
+OLD, NEW = os.environ.get("DILOCO_PYTHON_03", str(REPO / ".venv/bin/python")), sys.executable
+
+pytestmark = pytest.mark.skipif(
+    not (V04 and Path(OLD).exists()), reason="needs TorchTitan 0.4 here, and 0.3 in .venv or DILOCO_PYTHON_03"
+)
+
+SMALL = "model.dim=32 model.n_heads=4 model.n_kv_heads=2 model.head_dim=8 model.ffn_dim=48"
+MUON = "optimizer.name=Muon"
+FSDP = "training.local_batch_size=1"
+TP = "parallelism.tensor_parallel_degree=2"
+PP = "parallelism.pipeline_parallel_degree=2"
+EP = f"{FSDP} parallelism.expert_parallel_degree=2"
+ASYNC = "checkpoint.async_mode=async"
+
+
+def train(python: str, runs: dict[Path, tuple[int, str]]) -> dict[Path, list[float]]:
+    """Train each run on (ranks, settings) and return its losses."""
+    folder = next(iter(runs)).parent
+    cases = {
+        run.name: {
+            "call": "tests.helpers.evaluated:train",
+            "size": ranks,
+            "run": str(run),
+            "overrides": [
+                f"--{word}" for word in f"job.name={run.name} checkpoint.interval=2 {settings}".split()
+            ],
+        }
+        for run, (ranks, settings) in runs.items()
+    }
+    with mock.patch.object(sys, "executable", python):
+        run_cases(folder, cases, timeout_s=200)
+    return {run: [loss for loss, _ in facts(folder, run.name)[0]["logged"]] for run in runs}
+
+
+# Experts and Muon compute in bfloat16, whose rounding depends on the kernel and the sharding.
+@pytest.mark.parametrize(
+    "model, settings, layouts, tolerance",
+    [
+        pytest.param(
+            "llama3",
+            SMALL,
+            [(2, f"{FSDP} {ASYNC}"), (2, TP), (2, PP)],
+            1e-4,
+            marks=pytest.mark.smoke,
+            id="llama3",
+        ),
+        pytest.param(
+            "qwen3",
+            f"{SMALL} optimizer.name=Adam activation_checkpoint.mode=selective semi_sync.optimizer_state.exp_avg=1",
+            [
+                (4, f"{FSDP} {TP}"),
+                (2, f"{FSDP} parallelism.data_parallel_replicate_degree=2"),
+                (2, f"{TP} parallelism.enable_sequence_parallel=false"),
+            ],
+            1e-4,
+            id="qwen3",
+        ),
+        pytest.param("llama3", f"{SMALL} {MUON}", [(2, FSDP), (2, TP)], 1e-3, id="muon"),
+        pytest.param(
+            "qwen3", "model.flavor=debugmodel_moe model.n_layers=1", [(2, EP)], 1e-3, id="qwen3-moe"
+        ),
+        pytest.param(
+            "deepseek_v3",
+            "activation_checkpoint.mode=selective",
+            [(1, ""), (2, f"{EP} {ASYNC}")],
+            1e-3,
+            id="deepseek_v3",
+        ),
+        pytest.param("gpt_oss", "model.n_layers=1", [(1, ""), (2, FSDP)], 2e-2, id="gpt_oss"),
+    ],
+)
+def test_a_run_moves_to_04_and_back_with_the_same_losses(
+    model: str, settings: str, layouts: list[tuple[int, str]], tolerance: float, tmp_path: Path
+) -> None:
+    run = evaluated.write_run(
+        tmp_path / "run", model=model, layers=2, semi_sync='method = "diloco", sync_every = 2, fragments = 2'
+    )
+    expected = train(OLD, {run: (1, settings)})[run]
+    copies = {
+        shutil.copytree(run, tmp_path / f"copy-{i}"): (ranks, f"{settings} {layout} checkpoint.load_step=2")
+        for i, (ranks, layout) in enumerate(layouts)
+    }
+    for copy, losses in train(NEW, copies).items():
+        assert losses == pytest.approx(expected[2:], abs=tolerance), copies[copy]
+        assert evaluated.validations(copy) == pytest.approx(evaluated.validations(run), abs=tolerance)
+    for copy, losses in train(OLD, dict.fromkeys(copies, (1, f"{settings} checkpoint.load_step=4"))).items():
+        assert losses == pytest.approx(expected[4:], abs=tolerance), copies[copy]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        pytest.param("semi_sync.fragments=2 semi_sync.overlap=1", marks=pytest.mark.smoke, id="streaming"),
+        pytest.param(
+            "semi_sync.fragments=2 semi_sync.method=decoupled semi_sync.decoupled.quorum=2",
+            marks=pytest.mark.smoke,
+            id="decoupled",
+        ),
+    ],
+)
+def test_islands_of_both_versions_finish_with_equal_digests(
+    settings: str, tmp_path: Path, corpus: Path
+) -> None:
+    config = write_config(tmp_path, corpus)
+    with ExitStack() as stack:
+        url = stack.enter_context(hub("trial"))
+        words = [
+            f"--{word}"
+            for word in f"{SMALL} {settings} optimizer.lr=0.01 transport.kind=hub transport.urls={url}".split()
+        ]
+        islands = []
+        for island, python in enumerate((OLD, NEW)):
+            with mock.patch.object(sys, "executable", python):
+                islands.append(HandStarted(tmp_path, config, "--island.id", str(island), *words))
+            stack.callback(islands[-1].stop)
+        for run in islands:
+            assert run.end(300) == 0, run.output[-4000:]
+    assert max(run.common_digests()) == max(run.digests(0)) == max(run.digests(1)) >= 5
+    for island in (0, 1):
+        assert run.state(island)["state"] == "done"
+        assert [0, 1] in [event["participants"] for event in run.events(island, "round")]
+        first, *_, last = (event["loss"] for event in run.events(island, "inner"))
+        assert last < first - 0.5
+
+
+@pytest.mark.parametrize(
+    "first, second, install", [(OLD, NEW, INSTALL_03), (NEW, OLD, INSTALL_04)], ids=["upgrade", "downgrade"]
+)
+def test_the_position_of_the_other_versions_loader_is_refused(
+    first: str, second: str, install: str, tmp_path: Path
+) -> None:
+    run = evaluated.write_run(tmp_path / "run")
+    (tmp_path / "text").mkdir()
+    (tmp_path / "text/data.jsonl").write_text(
+        "".join(json.dumps({"text": f"And he had {i} sons."}) + "\n" for i in range(40))
+    )
+    settings = f"{SMALL} data.sources=[] data.held_out=0 validation.enable=false training.dataset_path={tmp_path}/text"
+    train(first, {run: (1, settings)})
+    with pytest.raises(AssertionError, match=r"UserError.*training\.dataset: only TorchTitan") as refused:
+        train(second, {run: (1, f"{settings} checkpoint.load_step=4")})
+    assert install in str(refused.value)
+    remedy = "checkpoint.load_step=4 checkpoint.exclude_from_loading=dataloader"
+    assert len(train(second, {run: (1, f"{settings} {remedy}")})[run]) == 3
