@@ -5,8 +5,10 @@ from typing import Any
 
 from torchtitan_diloco.config.hf_config import ROPE_KEYS
 from torchtitan_diloco.config.load import Resolved
+from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.titan import cpu
+from torchtitan_diloco.titan.version import V04
 
 
 def trainer_config(resolved: Resolved) -> Any:
@@ -16,6 +18,7 @@ def trainer_config(resolved: Resolved) -> Any:
     the device does not support.
     """
     require_allocated_gpus()
+    require_supported(resolved.config)
     cpu.install()
     from torchtitan_diloco.config.tokenizer import tokenizer_folder
     from torchtitan_diloco.config.validation.consistency import agreement, lockstep_agreement
@@ -34,6 +37,8 @@ def trainer_config(resolved: Resolved) -> Any:
     shared = agreement(config)
     if config.semi_sync.traits.per_step:
         shared |= lockstep_agreement(config)
+        if V04:  # the versions lay out their gradients differently
+            shared["the TorchTitan version (absent = 0.3)"] = "0.4"
         # A captured backward pass would not call FSDP's hooks again.
         config.training.disable_cuda_graphs = True
     spec = run_model(config)
@@ -67,6 +72,7 @@ def trainer_config(resolved: Resolved) -> Any:
         validator_cls=IslandValidator,
         run_name=config.job.name,
         site=next((table.site for table in config.islands if table.id == config.island.id), ""),
+        freeze=config.model.freeze,
         shared_data=config.data.shared,
         pace_step_seconds=config.debug.pace_step_seconds,
         dump_sends=config.debug.dump_sends,

@@ -19,6 +19,7 @@ import torch
 
 from torchtitan_diloco import semi_sync
 from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.group import IslandGroup
@@ -90,6 +91,7 @@ class DiLoCoTrainer(Trainer):
             self.tokens_per_step,
         )
         setup = build_setup(self, self.group, self.trace, self.drain, self.started)
+        self._exchanged = setup.parameters
         self.method = semi_sync.make_method(setup)
         # The LR schedule was built for the run's steps. From here on, the loop counts the island's steps.
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
@@ -97,7 +99,7 @@ class DiLoCoTrainer(Trainer):
         self.metrics_processor.last_step = training.steps
         self.metrics_processor.has_last_stage = self.pp_has_last_stage if dims.pp_enabled else None
         if isinstance(self.checkpointer, IslandCheckpointManager):
-            self.checkpointer.outer_state = self.method.state
+            self.checkpointer.outer_state = lambda: frozen.marked(self.method.state(), setup.parameters)
             self.checkpointer.taken = lambda: self.method.taken
             self.checkpointer.trace = self.trace
             for name in ("dcp_save", "maybe_wait_for_saving", "maybe_wait_for_staging"):
@@ -111,7 +113,9 @@ class DiLoCoTrainer(Trainer):
         # In float32: the weights and Adam's two moments, plus the anchor and the outer momentum.
         copies = 5 if config.semi_sync.traits.has_slots else 3
         nbytes = (
-            4 * copies * sum(spec.numel for spec in setup.parameters.specs.values())
+            4
+            * copies
+            * sum(spec.numel for spec in (setup.parameters.specs | setup.parameters.omitted).values())
             if config.checkpoint.enable
             else 0
         )
@@ -133,6 +137,8 @@ class DiLoCoTrainer(Trainer):
         if isinstance(self.checkpointer, IslandCheckpointManager):
             where = self.step, self.config.training.steps, self.group.is_gateway
             self.step = restore_method(self.checkpointer, self.method, *where)
+        if self._exchanged.omitted:
+            self.config.agreement[frozen.SETTING] = frozen.checksum(self._exchanged)
         saved = self._is_complete()
         try:
             if self.group.any(self.drain.is_set()):

@@ -92,7 +92,7 @@ def _checked_shape(config: RunConfig) -> Shape:
     """Check the shape and the fragments. Building the model takes seconds, so use the catalog where it suffices."""
     sync, flavor = config.semi_sync, flavor_shape(config.model.name, config.model.flavor)
     partitioned = not (sync.traits.standalone or sync.traits.per_step)
-    if flavor and not is_user_base(config.job.base):
+    if flavor and not (is_user_base(config.job.base) or config.model.freeze):
         shape = configured_shape(flavor, config.model)
         needs_tensors = sync.module_fqns_per_fragment or sync.merge.rules or sync.fragments > shape.n_layers
         if not (partitioned and needs_tensors):
@@ -108,7 +108,8 @@ def _checked_shape(config: RunConfig) -> Shape:
     with without_hardware():
         model = BlankModel(config)
     if partitioned:
-        partition(sync, model.specs)
+        omitted = () if config.island.exchange_frozen else model.frozen
+        partition(sync, [spec for spec in model.specs if spec.name not in omitted])
     return shape_of(model.spec.model)
 
 

@@ -61,11 +61,7 @@ def chat_file(section: TrainingConfig | ValidationConfig) -> ChatFile | None:
 
 
 class Conversations:
-    """Random access to a file's conversations. Only their offsets stay in memory.
-
-    Attributes:
-        warning: How many conversations TorchTitan will skip for their length, or "".
-    """
+    """Random access to a file's conversations. Only their offsets stay in memory."""
 
     def __init__(self, file: ChatFile, tokenizer: Any, seq_len: int) -> None:
         """Raises UserError for a malformed line, an unusable chat template, or if no conversation fits."""
@@ -78,13 +74,14 @@ class Conversations:
                 f"training.seq_len: the conversations in {file.path} need {min(lengths.values())} to "
                 f"{max(lengths.values())} tokens, so none fits in {seq_len}; raise it"
             )
-        self.warning = ""
         if long:
-            self.warning = (
-                f"{file.setting}: {len(long)} of {len(sample)} checked conversations exceed training.seq_len = {seq_len}; "
-                "such conversations are skipped"
+            logger.warning(
+                "%s: %d of %d checked conversations exceed training.seq_len = %d; such conversations are skipped",
+                file.setting,
+                len(long),
+                len(sample),
+                seq_len,
             )
-            logger.warning("%s", self.warning)
         # A rank that got only these from a small file would never fill a batch.
         for row in reversed(long):
             del self._offsets[row]

@@ -13,6 +13,7 @@ from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Anchors, Checkpoint
+from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.outer.fragments import TensorSpec, fingerprint
 from torchtitan_diloco.semi_sync.partition import partition
@@ -40,6 +41,7 @@ class BlankModel:
             from torchtitan_diloco.titan.v04.stored_state import StoredFormat
 
             self._format = StoredFormat([self._model])
+        self.frozen = frozen.freeze([self._model], config.model.freeze)
         parameters = list(canonical_tensors([self._model]))
         self.specs = [TensorSpec(name, tuple(tensor.shape), tensor.dtype) for name, tensor in parameters]
         """The parameters by their canonical names."""
@@ -61,26 +63,36 @@ class BlankModel:
 
     def global_parameters(self, checkpoint: Checkpoint) -> Iterator[Part]:
         """Verify a checkpoint and return its global parameters, block by block. Raises UserError."""
+        omitted = self.frozen if frozen.MARK in checkpoint.outer else set()
+        if (omitted or not checkpoint.anchors) and (
+            damage := broken(checkpoint.folder, checkpoint.files, checkpoint.files)
+        ):
+            raise UserError(
+                f"RUN: {checkpoint.folder} is damaged ({damage}); give another --step or --island"
+            )
         if checkpoint.anchors:
-            fragments = partition(self._semi_sync, self.specs)
+            fragments = partition(self._semi_sync, [spec for spec in self.specs if spec.name not in omitted])
             if checkpoint.outer["own"]["layout"] != fingerprint(fragments):
                 raise UserError(
                     f"RUN: {checkpoint.folder} was written with another [model], or other [semi_sync] fragments, than the "
                     "configuration specifies; give the one that the run was started with (--config)"
                 )
-            return self.filled(Anchors(checkpoint, fragments))
-        if damage := broken(checkpoint.folder, checkpoint.files, checkpoint.files):
-            raise UserError(
-                f"RUN: {checkpoint.folder} is damaged ({damage}); give another --step or --island"
-            )
+            return self.filled(Anchors(checkpoint, fragments), self.loaded(checkpoint) if omitted else None)
         return self.loaded(checkpoint)
 
     @torch.no_grad()
-    def filled(self, anchors: Anchors) -> Iterator[Part]:
-        """Yield the global parameters in float32, block by block. TorchTitan's hooks split fused tensors."""
+    def filled(self, anchors: Anchors, saved: Iterator[Part] | None = None) -> Iterator[Part]:
+        """Yield the global parameters in float32, block by block. TorchTitan's hooks split fused tensors.
+
+        ``saved``, a result of `loaded`, supplies the frozen parameters if the anchors omit them.
+        """
         for prefix, block in self._blocks():
             block.to_empty(device="cpu")
+            if saved:
+                block.load_state_dict({name.removeprefix(prefix): t for name, t in next(saved).items()})
             for name, tensor in zip(self._names[prefix], canonical_layout([block]), strict=True):
+                if saved and name in self.frozen:
+                    continue
                 values = tensor.of(tensor.source).contiguous()
                 anchors.read_into(name, values)
                 tensor.write(tensor.source, values)

@@ -5,7 +5,7 @@ merely states which box of which tensor it holds. Names are canonical (see `tita
 activation checkpointing, in parallelism and in their TorchTitan version.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
 import torch
@@ -49,7 +49,9 @@ class IslandParameters:
     cannot determine which part of a tensor a shard is (a layout that is not supported).
     """
 
-    def __init__(self, model_parts: Iterable[nn.Module], group: IslandGroup) -> None:
+    def __init__(
+        self, model_parts: Iterable[nn.Module], group: IslandGroup, omit: Collection[str] = ()
+    ) -> None:
         self.group = group
         model_parts = list(model_parts)
         self._sharded = [m for part in model_parts for m in part.modules() if isinstance(m, FSDPModule)]
@@ -72,7 +74,9 @@ class IslandParameters:
                 f"parallelism: {'; '.join(shown)}{f'; and {more} more' if more > 0 else ''}: this layout cannot be "
                 "exchanged with other islands; change the parallelism degrees of this island"
             )
-        self.specs = layout.specs
+        self.specs = {name: spec for name, spec in layout.specs.items() if name not in omit}
+        self.omitted = {name: layout.specs[name] for name in omit}
+        """The tensors that are not exchanged."""
         self._senders = layout.senders
         self._reports = reports
         self._boxes = {group.rank: reports[group.rank].box_table()}  # gateways add the other ranks on demand
@@ -80,6 +84,11 @@ class IslandParameters:
         self._shards_of: dict[tuple[Fragment, int, bool], list[Shard]] = {}
         devices = {tensor.source.device for tensor in self._local.values()}
         self._staging = Staging(devices.pop() if len(devices) == 1 else torch.device("cpu"))
+
+    def omitted_shards(self) -> Iterator[tuple[str, torch.Tensor]]:
+        """Yield this rank's shards of the omitted tensors, except replicas of a lower rank's."""
+        for name in self._senders[self.group.rank] & self.omitted.keys():
+            yield name, self._local[name].view(self._local[name].source)
 
     def snapshot(self, fragment: Fragment, out: torch.Tensor | None = None) -> torch.Tensor | None:
         """Gather the fragment to the gateway as a 1-D float32 tensor of ``fragment.numel`` elements.

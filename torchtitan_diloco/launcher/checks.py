@@ -7,9 +7,12 @@ from collections.abc import Iterable
 
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.data.chat import Conversations, chat_file
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.auth_tokens import require_files
 from torchtitan_diloco.net.reachability import needs_hub
+from torchtitan_diloco.titan.utils import tokenizer_class
 
 
 def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
@@ -69,3 +72,11 @@ def require_torchft() -> None:
             "lighthouse: torchft is not installed (it publishes no aarch64 wheel); run `torchtitan-diloco lighthouse` "
             'on an x86-64 machine and set lighthouse.address to it, or train with semi_sync.method = "none"'
         )
+
+
+def require_chat_files(config: RunConfig) -> None:
+    """Check an island's files of conversations, and warn about those that are too long. Raises UserError."""
+    used = [config.training] * (not config.data.sources) + [config.validation] * config.validation.enable
+    for file in filter(None, map(chat_file, used)):
+        tokenizer = tokenizer_class()(tokenizer_path=str(tokenizer_folder(config.model.hf_assets_path)))
+        Conversations(file, tokenizer, config.training.seq_len)

@@ -10,6 +10,7 @@ from torchtitan_diloco.data.ledger import Ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange import make_transport
 from torchtitan_diloco.exchange.gossip.connect import open_mailbox
+from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.island.parameters import IslandParameters
@@ -53,7 +54,7 @@ def build_setup(
         started=started,
         run_id=os.environ.get(RUN_ID, config.run_name),
         group=group,
-        parameters=IslandParameters(trainer.model_parts, group),
+        parameters=_exchanged_parameters(trainer, group),
         trace=trace,
         drain=drain,
         make_transport=partial(make_transport, *network),
@@ -73,6 +74,15 @@ def build_setup(
             trainer.model_parts, trainer.optimizers.optimizers, trainer.gradient_accumulation_steps
         ),
     )
+
+
+def _exchanged_parameters(trainer: Trainer, group: IslandGroup) -> IslandParameters:
+    config, traits = trainer.config, trainer.config.semi_sync.traits
+    omit = frozen.freeze(trainer.model_parts, config.freeze, group)
+    keep = config.island.exchange_frozen or traits.per_step or traits.standalone
+    if omit and not keep and config.checkpoint.enable:
+        keep = group.broadcast(group.rank == 0 and frozen.were_exchanged(Path(trainer.checkpointer.folder)))
+    return IslandParameters(trainer.model_parts, group, () if keep else omit)
 
 
 def restore_method(

@@ -33,6 +33,8 @@ class IslandTrainerConfig(Trainer.Config):
     """When the island's job ends."""
     shared_data: bool = True
     """Whether all islands read the same dataset, which TorchTitan's loader then splits among them (data.shared)."""
+    freeze: list[str] = field(default_factory=list)
+    """Modules that are not trained (model.freeze)."""
     pace_step_seconds: float = 0.0
     """Stretch every inner step to this wall time by sleeping."""
     dump_sends: bool = False

@@ -15,9 +15,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 from safetensors import safe_open
 from torch.distributed.fsdp import FSDPModule
-from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.models.llama3.state_dict_adapter import Llama3StateDictAdapter
-from torchtitan.protocols.model_spec import ModelSpec
 
 from tests.helpers import layouts, tiny
 from torchtitan_diloco import cli
@@ -43,6 +41,7 @@ from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.titan import cpu, warm_start
+from torchtitan_diloco.titan.api import CheckpointManager, ModelSpec
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.model import run_model
 
@@ -252,7 +251,8 @@ def test_a_tied_embedding_is_one_tensor_for_hugging_face_and_two_for_torchtitan(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     spec = tiny.tiny_model_spec(tied=True)
-    spec.state_dict_adapter = Llama3StateDictAdapter
+    if spec.state_dict_adapter is None:
+        spec.state_dict_adapter = Llama3StateDictAdapter
     monkeypatch.setattr("torchtitan_diloco.export.model.run_model", lambda config: spec)
     run = make_run(tmp_path / "run", "llama3", fragments=2)
     assert "lm_head.weight" not in run.anchor

@@ -65,6 +65,9 @@ class IslandConfig:
     rewarm_steps: int | None = None
     """Steps of linear learning-rate warm-up when the island continues a run without optimizer state, as after joining
     without a checkpoint; 0 = none; absent = 20 with a hub, otherwise 0."""
+    exchange_frozen: bool = False
+    """Exchange frozen parameters too, for islands that start with different weights. Must be equal on all islands; implied
+    by a checkpoint that was written this way."""
     stuck_after_s: float = 300.0
     """Seconds without an inner step before the island records where it is stuck and exits for a restart. Extended for slow
     steps; suspended while waiting for peers, saving or validating. 0 = never."""

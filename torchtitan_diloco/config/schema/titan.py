@@ -67,6 +67,8 @@ class ModelConfig:
     """Share the embedding with the output layer; absent = as the flavor."""
     expert_bias: bool = True
     """Keep the routing bias that balances the load of experts. Hugging Face's Qwen3 and gpt-oss cannot hold it."""
+    freeze: list[str] = field(default_factory=list)
+    """Modules that are neither trained nor exchanged, such as "tok_embeddings" or "layers.0". Not a v0.2.2 key."""
     converters: list[
         Literal[
             "quantize.linear.float8",
@@ -100,7 +102,7 @@ class TrainingConfig:
     """[training]"""
 
     dataset: str = "c4_test"
-    """Data set of TorchTitan's own loader; used when no [[data.sources]] is given."""
+    """Data set of TorchTitan's own loader, used without [[data.sources]]; "chat" = the conversations in dataset_path."""
     dataset_path: str | None = None
     """Local path of the data set."""
     local_batch_size: int = 8

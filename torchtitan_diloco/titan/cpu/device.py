@@ -13,9 +13,11 @@ from typing import Any
 
 import psutil
 import torch
+from spmd_types._dist import set_dist
 from torchtitan.models.common import attention as tt_attention
 from torchtitan.tools import utils as tt_utils
 
+from torchtitan_diloco.titan.cpu.collectives import GlooCollectives
 from torchtitan_diloco.titan.cpu.sdpa import create_boolean_mask
 
 # Objects that TorchTitan bound at import. Modules that reference them are rebound.
@@ -96,6 +98,7 @@ def install() -> bool:
     """
     if accelerator_present():
         return False
+    set_dist(GlooCollectives())
     for name, module in list(sys.modules.items()):
         if name == "torchtitan" or name.startswith("torchtitan."):
             _rebind(vars(module))

@@ -1,0 +1,32 @@
+"""Every job.base that ``validate`` accepts builds its config and its model."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from torchtitan_diloco import cli
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.schema.catalog import bases
+from torchtitan_diloco.configure import trainer_config
+from torchtitan_diloco.titan.generate_catalog import without_hardware
+from torchtitan_diloco.titan.version import INSTALL_03, V04
+
+
+@pytest.mark.parametrize("base", bases())
+def test_a_base_builds_or_is_refused(base: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "run.toml"
+    file.write_text(f'job.base = "{base}"\nmodel = {{n_layers = 2, hf_assets_path = "bundled:bpe2048"}}\n')
+    if cli.dispatch(["validate", str(file)]):
+        assert V04 and INSTALL_03 in capsys.readouterr().err
+        return
+    resolved = load_config(file)
+    with without_hardware():
+        config = trainer_config(resolved)
+    spec = config.model_spec
+    assert (spec.name, spec.flavor) == (resolved.config.model.name, resolved.config.model.flavor)
+    if (
+        resolved.config.parallelism.expert_parallel_comm_backend == "standard"
+    ):  # the others need CUDA libraries
+        with torch.device("meta"):
+            assert len(spec.model.build().layers) == 2

@@ -1,0 +1,110 @@
+"""Conversations from a JSON Lines file reach the model once per run, with labels on the answers only."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from benchmarks.harness.real_run import REPO
+from tests.helpers import evaluated, tiny
+from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.data.chat import ChatFile, Conversations
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.utils import tokenizer_class
+from torchtitan_diloco.titan.version import V04
+
+TOKENIZER = tokenizer_class()(tokenizer_path=str(resolve("bundled:bpe2048")))
+PAIR = b'{"question": "Who?", "answer": "He."}'
+MESSAGES = [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "He."}]
+
+
+def answers(folder: Path, *settings: str) -> list[int]:
+    """Train on twelve numbered conversations, one per step, and return the numbers in the labels."""
+    shutil.copy(REPO / "train_configs/chat.toml", folder / "config.toml")
+    rows = [json.dumps({"prompt": "How many?", "completion": f"{i} sons"}) for i in range(12)]
+    (folder / "chat.jsonl").write_text("\n".join(rows))
+    common = (
+        f"job.dump_folder={folder} training.dataset_path={folder}/chat.jsonl training.seq_len=32 training.steps=6 "
+        "training.local_batch_size=1 model.dim=32 semi_sync.method=none checkpoint.interval=3"
+    )
+    original = tiny.Trainer.forward_backward_step
+    with (
+        tiny.single_rank(),
+        mock.patch.object(tiny.Trainer, "forward_backward_step", autospec=True, side_effect=original) as step,
+    ):
+        evaluated.train(run=str(folder), overrides=[f"--{word}" for word in (*common.split(), *settings)])
+    found = []
+    for call in step.call_args_list:
+        labels = call.kwargs["microbatch_groups"][0][0].labels if V04 else call.kwargs["labels"]
+        *text, last = labels[labels >= 0].tolist()
+        assert last == TOKENIZER.eos_id
+        found.append(int(re.fullmatch(r"(\d+) sons", TOKENIZER.decode(text))[1]))
+    return found
+
+
+def opened(folder: Path, content: bytes, seq_len: int = 64, tokenizer: Any = TOKENIZER) -> Conversations:
+    (folder / "chat.jsonl").write_bytes(content)
+    return Conversations(ChatFile(str(folder / "chat.jsonl"), "training.dataset_path"), tokenizer, seq_len)
+
+
+@pytest.mark.parametrize("island", [0, 1])
+def test_an_island_gets_the_same_half_on_either_version_and_resumes_in_it(
+    island: int, tmp_path: Path
+) -> None:
+    seen = answers(tmp_path, f"island.id={island}", "training.steps=16")
+    assert set(seen) == set(np.random.default_rng(42).permutation(12).reshape(2, 6)[island])
+    assert answers(tmp_path, f"island.id={island}", "training.steps=16", "checkpoint.load_step=9") == seen[9:]
+
+
+def test_the_sft_base_trains_and_validates_on_a_local_file(tmp_path: Path) -> None:
+    validation = (
+        "validation.enable",
+        "validation.dataset=chat",
+        f"validation.dataset_path={tmp_path}/chat.jsonl",
+    )
+    assert len(answers(tmp_path, "job.base=llama3.sft_debugmodel", "training.dataset=", *validation)) == 6
+    losses = evaluated.validations(tmp_path / "config")
+    assert losses[6] < losses[1]
+
+
+def test_a_file_saved_on_windows_reads_the_same(tmp_path: Path) -> None:
+    content = b"\xef\xbb\xbf" + PAIR + b"\r\n\r\n" + json.dumps({"messages": MESSAGES}).encode()
+    assert list(opened(tmp_path, content)) == [MESSAGES] * 2
+
+
+@pytest.mark.parametrize(
+    "line, message",
+    [
+        (b"[" + PAIR + b"]", "not a JSON object"),
+        (PAIR[:-3], "not a JSON object"),
+        (PAIR.decode().encode("utf-16"), "not UTF-8"),
+        (b'{"text": "He."}', '"messages"'),
+        (b'{"question": "How many?", "answer": 3}', "must be a string"),
+        (json.dumps({"messages": MESSAGES * 2}).encode(), "one user and then one assistant"),
+    ],
+)
+def test_a_bad_line_is_named(line: bytes, message: str, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=f"training.dataset_path: .*line 2: .*{message}"):
+        opened(tmp_path, PAIR + b"\n" + line)
+
+
+def test_long_conversations_are_counted_and_at_least_one_must_fit(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert list(opened(tmp_path, PAIR.replace(b"He.", b"He. " * 64) + b"\n" + PAIR)) == [MESSAGES]
+    assert "1 of 2 checked conversations" in caplog.text
+    with pytest.raises(UserError, match=r"training\.seq_len: .* none fits"):
+        opened(tmp_path, PAIR, seq_len=4)
+
+
+def test_a_tokenizer_without_a_chat_template_is_refused(tmp_path: Path) -> None:
+    folder = shutil.copytree(
+        resolve("bundled:bpe2048"), tmp_path / "plain", ignore=shutil.ignore_patterns("*.jinja")
+    )
+    with pytest.raises(UserError, match=r"add chat_template\.jinja"):
+        opened(tmp_path, PAIR, tokenizer=tokenizer_class()(tokenizer_path=str(folder)))

@@ -1,0 +1,62 @@
+"""Wrong pairs of TorchTitan and PyTorch, and checkpoints of another PyTorch."""
+
+import pickle
+from pathlib import Path
+from unittest import mock
+
+import pytest
+from torch.distributed.checkpoint.metadata import TensorProperties
+
+from benchmarks.harness.real_run import QUICKSTART
+from tests.helpers import saved
+from torchtitan_diloco import cli
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan import version
+
+
+@pytest.mark.parametrize(
+    "torchtitan, torch",
+    [("0.3.0", "2.14.1"), ("0.3.1", "2.16.0+rocm7.2"), ("0.4.0", "2.15.0a0+git1"), ("", "2.14.1")],
+)
+def test_supported_pairs_pass(torchtitan: str, torch: str) -> None:
+    assert version.pair_problem(torchtitan, torch) == ""
+
+
+@pytest.mark.parametrize("command", ["validate", "run"])
+@pytest.mark.parametrize("torchtitan, torch", [("0.4.0", "2.14.1"), ("0.3.0", "2.9.1"), ("0.5.0", "2.16.0")])
+def test_a_wrong_pair_gets_one_line(
+    command: str,
+    torchtitan: str,
+    torch: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(version, "installed", {"torchtitan": torchtitan, "torch": torch}.get)
+    assert cli.dispatch([command, str(QUICKSTART)]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert f"TorchTitan {torchtitan}" in line and "pip install" in line
+
+
+def save_with_properties(folder: Path, *added: object) -> None:
+    original = TensorProperties.__getstate__
+    dump = pickle.dump
+
+    def extended(*arguments: object) -> None:
+        with mock.patch.object(TensorProperties, "__getstate__", lambda self: (*original(self)[:5], *added)):
+            dump(*arguments)
+
+    with mock.patch("pickle.dump", extended):
+        saved.train(folder, 4)
+
+
+def test_a_checkpoint_with_the_strides_of_torch_2_15_resumes(tmp_path: Path) -> None:
+    save_with_properties(tmp_path, None)
+    assert len(saved.train(tmp_path, 6)["logged"]) == 2
+
+
+def test_unknown_metadata_is_blamed_on_the_pytorch_version(tmp_path: Path) -> None:
+    save_with_properties(tmp_path, None, "future")
+    with pytest.raises(UserError, match=r"checkpoint\.folder: .*needs a newer PyTorch"):
+        saved.train(tmp_path, 6)
