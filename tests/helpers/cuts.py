@@ -9,7 +9,7 @@ from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
 
 
 def cut_gloo(bulk: GlooDataPlane, at_most: float = math.inf) -> int:
-    """Shut down the connections of running attempts, including those of other members in this process.
+    """Shut down the connections of running attempts.
 
     Stops after ``at_most`` and returns the number shut down.
     """

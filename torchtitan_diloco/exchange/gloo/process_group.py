@@ -6,8 +6,9 @@ ends the operation immediately.
 
 import os
 import socket
+import stat
+import struct
 import sys
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -18,9 +19,6 @@ import torch
 import torch.distributed as dist
 
 Address = tuple[str, int]
-
-_making = threading.Lock()
-"""Serializes device creation: a device's port is identified by comparing listening ports before and after."""
 
 
 @contextmanager
@@ -36,50 +34,46 @@ def _held(descriptor: int) -> Iterator[socket.socket]:
         yield held
 
 
-def _sockets(look: Callable[[socket.socket], None]) -> None:
-    """Call ``look`` with every TCP socket of this process."""
-    for name in os.listdir("/dev/fd"):
-        with suppress(OSError, ValueError), _held(int(name)) as held:
-            if held.family in (socket.AF_INET, socket.AF_INET6) and held.type == socket.SOCK_STREAM:
-                look(held)
-
-
-def _listening() -> set[Address]:
-    found: set[Address] = set()
-
-    def look(held: socket.socket) -> None:
-        if held.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-            found.add(held.getsockname()[:2])
-
-    _sockets(look)
-    return found
+def _listener(published: bytes) -> Address:
+    """Decode a member's entry in gloo's rendezvous: its host name and a ``sockaddr``, each after a 64-bit length."""
+    address = published[16 + struct.unpack_from("Q", published)[0] :]
+    (family,), (port,) = struct.unpack_from("H", address), struct.unpack_from("!H", address, 2)
+    return socket.inet_ntop(family, address[4:8] if family == socket.AF_INET else address[8:24]), port
 
 
 class GroupConnections:
-    """The connections of one group: those from or to the ports that its members' devices listen on."""
+    """One member's connections in a group: those that it accepted, and those that it made to the other members.
+
+    Gloo does not expose its sockets. They are looked up once, by the addresses that gloo itself published.
+    """
 
     def __init__(self) -> None:
-        self._ports: set[Address] = set()
-        self._made = 0
+        self._inodes: dict[int, int] = {}  # by descriptor, which another file may get once gloo has closed it
+        self._rank = self._made = 0
 
     def listen(self, make: Callable[[], Any]) -> Any:
         """Make this member's device."""
-        with _making:
-            before = _listening()
-            device = make()
-            self._ports = _listening() - before
-        return device
+        return make()
 
     def tell(self, store: dist.Store, rank: int) -> None:
-        """Publish this member's address. Call before connecting, so that ``learn`` does not block afterwards."""
-        store.set(f"listens/{rank}", " ".join(f"{port} {host}" for host, port in sorted(self._ports)))
+        """Set this member's rank. Call before connecting."""
+        self._rank = rank
 
     def learn(self, store: dist.Store, size: int) -> None:
-        """Read the addresses that peers published, in one round trip."""
-        for told in store.multi_get([f"listens/{rank}" for rank in range(size)]):
-            words = told.decode().split()
-            self._ports |= {(host, int(port)) for port, host in zip(words[::2], words[1::2], strict=True)}
-        self._made = self._count()
+        """Find the connections of the group that has just connected through ``store``."""
+        if size == 1:
+            return
+        peers = [_listener(entry) for entry in store.multi_get([f"0/{rank}" for rank in range(size)])]
+        host, port = mine = peers.pop(self._rank)
+        store.set(f"listens/{self._rank}", f"{port} {host}")  # islands of earlier releases wait for this key
+        for descriptor in map(int, os.listdir("/dev/fd")):
+            with suppress(OSError):  # closed meanwhile, or a listening socket, which has no peer
+                if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+                    with _held(descriptor) as held:
+                        ours = held.getpeername()[:2] in peers or held.getsockname()[:2] == mine
+                        if ours and held.type == socket.SOCK_STREAM:
+                            self._inodes[descriptor] = os.fstat(held.fileno()).st_ino
+        self._made = max(len(set(self._inodes.values())), size - 1)
 
     def lost(self) -> bool:
         """Whether a connection has ended since the group was made."""
@@ -113,16 +107,14 @@ class GroupConnections:
 
     def each(self, act: Callable[[socket.socket], object]) -> int:
         """Call ``act`` with every connection. Returns how many there are."""
-        count = 0
-
-        def look(held: socket.socket) -> None:
-            nonlocal count
-            if {held.getsockname()[:2], held.getpeername()[:2]} & self._ports:
-                act(held)
-                count += 1
-
-        _sockets(look)  # skips listening sockets, which have no peer
-        return count
+        found: set[int] = set()  # a concurrent lookup may have held a second descriptor of a socket
+        for descriptor, inode in list(self._inodes.items()):
+            with suppress(OSError), _held(descriptor) as held:
+                if inode not in found and os.fstat(held.fileno()).st_ino == inode:
+                    held.getpeername()  # raises once the connection has ended
+                    act(held)
+                    found.add(inode)
+        return len(found)
 
 
 def make_group_class(host: str) -> type[Any]:
@@ -161,7 +153,7 @@ def group_on(
     gloo: Any = dist.ProcessGroupGloo  # its options are not typed
     options = gloo._Options()
     options._timeout = timeout
-    make = partial(gloo.create_device, hostname=host)
+    make = partial(gloo.create_device, hostname=host, lazy_init=False)
     options._devices = [links.listen(make) if links else make()]
     if links:
         links.tell(store, rank)
