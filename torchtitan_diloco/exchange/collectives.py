@@ -43,6 +43,9 @@ class Lockstep(ABC):
     def connect(self) -> None:
         """Connect the group if necessary. Raises RuntimeError on failure."""
 
+    def connect_devices(self) -> None:  # noqa: B027 - optional
+        """Connect the accelerators, once all members are known to be compatible. Raises RuntimeError on failure."""
+
     @abstractmethod
     def gather(self, message: bytes) -> list[bytes]:
         """All-gather one message per member, in group order. Raises RuntimeError."""
@@ -63,6 +66,11 @@ class Lockstep(ABC):
     @abstractmethod
     def errored(self) -> bool:
         """Whether something went wrong on this rank since ``ask``."""
+
+    @property
+    def cause(self) -> str:
+        """Why the last ``ask`` or a later call failed on this rank; "" if none did or the reason is unknown."""
+        return ""
 
     @abstractmethod
     def fail(self, reason: str) -> None:

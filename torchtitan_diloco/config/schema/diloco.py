@@ -122,6 +122,8 @@ class TransportConfig:
     """Registered transport."""
     exchange_timeout_s: float = 90.0
     """Seconds without incoming data before an exchange fails; with method "sync", less than the [comm] timeouts."""
+    all_reduce: Literal["gloo", "nccl"] = "gloo"
+    """How method "sync" averages gradients: through host memory and TCP, or with NCCL for islands on one fabric."""
     max_rate: float = 0.0
     """Rate limit for outgoing payloads in Mbit/s; 0 = none. A limit 5 % below the link rate keeps packet loss low."""
     streams: int | None = None
@@ -212,7 +214,7 @@ class SemiSyncConfig:
     mix_alpha: float = 0.0
     """Share of the local parameters that stays when a result is applied; 0 = the new anchor replaces them."""
     max_failed_slots: int = 32
-    """Consecutive failed slots, with steps to merge, before the island exits with an error; 0 = no limit."""
+    """Consecutive failed slots with steps to merge ("sync": attempts at a step) before the island exits; 0 = no limit."""
     num_islands: int = 1
     """Number of islands that bootstrap the run; with more than four, each merges a slice of every fragment for all."""
     found: Literal["wait_all", "majority", "any"] = "wait_all"

@@ -30,6 +30,7 @@ AGREED: dict[str, str] = {
     "data.held_out": "no island may train on the held-out data",
     "debug.seed": "islands begin with the same weights",
     "transport.kind": 'islands talk to one another through it ("hub" and "spool" meet at one hub)',
+    "transport.all_reduce": "the islands form one process group",
     "transport.streams": "both ends of a link must split payloads identically",
     "semi_sync": "islands must agree on what is sent when and on how it is merged",
 }
@@ -39,6 +40,7 @@ OMITTED_AT_DEFAULT = (
     *(f"model.{key}" for key in SHAPE_KEYS),
     "model.expert_bias",
     "data.held_out",
+    "transport.all_reduce",
     "semi_sync.decoupled.",
     "semi_sync.gossip.",
     *(f"semi_sync.merge.{key}" for key in ("rules", "ties_density", "dare_drop", "device", "consensus")),

@@ -17,6 +17,11 @@ def _rules(config: RunConfig) -> set[str]:
 def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield (keys, message) for each setting that the method cannot apply."""
     sync = config.semi_sync
+    if config.transport.all_reduce != "gloo" and not sync.traits.per_step:
+        yield (
+            ("transport.all_reduce", "semi_sync.method"),
+            f'is not supported with semi_sync.method = "{sync.method}"; remove it or use "sync"',
+        )
     if sync.traits.standalone or sync.traits.sends_moments:
         return
     keys = [f"optimizer_state.{name}" for name in sync.optimizer_state.periods]

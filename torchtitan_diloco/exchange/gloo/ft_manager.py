@@ -1,4 +1,4 @@
-"""``Lockstep`` over TorchFT: its Manager for quorums and errors, gloo for the sums, and votes so that all or none step.
+"""``Lockstep`` over TorchFT: its Manager for quorums, gloo or NCCL for the sums, and votes so that all or none step.
 
 The Manager alone commits per island: one may step where another has not. So a step is taken only after a vote inside the
 group, and ``should_commit``, which follows it, merely spreads the answer over the island's ranks and makes the Lighthouse
@@ -31,7 +31,7 @@ CONNECT_S = 20.0  # a member that was there a moment ago connects within seconds
 
 
 def quieten() -> None:
-    """Silence TorchFT's per-step lines and dead-peer stack traces; this module logs the relevant events."""
+    """Silence TorchFT's per-step lines and dead-peer stack traces; ``cause`` reports the errors."""
     for name in ("torchft", "torchft_quorums", "torchft_commits", "torchft_errors"):
         logging.getLogger(name).setLevel(logging.CRITICAL)
 
@@ -62,13 +62,17 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
 
     Args:
         listen: Address on this rank's node to which its counterparts connect.
+        device_group: A TorchFT group that all-reduces device tensors. It follows this group's membership.
     """
 
-    def __init__(self, timeout: timedelta, listen: str) -> None:
+    def __init__(self, timeout: timedelta, listen: str, device_group: Any = None) -> None:
         super().__init__(timeout=timeout)
         self._listen = listen
         self.wanted: GroupSpec | None = None
         self.connected = False
+        self.device_group = device_group
+        self._devices_connected = False
+        self._prefix = ""
 
     def configure(
         self, store_addr: str, replica_id: str, rank: int, world_size: int, quorum_id: int | None = None,
@@ -101,8 +105,9 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
             prefix = f"{wanted.prefix}/{','.join(map(str, wanted.islands))}"
             store = create_store_client(prefix, self._timeout)
             round_ = (store.add("arrived", 1) - 1) // wanted.size
+            self._prefix = f"{prefix}/{round_}"
             super().configure(
-                f"{prefix}/{round_}", wanted.replica_id, wanted.rank, wanted.size,
+                self._prefix, wanted.replica_id, wanted.rank, wanted.size,
                 wanted.quorum, wanted.group_rank, wanted.group_size, list(wanted.ranks),
             )  # fmt: skip
         except Exception as error:
@@ -111,6 +116,28 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
             self.set_timeout(timeout)
         self.connected = True
 
+    def connect_devices(self) -> None:
+        """Create the device group, if there is one. Raises RuntimeError."""
+        wanted = self.wanted
+        assert wanted is not None
+        if self.device_group is not None and not self._devices_connected and wanted.size > 1:
+            self.device_group.configure(
+                f"{self._prefix}/devices", wanted.replica_id, wanted.rank, wanted.size
+            )
+            self._devices_connected = True
+
+    def allreduce(self, tensors: list[torch.Tensor], opts: Any) -> Any:
+        if not tensors[0].is_cpu:
+            return self.device_group.allreduce(tensors, opts)
+        if tensors[0].is_floating_point():  # gradients, not votes
+            # The group has the short timeout of ``connect``, but a peer may still be compiling its backward pass.
+            opts.timeout = self._timeout
+        return super().allreduce(tensors, opts)
+
+    def errored(self) -> Exception | None:
+        """Wait for the device group's work, whose errors are asynchronous, and return its error."""
+        return self.device_group.errored() if self._devices_connected else None
+
     def require(self) -> None:
         """Return the connected group. Raises RuntimeError if there is none."""
         if not self.connected:
@@ -118,7 +145,9 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
 
     def hang_up(self) -> None:
         self.abort(errored=False)
-        self.connected = False
+        if self._devices_connected:
+            self.device_group.abort(errored=False)
+        self.connected = self._devices_connected = False
 
 
 class ManagedLockstep(Lockstep):
@@ -129,18 +158,20 @@ class ManagedLockstep(Lockstep):
             because the Manager's keys are specific to it.
         host: Advertised host of the ManagerServer on rank 0. TorchFT always binds it to all interfaces.
         listen: Address on this rank's node for the all-reduce.
+        device_group: A TorchFT group for device tensors. Without one they are averaged in host memory.
     """
 
     def __init__(
         self, *, rank: int, ranks: int, store: str, host: str, listen: str, island: IslandConfig,
-        lighthouse: LighthouseConfig, timeout_s: float, held: object = None,
+        lighthouse: LighthouseConfig, timeout_s: float, held: object = None, device_group: Any = None,
     ) -> None:  # fmt: skip
         """``held`` is the store, if this rank serves it. TorchFT's error propagates if the Lighthouse is unreachable."""
         quieten()
         self.patience_s = lighthouse.patience_s
         self.cost = Cost()
         self._held = held
-        self._group = DeferredGroup(timedelta(seconds=timeout_s), listen)
+        self._group = DeferredGroup(timedelta(seconds=timeout_s), listen, device_group)
+        self._no_quorum = ""
         address, _, port = store.rpartition(":")
         self._manager: Any = Manager(
             pg=self._group,
@@ -171,10 +202,12 @@ class ManagedLockstep(Lockstep):
         self._manager.load_state_dict({"step": step, "batches_committed": 0})
         # Quorum ids restart with the Lighthouse, so an equal one need not be the same quorum: let ``configure`` compare.
         self._manager._quorum_id = -1
+        self._no_quorum = ""
         try:
             self._manager.start_quorum(allow_heal=False)
         except Exception as error:  # noqa: BLE001 - time-outs and lost connections have many types
-            logger.debug("no quorum: %s", _first_line(error))
+            self._no_quorum = _first_line(error)
+            logger.debug("no quorum: %s", self._no_quorum)
             # Without this, every later start_quorum raises the old error again (torchft 0.2.0).
             self._manager._quorum_future = None
             return False
@@ -202,6 +235,9 @@ class ManagedLockstep(Lockstep):
     def connect(self) -> None:
         self._group.connect()
 
+    def connect_devices(self) -> None:
+        self._group.connect_devices()
+
     def gather(self, message: bytes) -> list[bytes]:
         self._group.require()
         size = len(self.islands)
@@ -222,13 +258,18 @@ class ManagedLockstep(Lockstep):
 
     def average(self, tensor: torch.Tensor) -> None:
         size = len(self.islands)
-        if size == 1 or self.errored:
+        if size == 1 or self._manager.errored():
             return
         began = time.monotonic()
         options = AllreduceOptions()
         options.reduceOp = ReduceOp.AVG  # the Manager averages; gloo itself can only sum
+        reduced = tensor
+        if not tensor.is_cpu and self._group.device_group is None:
+            reduced = torch.empty_like(tensor, device="cpu", pin_memory=True).copy_(tensor)
         # Waited for on the stream it was issued on, as a managed work must be.
-        self._managed.allreduce([tensor], options).wait()
+        self._managed.allreduce([reduced], options).wait()
+        if reduced is not tensor:
+            tensor.copy_(reduced)
         self.cost.seconds += time.monotonic() - began
         self.cost.sent += 2 * (size - 1) * tensor.nbytes // size  # gloo's ring
 
@@ -242,7 +283,12 @@ class ManagedLockstep(Lockstep):
 
     @property
     def errored(self) -> bool:
-        return self._manager.errored() is not None
+        return (self._manager.errored() or self._group.errored()) is not None
+
+    @property
+    def cause(self) -> str:
+        error = self._manager.errored() or self._group.errored()
+        return self._no_quorum or (_first_line(error) if error else "")
 
     def fail(self, reason: str) -> None:
         self._manager.report_error(RuntimeError(reason))

@@ -1,6 +1,9 @@
 """Connect each rank to the other islands, for methods that act within inner steps."""
 
 from datetime import timedelta
+from typing import Any
+
+import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Unanswered, UserError
@@ -23,6 +26,8 @@ def open_lockstep(
     from torchtitan_diloco.exchange.gloo.data_plane import serve_store
     from torchtitan_diloco.listening import bind
 
+    device_group = _nccl_group(transport.exchange_timeout_s) if transport.all_reduce == "nccl" else None
+
     def own_address(host: str) -> str:
         """Return ``host`` on the gateway's node, and the node's outbound address elsewhere."""
         try:
@@ -34,6 +39,7 @@ def open_lockstep(
     def link(store: str, host: str, held: object = None) -> Lockstep:
         return ManagedLockstep(
             held=held,
+            device_group=device_group,
             rank=group.rank,
             ranks=group.size,
             store=store,
@@ -69,3 +75,11 @@ def open_lockstep(
         raise where
     assert where is not None
     return mine or link(*where)
+
+
+def _nccl_group(timeout_s: float) -> Any:
+    from torchft.process_group import ProcessGroupNCCL
+
+    if not torch.accelerator.is_available():
+        raise UserError('transport.all_reduce = "nccl" needs GPUs; use "gloo" on a CPU')
+    return ProcessGroupNCCL(timedelta(seconds=timeout_s))

@@ -137,6 +137,7 @@ class GradientSync(SemiSync):
 
     def inner_step(self, step: int, train: Callable[[int], None]) -> int:
         assert self.assembly is not None
+        failures = 0
         while True:
             began = time.monotonic()
             try:
@@ -155,6 +156,12 @@ class GradientSync(SemiSync):
                 train(self.account.step + 1)
                 return self.account.step + 1
             except Discarded as reason:
+                failures += 1
+                if failures == self.setup.config.max_failed_slots:
+                    raise UserError(
+                        f"semi_sync.max_failed_slots = {failures}: step {self.account.step + 1} failed that many times in a "
+                        f"row, the last time because {reason}; fix the cause and resume"
+                    ) from None
                 self.assembly.break_up(str(reason))
                 self.replica.forget_routing()
                 self._assign()
@@ -186,7 +193,7 @@ class GradientSync(SemiSync):
         assert self.assembly is not None
         link, reason = self.assembly.link, ""
         if self.group.any(link.errored):
-            reason = "gradients could not be averaged"
+            reason = f"gradients could not be averaged ({self._first_cause()})"
         else:
             try:
                 high, low, *positions = link.vote(self._ballot()).tolist()
@@ -199,7 +206,14 @@ class GradientSync(SemiSync):
         if reason:
             link.fail(reason)
         if not link.commit():
-            raise Discarded(reason or "the vote failed on another rank")
+            cause = self._first_cause()
+            raise Discarded(reason or f"the vote failed ({cause})")
+
+    def _first_cause(self) -> str:
+        """Return the error of the lowest rank that has one. Collective."""
+        assert self.assembly is not None
+        causes = enumerate(self.group.all_gather(self.assembly.link.cause))
+        return next((f"rank {rank}: {cause}" for rank, cause in causes if cause), "no rank reported an error")
 
     def after_inner_step(self, step: int, tokens: int) -> int:
         assert self.assembly is not None

@@ -70,6 +70,8 @@ class Quorum:
                 raise Resumable(f"stopped while waiting for {awaited or 'the other islands'}")
             if awaited is None:
                 continue
+            if cause := self.link.cause:
+                awaited += f" ({cause})"
             if self._group.any(time.monotonic() - began > self.link.patience_s):
                 raise Resumable(f"waited {self.link.patience_s:g} s (lighthouse.patience_s) for {awaited}")
             if time.monotonic() - reported >= REPORT_S:
@@ -141,9 +143,11 @@ class Quorum:
         problem = ""
         try:
             self.link.connect()
+            self.link.connect_devices()
         except RuntimeError as error:
             problem = str(error)
-        if self._group.any(bool(problem)) or (verdict.behind and not self._heal(verdict, me)):
+        problem = next(filter(None, self._group.all_gather(problem)), "")
+        if problem or (verdict.behind and not self._heal(verdict, me)):
             return self._abort_group(problem or "a connection was lost")
         if not self.link.commit():  # also stops the quorum renewal that a failure started
             return "the other islands"

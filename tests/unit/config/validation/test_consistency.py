@@ -58,6 +58,7 @@ def test_islands_agree_on_what_defines_the_run_and_not_on_what_is_local(tmp_path
         "data.shards",
         "debug.seed",
         "transport.kind",
+        "transport.all_reduce",
         "transport.streams",
     }
     shared |= {f"model.{key}" for key in SHAPE_KEYS}

@@ -402,3 +402,11 @@ def test_a_run_outlives_its_lighthouse(tmp_path):
     finally:
         for server in servers:
             server.end()
+
+
+def test_a_step_that_always_fails_ends_the_island_with_the_cause(address, tmp_path) -> None:
+    learner = Learner(0, address, tmp_path, islands=1, deaf=set(range(1, 20)))
+    learner.method.setup.config.max_failed_slots = 3
+    run_all(learner)
+    assert isinstance(learner.raised, UserError) and learner.link.averages == 3
+    assert re.search("max_failed_slots = 3: step 1 .*rank 0: this rank hears nothing", str(learner.raised))
