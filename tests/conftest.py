@@ -1,5 +1,6 @@
-"""Assign tiers and timeouts by folder, fix all seeds, and keep tests on loopback and on one thread."""
+"""Assign tiers and timeouts by folder, fix all seeds, and keep tests on loopback, on the CPU and on one thread."""
 
+import json
 import os
 import random
 
@@ -9,6 +10,12 @@ os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
 os.environ.setdefault("RUST_LOG", "warn")
 os.environ.setdefault("HF_HUB_OFFLINE", "1")
 os.environ.setdefault("HF_DATASETS_OFFLINE", "1")
+# Only tests/integration/accelerator uses GPUs. It finds the original selection in DILOCO_TEST_GPUS.
+os.environ.setdefault(
+    "DILOCO_TEST_GPUS", json.dumps({k: v for k, v in os.environ.items() if k.endswith("_VISIBLE_DEVICES")})
+)
+os.environ.pop("HIP_VISIBLE_DEVICES", None)
+os.environ["CUDA_VISIBLE_DEVICES"] = ""
 if os.environ.get("DILOCO_SEED") == "random":  # drawn once; worker processes inherit it
     os.environ["DILOCO_SEED"] = str(random.SystemRandom().randrange(2**31))
 

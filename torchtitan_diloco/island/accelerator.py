@@ -14,7 +14,7 @@ DRIVERS = (
     ("NVIDIA", Path("/sys/module/nvidia/version")),
     ("amdgpu", Path("/sys/module/amdgpu/version")),
 )
-_NO_DEVICES = ("", "-1", "NoDevFiles")
+NO_DEVICES = ("", "-1", "NoDevFiles")
 
 
 class UnusableAccelerator(UserError):
@@ -45,7 +45,7 @@ def require_allocated_gpus() -> None:
 def _allocation() -> str | None:
     """The environment variable that assigns GPUs to this process; None if there is none or the user has hidden them."""
     visible = [name for name in VISIBLE if name in os.environ]
-    if visible and os.environ[visible[0]] in _NO_DEVICES:
+    if visible and os.environ[visible[0]] in NO_DEVICES:
         return None
     if os.environ.get("SLURM_GPUS_ON_NODE", "") not in ("", "0"):
         return "SLURM_GPUS_ON_NODE"

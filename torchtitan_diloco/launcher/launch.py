@@ -25,6 +25,7 @@ from torchtitan_diloco.launcher.command import (
     torchrun_command,
     trainer_environment,
 )
+from torchtitan_diloco.launcher.devices import Gpus, describe, divide, visible_gpus
 from torchtitan_diloco.launcher.display import View, make_console, print_closing, say
 from torchtitan_diloco.launcher.folder import CONFIG, DataIdentity, RunFolder, run_record
 from torchtitan_diloco.launcher.processes import Child, sweep
@@ -132,6 +133,7 @@ def launch(request: Request, edges: Dependencies) -> int:
     stop.check()
     require_free_port(config)
     require_hub_files(config, request.ranks)
+    gpus = divide(visible_gpus(os.environ), request.ranks, may_share=config.transport.all_reduce != "nccl")
     meeting = rendezvous_of(config)
     if meeting is not None:
         meeting.check()
@@ -147,7 +149,9 @@ def launch(request: Request, edges: Dependencies) -> int:
         raise
     try:
         run_id = _prepare_folder(folder, request, decision, data, edges.console)
-        return _supervise(folder.path, request, run_id, edges)
+        if line := describe(gpus):
+            say(edges.console, line)
+        return _supervise(folder.path, request, run_id, edges, gpus)
     finally:
         sweep()
         folder.close()
@@ -207,7 +211,9 @@ def _prepare_hub(config: RunConfig, run_id: str, decision: Decision) -> str:
     return set_aside(folder_of(config), known, time.time())
 
 
-def _supervise(folder: Path, request: Request, run_id: str, edges: Dependencies) -> int:
+def _supervise(
+    folder: Path, request: Request, run_id: str, edges: Dependencies, gpus: Mapping[int, Gpus]
+) -> int:
     config, console, companion = request.config, edges.console, edges.companion
     adopt_orphans()
     server, address = None, ""
@@ -232,7 +238,7 @@ def _supervise(folder: Path, request: Request, run_id: str, edges: Dependencies)
         )
         environment = trainer_environment(
             incarnation,
-            os.environ,
+            os.environ | gpus[island.number].environment,
             total_ranks=sum(request.ranks.values()),
             loopback_only=not address or is_loopback(address),
         )
