@@ -1,6 +1,6 @@
 """Print the planner's results."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from rich import box
 from rich.console import Console
@@ -42,6 +42,7 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console) -> None:
     for line in (
         f"Step times: {'; '.join(sources)}",
         f"Host memory on the first node of island {fullest.id}: {_itemized(fullest.host_memory) or 'negligible'}",
+        *_gpu_lines(plan),
         *(f"warning: {warning}" for warning in plan.warnings),
         f"\nRecommended: {settings}",
         f"  {advice.utilization:.1%} utilization, bottleneck: {advice.bottleneck}",
@@ -61,6 +62,18 @@ def show_goodput(rows: Mapping[str, Sequence[Availability]], chips: Sequence[int
             names.get(name, f"{name} islands"), *(f"{c.goodput:.0f} / {c.uptime:.0f}" for c in cells)
         )
     console.print(table)
+
+
+def _gpu_lines(plan: Estimate) -> Iterator[str]:
+    """Yield one line for each distinct estimate, with a verdict for each of its islands."""
+    verdicts: dict[str, list[str]] = {}
+    for island in plan.islands:
+        fits = {True: "fits", False: "does not fit", None: "may not fit"}[island.fits_gpu]
+        limit = size(island.gpu_capacity) if island.gpu_capacity else "a GPU of unknown size"
+        if island.gpu_memory:
+            verdicts.setdefault(_itemized(island.gpu_memory), []).append(f"island {island.id} {fits} {limit}")
+    for items, islands in verdicts.items():
+        yield f"GPU memory: {items}; {', '.join(islands)}"
 
 
 def _islands(plan: Estimate) -> Table:

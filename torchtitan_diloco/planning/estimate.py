@@ -1,12 +1,14 @@
 """Combine the models of time, traffic and resources into the figures that `plan` reports."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from torchtitan_diloco.checkpoint.disk_space import size
 from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
 from torchtitan_diloco.planning import resources
+from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY, capacity, gpu_memory
+from torchtitan_diloco.planning.model_size import known_shape
 from torchtitan_diloco.planning.resources import Bytes
 from torchtitan_diloco.planning.scenario import Island, Scenario
 from torchtitan_diloco.planning.timing import Timing, predict, rejoin_s
@@ -28,6 +30,10 @@ class IslandEstimate:
     rejoin_s: float
     host_memory: Bytes
     disk: Bytes
+    gpu_memory: Bytes = field(default_factory=dict)
+    gpu_capacity: float | None = None
+    fits_gpu: bool | None = None
+    """None if the GPU's size or the model's activations are not known."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -57,6 +63,7 @@ def estimate(scenario: Scenario) -> Estimate:
     wall_s, islands = intervals * timing.interval_s, []
     for island, utilization in zip(scenario.islands, timing.utilizations, strict=True):
         own_s = intervals * island.compute_s if config.semi_sync.traits.standalone else wall_s
+        gpu = _gpu_memory(island, parameters)
         islands.append(
             IslandEstimate(
                 id=island.config.island.id,
@@ -71,6 +78,9 @@ def estimate(scenario: Scenario) -> Estimate:
                 rejoin_s=rejoin_s(scenario, island),
                 host_memory=resources.job_memory(island.job, parameters),
                 disk=resources.island_disk(island.config, parameters),
+                gpu_memory=gpu,
+                gpu_capacity=capacity(island.job.site),
+                fits_gpu=_fits_gpu(island, gpu),
             )
         )
     return Estimate(
@@ -97,11 +107,25 @@ def fits_memory(island: Island, parameters: int) -> bool:
     return not limit or sum(resources.job_memory(island.job, parameters).values()) <= limit * 1e9
 
 
+def _gpu_memory(island: Island, parameters: int) -> Bytes:
+    job = island.job
+    return {} if job.site.accelerator == "none" else gpu_memory(job.config, parameters, job.nodes * job.ranks)
+
+
+def _fits_gpu(island: Island, needed: Bytes) -> bool | None:
+    limit = capacity(island.job.site)
+    if limit and sum(needed.values()) > limit:
+        return False
+    return True if limit and "activations" in needed else None
+
+
 def _shortages(scenario: Scenario, timing: Timing) -> Iterator[str]:
     for number, island in enumerate(scenario.islands):
         site, name = island.job.site, island.job.profile.name
         if not fits_memory(island, scenario.parameters):
             yield f"island {number} needs more than the {site.memory_gb} GB of a node at {name}; {resources.LESS_MEMORY}"
+        if _fits_gpu(island, _gpu_memory(island, scenario.parameters)) is False:
+            yield f"island {number} does not fit the GPUs at {name} ({site.gpu}); {LESS_GPU_MEMORY}"
         disk = sum(resources.island_disk(island.config, scenario.parameters).values())
         if small := [
             f"{f.path} ({size(f.quota_gb * 1e9)})"
@@ -122,6 +146,8 @@ def _caveats(scenario: Scenario) -> Iterator[str]:
     sync = scenario.config.semi_sync
     if any(island.pace.step_s < 0.005 for island in scenario.islands):
         yield "a step under 5 ms is unlikely, since small models cannot fill a GPU; use --calibrate or --step-s"
+    if known_shape(scenario.config) is None:
+        yield "GPU memory counts only the sharded state, since this model's activations are not modelled"
     if sync.traits.has_slots and not sync.traits.outer_loop:
         yield f'semi_sync.method = "{sync.method}" is modelled as DiLoCo'
     if sync.codec.wire not in WIRE_SETTINGS:

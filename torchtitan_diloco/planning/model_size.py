@@ -10,7 +10,7 @@ from torchtitan_diloco.config.schema.shape import Shape, configured_shape
 
 def parameter_count(config: RunConfig) -> int:
     """Count exactly for Llama, Qwen and the user's own models. For others, estimate from the flavor's name, or return 0."""
-    if _shape(config) or is_user_base(config.job.base):
+    if known_shape(config) or is_user_base(config.job.base):
         return parameters_and_flops(config)[0]
     model = config.model
     named = re.match(r"(\d+\.?\d*)b\b", model.flavor, re.IGNORECASE)
@@ -23,16 +23,16 @@ def parameter_count(config: RunConfig) -> int:
 
 def parameters_and_flops(config: RunConfig) -> tuple[int, int]:
     """Return the exact parameter count and the training FLOPs per token. Unknown shapes are built on the meta device."""
-    shape = _shape(config)
+    shape = known_shape(config)
     if shape is None:
         return _built(config)
-    parameters = _embeddings(shape) + shape.n_layers * _layer(shape, shape.experts) + shape.dim
-    active = shape.vocab_size * shape.dim + shape.n_layers * _layer(shape, shape.top_k) + shape.dim
+    parameters = _embeddings(shape) + shape.n_layers * layer_parameters(shape, shape.experts) + shape.dim
+    active = shape.vocab_size * shape.dim + shape.n_layers * layer_parameters(shape, shape.top_k) + shape.dim
     attention = shape.n_layers * shape.n_heads * shape.head_dim * config.training.seq_len
     return parameters, 6 * active + 12 * attention
 
 
-def _shape(config: RunConfig) -> Shape | None:
+def known_shape(config: RunConfig) -> Shape | None:
     """Return the shape if it describes the model completely."""
     flavor = None if is_user_base(config.job.base) else flavor_shape(config.model.name, config.model.flavor)
     return configured_shape(flavor, config.model) if flavor and flavor.name else None
@@ -42,7 +42,7 @@ def _embeddings(shape: Shape) -> int:
     return shape.vocab_size * shape.dim * (1 if shape.tie_embeddings else 2)
 
 
-def _layer(shape: Shape, experts: int) -> int:
+def layer_parameters(shape: Shape, experts: int) -> int:
     attention = 2 * shape.dim * shape.head_dim * (shape.n_heads + shape.n_kv_heads)
     norms = 2 * shape.dim + (2 * shape.head_dim if shape.name == "qwen3" else 0)
     router = shape.dim * shape.experts

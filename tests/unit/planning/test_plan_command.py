@@ -1,6 +1,8 @@
 """`torchtitan-diloco plan`, from the command line to its figures."""
 
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -164,3 +166,25 @@ def test_a_missing_delay_and_a_missed_target_are_stated(plan):
     found = plan("--wan 200Mbit", file=LARGE)
     missed, proposal = found["recommendation"]["notes"]
     assert "0 ms is assumed" in found["warnings"][-1] and "95%" in missed and "[[islands]]" in proposal
+
+
+@pytest.mark.parametrize("recipe", ["llama3_8b", "14b_three_islands", "14b_decoupled"])
+def test_the_large_recipes_fit_their_gpus_but_not_with_eight_times_the_batch(plan, recipe):
+    file = REPO / f"train_configs/{recipe}.toml"
+    assert all(island["fits_gpu"] for island in plan("--wan 2Gbit,25ms", file=file)["islands"])
+    larger = plan("--wan 2Gbit,25ms --training.local_batch_size 8", file=file)
+    assert {island["fits_gpu"] for island in larger["islands"]} == {False}
+    assert any("does not fit the GPUs" in warning for warning in larger["warnings"])
+
+
+def test_a_model_of_unknown_shape_is_not_said_to_fit(plan):
+    result = plan("--wan 2Gbit,25ms --model.name deepseek_v3")
+    assert result["islands"][0]["fits_gpu"] is None
+    assert any("only the sharded state" in warning for warning in result["warnings"])
+
+
+@pytest.mark.slow
+def test_gpu_memory_agrees_with_the_memory_tracker():
+    command = [sys.executable, "-m", "benchmarks.gpu_memory", "--cases", "14b", "8b-full"]
+    lines = subprocess.check_output(command, cwd=REPO, text=True).splitlines()
+    assert [float(line.split()[-1]) for line in lines[-2:]] == pytest.approx([1, 1], abs=0.05)

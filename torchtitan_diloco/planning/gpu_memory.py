@@ -1,0 +1,84 @@
+"""Peak memory of an island's fullest GPU, in bytes by item. ``benchmarks/gpu_memory.py`` checks it against PyTorch."""
+
+import math
+import re
+
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.shape import Shape
+from torchtitan_diloco.planning.model_size import known_shape, layer_parameters
+from torchtitan_diloco.planning.resources import Bytes, inner_state, shard_size
+from torchtitan_diloco.sites.schema import Site
+
+RUNTIME = 3e9
+"""Allowance for the CUDA context, NCCL's buffers and kernel workspaces."""
+FRAGMENTATION = 0.1
+"""Allowance for the caching allocator, as a share of the tensors."""
+LOSS_CHUNKS = 8  # TorchTitan's default
+LESS_GPU_MEMORY = (
+    'lower training.local_batch_size, set activation_checkpoint.mode = "full", or use more nodes'
+)
+_BYTES = {"bfloat16": 2, "float32": 4}
+
+
+def capacity(site: Site) -> float | None:
+    """Return the memory that the profile's ``gpu`` names, or None."""
+    named = re.search(r"(\d+(?:\.\d+)?) ?Gi?B", site.gpu, re.IGNORECASE)
+    return float(named[1]) * 1e9 if named else None
+
+
+def gpu_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
+    items = tensor_memory(config, parameters, world)
+    return items | {"runtime and allocator": RUNTIME + FRAGMENTATION * sum(items.values())}
+
+
+def tensor_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
+    """Return the tensors at the peak of a step. For a model of unknown shape, only the sharded state."""
+    shard, weight = shard_size(config, parameters, world), _BYTES[config.training.dtype]
+    shape, items = known_shape(config), {}
+    if not config.training.enable_cpu_offload:
+        items = {"weights and optimizer": inner_state(config, shard), "gradients": weight * shard}
+        if shape and config.checkpoint.enable:
+            qkv = shape.n_layers * shape.dim * _qkv_width(shape)
+            items["QKV copy for checkpoints"] = weight * qkv / world
+    return items | (_step(config, shape) if shape else {})
+
+
+def _qkv_width(shape: Shape) -> int:
+    return shape.head_dim * (shape.n_heads + 2 * shape.n_kv_heads)
+
+
+def _step(config: RunConfig, shape: Shape) -> Bytes:
+    """Return the temporary tensors in the loss or in the last layer's backward pass, whichever needs more."""
+    training, degrees = config.training, config.parallelism
+    compute, reduce = _BYTES[training.mixed_precision_param], _BYTES[training.mixed_precision_reduce]
+    tp, pp = degrees.tensor_parallel_degree, degrees.pipeline_parallel_degree
+    # A pipeline stage may hold all microbatches.
+    tokens = training.local_batch_size * training.seq_len / degrees.context_parallel_degree / tp
+    layers = math.ceil(shape.n_layers / pp)
+    layer = layer_parameters(shape, math.ceil(shape.experts / degrees.expert_parallel_degree)) / tp
+    head = shape.vocab_size * shape.dim / tp
+    policy = degrees.fsdp_reshard_after_forward
+    kept = layers * layer * compute * (policy == "never" or (policy == "default" and pp > 1))
+    kept += layers * layer * reduce * (pp > 1)  # gradients are reduced after the last microbatch
+    saved = layers * tokens * compute * _saved_per_token(shape, config.activation_checkpoint.mode)
+    logits = tokens / LOSS_CHUNKS * shape.vocab_size * (compute + (20 if config.loss.z_loss else 12))
+    recomputed = 1.5 * tokens * compute * _saved_per_token(shape, "none")  # with its gradients
+    phases = [
+        (head * (compute + reduce), logits),
+        (head * (compute + 2 * reduce), 0),
+        (head * (reduce + compute * shape.tie_embeddings) + layer * 3 * compute, recomputed),
+        (layer * (3 * compute + reduce), recomputed),
+    ]
+    unsharded, working = max(phases, key=sum)
+    return {"unsharded weights and gradients": kept + unsharded, "activations": saved + working}
+
+
+def _saved_per_token(shape: Shape, mode: str) -> int:
+    """Return the number of values that one layer keeps for its backward pass."""
+    if mode == "full":
+        return shape.dim
+    attention = _qkv_width(shape) + shape.n_heads * shape.head_dim
+    if mode == "selective":  # the input, attention and every second matrix product
+        return 2 * shape.dim + attention + shape.ffn_dim * (not shape.experts)
+    norms = _qkv_width(shape) * (shape.name == "qwen3")
+    return (4 + 2 * shape.top_k) * shape.dim + attention + norms + 4 * shape.ffn_dim * (shape.top_k or 1)
