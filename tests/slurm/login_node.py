@@ -49,7 +49,7 @@ class LoginNode:
         (folder / "sites").mkdir()
         (folder / "sites" / "trial.toml").write_text(SITE)
 
-    def __call__(self, *command: str, code: int | None = 0) -> str:
+    def __call__(self, *command: str, code: int | None = 0, timeout_s: float = 60) -> str:
         """What it prints, errors included, when it exits with ``code``; None = any."""
         done = subprocess.run(
             self.cluster.inside(command),
@@ -58,7 +58,7 @@ class LoginNode:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            timeout=60,
+            timeout=timeout_s,
             check=False,
         )
         assert code in (None, done.returncode), done.stdout

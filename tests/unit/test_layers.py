@@ -13,8 +13,9 @@ ROOT = Path(__file__).parents[2] / PACKAGE
 
 # Higher may import lower. Layers with the same number may not import one another, except SIDE ones.
 RANK = {
-    "__main__": 14,
-    "cli": 13,
+    "__main__": 15,
+    "cli": 14,
+    "selftest": 13,
     "launcher": 12,
     "config_registry": 11,
     "train": 11,
@@ -59,6 +60,7 @@ FAST = (
     "slurm",
     "cli",
     "launcher",
+    "selftest",
     "errors",
     "__init__",
     "__main__",

@@ -28,6 +28,7 @@ COMMANDS = {
     "amend": "change settings of a live run on all islands",
     "validate": "check configuration files and print each value with its origin",
     "plan": "predict utilization, traffic and memory, or simulate goodput under failures",
+    "selftest": "train, fail and resume a tiny model on this machine's devices or in a Slurm job",
     "preflight": "check network, storage and GPUs before starting a job",
     "slurm": "submit and manage an island's Slurm jobs, and list the known sites",
     "chaos": "inject faults into a local run and report goodput",

@@ -71,12 +71,8 @@ def script_of(job: Job, file: Path, overrides: Sequence[str], expanded: Collecti
         raise UserError(
             f"the job script cannot hold the control character in {line!r}; rename the file or change the value"
         )
-    checks = list(_variable_checks(job))
-    with_folders = [
-        *launch(job),
-        # Compiled kernels are many small files, so keep them off the shared file system.
-        "caches=" + double_quoted(f"{_with_home(job.site.node_local_dir)}/diloco-$SLURM_JOB_ID"),
-    ]
+    checks = list(variable_checks(job))
+    with_folders = [*launch(job), caches(job)]
     head = [
         *comments,
         "",
@@ -172,6 +168,11 @@ def launch(job: Job) -> Iterator[str]:
     yield f"srun=({' '.join(_expanding(option) for option in srun)})"
 
 
+def caches(job: Job) -> str:
+    """Return the line that names the folder of compiled kernels. They are many small files, so it is on the node."""
+    return "caches=" + double_quoted(f"{_with_home(job.site.node_local_dir)}/diloco-$SLURM_JOB_ID")
+
+
 def environment(job: Job) -> Iterator[tuple[str, str]]:
     """(name, value as the shell reads it) of all variables that the site needs."""
     site = job.site
@@ -198,7 +199,7 @@ def environment(job: Job) -> Iterator[tuple[str, str]]:
         yield name, f'"$caches/{folder}"'
 
 
-def _variable_checks(job: Job) -> Iterator[str]:
+def variable_checks(job: Job) -> Iterator[str]:
     """Yield lines that set ``undefined`` to a profile key whose folder needs a missing variable."""
     binds = job.site.binds if job.wanted.image and job.site.container != "edf" else []
     for key, folder in [("node_local_dir", job.site.node_local_dir), *(("binds", each) for each in binds)]:

@@ -1,0 +1,94 @@
+"""Usage errors, job scripts and verdicts of ``selftest``. tests/integration/accelerator runs its checks."""
+
+import json
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from torchtitan_diloco.cli import dispatch, selftest
+from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.selftest import checks
+from torchtitan_diloco.selftest.trial import CheckFailed, Trial
+from torchtitan_diloco.sites.load import site_names
+
+RECIPE = Path(__file__).parents[3] / "train_configs/14b_decoupled.toml"
+
+
+@pytest.fixture(autouse=True)
+def in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "words, message",
+    [
+        ("--only dilocco", 'no check "dilocco"'),
+        ("--timeout nan", "--timeout"),
+        ("--training.steps 5", "its own model"),
+        ("--site lumi --slurm.nodes=2", "one node"),
+        ("--slurm.account x", "add --site"),
+        ("--island 1", "give the file"),
+        ("--site lumi", "slurm.account"),
+        ("--site lumo", "lumi"),
+        ("--folder .", "not empty"),
+        ("--folder notes/below", "cannot write"),
+    ],
+)
+def test_usage_errors_leave_nothing(words: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    Path("notes").touch()
+    assert dispatch(["selftest", *words.split()]) == 2
+    assert message in capsys.readouterr().err
+    assert list(Path().iterdir()) == [Path("notes")]
+
+
+@pytest.mark.parametrize("site", site_names())
+def test_every_site_gets_a_valid_script(
+    site: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert dispatch(["selftest", "--site", site, "--dry-run", "--folder", "it's $(here)"]) == 0
+    script = capsys.readouterr().out
+    subprocess.run(["bash", "-n"], input=script, text=True, check=True)
+    assert f"--folder={tmp_path}/it's $(here)" in shlex.split(script.splitlines()[-1])
+
+
+def test_the_job_takes_account_and_image_from_a_run(capsys: pytest.CaptureFixture[str]) -> None:
+    assert dispatch(["selftest", str(RECIPE), "--site", "lumi", "--dry-run"]) == 0
+    script = capsys.readouterr().out
+    for expected in (
+        "--account=project_465000000",
+        "torchtitan-diloco.sif",
+        "--nodes=1\n",
+        "--time=00:30:00",
+    ):
+        assert expected in script
+
+
+def test_a_run_that_hangs_fails_its_check(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(selftest, "versions", lambda timeout_s: {})
+    assert dispatch(["selftest", "--only=cpu,sync-nccl", "--timeout=0.01", "--json", "--folder=out"]) == 1
+    report = json.loads(capsys.readouterr().out)
+    assert report == json.loads(Path("out/report.json").read_text())
+    assert [check["result"] for check in report["checks"]] == ["fail", "skip"]
+    assert "timed out" in report["checks"][0]["detail"]
+
+
+def recorded(name: str, held_out: float) -> Trial:
+    trace = Trace(Path(name, "island-0"), 0, "a")
+    trace.event("inner", loss=8.0)
+    trace.event("validation", loss=held_out)
+    trace.close()
+    return Trial(Path(), name, {}, {})
+
+
+@pytest.mark.parametrize("loss", [7.9, float("nan"), float("inf")])
+def test_wrong_losses_fail(loss: float) -> None:
+    reference, wrong = recorded("cpu", 6.0), recorded("wrong", loss)
+    assert "1.00%" in checks.require_same_losses(recorded("close", 6.06), reference)
+    with pytest.raises(CheckFailed):
+        checks.require_same_losses(wrong, reference)
+    with pytest.raises(CheckFailed):
+        checks.require_learning(wrong)

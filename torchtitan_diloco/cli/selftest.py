@@ -1,0 +1,163 @@
+"""``torchtitan-diloco selftest``: check the installation on this machine's devices or on a compute node."""
+
+import json
+import math
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Annotated, Any
+
+import tyro
+
+from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.preflight import island_of
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.parsing.expansion import require_expanded
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
+from torchtitan_diloco.launcher.signals import interruptible
+from torchtitan_diloco.observe.events import write_json
+from torchtitan_diloco.selftest.checks import CHECKS, Suite
+from torchtitan_diloco.selftest.job import LOG, script_of, wait_for_report
+from torchtitan_diloco.selftest.report import REPORT, run_check, versions
+from torchtitan_diloco.selftest.trial import CONFIG
+from torchtitan_diloco.sites.load import load_site
+from torchtitan_diloco.slurm import client
+from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.slurm.script import script_paths
+
+WALLTIME = "00:30:00"
+
+
+@dataclass(kw_only=True, slots=True)
+class Selftest:
+    """Train a tiny model with each method, kill and rejoin an island, save, resume, and compare losses with a CPU run.
+
+    Uses up to four GPUs, or the CPU if there are none. With --site, set the job's options with --slurm.KEY VALUE.
+    Exit code 0: no check failed, 1: a check failed, 2: usage error.
+    """
+
+    file: Annotated[Path | None, tyro.conf.Positional] = None
+    """With --site, a run's TOML file whose [slurm] settings the job uses, except for its size and time."""
+    site: str | None = None
+    """Submit a one-node Slurm job with this site profile, and wait for it."""
+    island: int | None = None
+    """The island of FILE whose settings apply (default: the one at the site)."""
+    only: str = ",".join(CHECKS)
+    """Comma list of the checks to run."""
+    folder: Path | None = None
+    """New or empty folder for the runs, logs and report.json (default: outputs/selftest-TIME)."""
+    timeout: float = 600.0
+    """Seconds to wait for each run."""
+    json: tyro.conf.FlagCreatePairsOff[bool] = False
+    """Print one JSON object, for a bug report."""
+    dry_run: tyro.conf.FlagCreatePairsOff[bool] = False
+    """With --site, print the job script and submit nothing."""
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the command and return the exit code. Raises UserError."""
+    own, overrides = split_overrides(argv)
+    options = tyro.cli(Selftest, args=own, prog="torchtitan-diloco selftest")
+    _validate(options, overrides)
+    folder = (options.folder or Path("outputs", time.strftime("selftest-%Y%m%d-%H%M%S"))).absolute()
+    if options.site is None:
+        report = _run_here(options, folder)
+    else:
+        job = _job(options, options.site, overrides)
+        script = script_of(job, folder, [f"--only={options.only}", f"--timeout={options.timeout}"])
+        if options.dry_run:
+            print(script, end="")
+            return EXIT_DONE
+        report = _run_job(options, script, folder)
+    verdict = "passed" if report["passed"] else "FAILED"
+    print(json.dumps(report, indent=1) if options.json else f"selftest {verdict}; its files are in {folder}")
+    return EXIT_DONE if report["passed"] else EXIT_FAILED
+
+
+def _validate(options: Selftest, overrides: Sequence[str]) -> None:
+    for name in options.only.split(","):
+        if name not in CHECKS:
+            raise UserError(f'--only: there is no check "{name}"; choose from {", ".join(CHECKS)}')
+    if not 0 < options.timeout < math.inf:
+        raise UserError(f"--timeout {options.timeout:g}: give a number of seconds above 0")
+    for key in (word.partition("=")[0] for word in overrides if word.startswith("--")):
+        if key in ("--slurm.nodes", "--slurm.ranks") or ("." in key and not key.startswith("--slurm.")):
+            raise UserError(f"{key}: selftest trains its own model on one node; leave it out")
+    if options.site is None and (overrides or options.file or options.dry_run):
+        raise UserError(
+            "FILE, --dry-run and --slurm.KEY describe a Slurm job; add --site NAME or leave them out"
+        )
+    if options.island is not None and options.file is None:
+        raise UserError("--island selects an island of FILE; give the file or leave it out")
+
+
+def _create(folder: Path) -> None:
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        used = any(path.name != LOG for path in folder.iterdir())
+        if not used:
+            (folder / REPORT).touch()
+            (folder / REPORT).unlink()
+    except OSError as error:
+        raise UserError(f"--folder: cannot write to {folder} ({error.strerror}); choose another") from error
+    if used:
+        raise UserError(f"--folder: {folder} is not empty; choose a new one")
+
+
+def _run_here(options: Selftest, folder: Path) -> dict[str, Any]:
+    _create(folder)
+    installed, checks = versions(options.timeout), []
+    _show_versions(options, installed)
+    suite = Suite(folder, timeout_s=options.timeout)
+    with interruptible():
+        for name in dict.fromkeys(options.only.split(",")):
+            checks.append(run_check(suite, name))
+            _show_check(options, checks[-1])
+    report = {
+        "passed": all(check["result"] != "fail" for check in checks),
+        "versions": installed,
+        "checks": checks,
+    }
+    write_json(folder / REPORT, report)
+    return report
+
+
+def _job(options: Selftest, site: str, overrides: Sequence[str]) -> Job:
+    profile = load_site(site, options.file or Path(CONFIG.name))  # without a file, look in ./sites
+    config = load_config(options.file or CONFIG, overrides).config
+    if options.file:
+        config = island_of(config, options.island, site)
+    if not any(word.partition("=")[0] == "--slurm.time" for word in overrides):
+        config = replace(config, slurm=replace(config.slurm, time=WALLTIME))
+    job = Job(config, profile, nodes=1, ranks=1)
+    require_expanded(config, [key for key in script_paths(job) if key.startswith("slurm.")])
+    for why, certain in job.refusals():
+        if certain and not options.dry_run:
+            raise UserError(why)
+        print(f"warning: {why}", file=sys.stderr)
+    return job
+
+
+def _run_job(options: Selftest, script: str, folder: Path) -> dict[str, Any]:
+    _create(folder)
+    number = client.submit(script)
+    print(
+        f"waiting for job {number}; after Ctrl-C it continues, and writes to {folder / LOG}", file=sys.stderr
+    )
+    report = wait_for_report(number, folder)
+    _show_versions(options, report["versions"])
+    for check in report["checks"]:
+        _show_check(options, check)
+    return report
+
+
+def _show_versions(options: Selftest, installed: dict[str, str]) -> None:
+    if not options.json:
+        print("".join(f"{name:<18} {version}\n" for name, version in installed.items()), flush=True)
+
+
+def _show_check(options: Selftest, check: dict[str, Any]) -> None:
+    line = "{result}  {name:<10} {seconds:4.0f} s  {detail}".format(**check)
+    print(line.replace("\n", "\n      "), file=sys.stderr if options.json else sys.stdout, flush=True)

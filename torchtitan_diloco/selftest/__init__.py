@@ -1,0 +1,1 @@
+"""Short real runs that check an installation on its own devices."""

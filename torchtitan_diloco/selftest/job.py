@@ -1,0 +1,58 @@
+"""Run ``selftest`` as a Slurm job on one node, in the environment that the site's training jobs get."""
+
+import json
+import shlex
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.config.validation.errors import CONTROL
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.selftest.report import REPORT
+from torchtitan_diloco.slurm import client, script
+from torchtitan_diloco.slurm.job import Job
+
+LOG = "job.log"
+LONGEST_POLL_S = 30.0
+_OF_TRAINING = ("--job-name=", "--signal=", "--dependency=singleton", "--requeue")
+
+
+def script_of(job: Job, folder: Path, arguments: Sequence[str]) -> str:
+    """Render a job that runs ``selftest`` with ``arguments`` in ``folder``. Raises UserError."""
+    options = [option for option in script.directives(job) if not option.startswith(_OF_TRAINING)]
+    for option in filter(CONTROL.search, options):
+        raise UserError(f"the job script cannot hold the control character in {option!r}; change the value")
+    command = shlex.join(["-m", "torchtitan_diloco", "selftest", f"--folder={folder}", *arguments])
+    lines = [
+        "#!/bin/bash",
+        *(f"#SBATCH {option}" for option in ["--job-name=diloco-selftest", *options]),
+        f"exec >>{shlex.quote(str(folder / LOG))} 2>&1",
+        *job.site.setup,
+        *script.variable_checks(job),
+        '[ -z "${undefined:-}" ] || exit 2',
+        *script.launch(job),
+        script.caches(job),
+        *(f"export {name}={value}" for name, value in script.environment(job)),
+        *job.wanted.setup,
+        'mkdir -p "$caches"',
+        """trap 'rm -rf "$caches"' EXIT""",
+        '[ -z "${SLURM_CPUS_PER_TASK:-}" ] || srun+=("--cpus-per-task=$SLURM_CPUS_PER_TASK")',
+        f'srun --ntasks=1 "${{srun[@]}}" "${{container[@]}}" "$python" {command}',
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def wait_for_report(number: int, folder: Path) -> dict[str, Any]:
+    """Wait until the job has left the queue. A job that wrote no report counts as a failed check."""
+    began, pause_s = time.monotonic(), 1.0
+    while any(job.number == number for job in client.queued()):
+        time.sleep(pause_s)
+        pause_s = min(1.2 * pause_s, LONGEST_POLL_S)
+    if (folder / REPORT).exists():
+        return dict(json.loads((folder / REPORT).read_text()))
+    log = folder / LOG
+    tail = log.read_text(errors="replace").splitlines()[-20:] if log.exists() else []
+    detail = "\n".join([f"job {number} ended without a report; see {log} and `sacct -j {number}`", *tail])
+    check = {"name": "job", "result": "fail", "seconds": round(time.monotonic() - began, 1), "detail": detail}
+    return {"passed": False, "versions": {}, "checks": [check]}
