@@ -1,0 +1,158 @@
+"""Whole runs on an accelerator, with FSDP2 and bfloat16."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+from safetensors.torch import load_file
+
+from torchtitan_diloco.errors import EXIT_RESUMABLE
+from torchtitan_diloco.selftest import checks
+from torchtitan_diloco.selftest.checks import ALONE, METHODS, PACED, Options, Suite, require_learning
+from torchtitan_diloco.selftest.trial import Trial
+
+SHORT = {"training.steps": 12}
+PINNED = {"checkpoint.async_mode": "async_with_pinned_mem"}
+MUON = {"optimizer.name": "Muon"}
+DEEPSEEK = {
+    "model.name": "deepseek_v3",
+    **{f"model.{key}": 0 for key in ("dim", "n_heads", "n_kv_heads", "ffn_dim")},
+}
+LAYOUTS = {
+    "gateways": {
+        "island.gateways": 2,
+        "semi_sync.codec.wire": "int8",
+        "semi_sync.optimizer_state.exp_avg": 1,
+    },
+    "hsdp": {"ranks": 4, "parallelism.data_parallel_replicate_degree": 2, **PINNED},
+    "tensor": {"parallelism.tensor_parallel_degree": 2, "loss.z_loss": 1e-4, **MUON, **PINNED},
+    "pipeline": {
+        "parallelism.pipeline_parallel_degree": 2,
+        "training.local_batch_size": 2,
+        "training.disable_cuda_graphs": True,
+    },
+    "experts": {
+        "parallelism.expert_parallel_degree": 2,
+        "training.disable_cuda_graphs": True,
+        **DEEPSEEK,
+        **MUON,
+        **PINNED,
+    },
+    "offload": {"training.enable_cpu_offload": True, "training.disable_cuda_graphs": True, **MUON, **PINNED},
+}
+
+
+def one_island(suite: Suite, name: str, options: Options) -> Trial:
+    options = {"islands": 1, "ranks": 2, **SHORT, **options}
+    if suite.gpus < options["ranks"]:
+        pytest.skip(f"needs {options['ranks']} GPUs")
+    return suite.trial(name, options)
+
+
+def command(trial: Trial, name: str, *options: str) -> str:
+    words = [sys.executable, "-m", "torchtitan_diloco", name, trial.name, *options]
+    return subprocess.check_output(words, cwd=trial.workspace, env=os.environ | trial.environment, text=True)
+
+
+def saved_loss(trial: Trial, step: int) -> float:
+    return json.loads(command(trial, "eval", "--json", f"--step={step}"))["loss"]
+
+
+@pytest.mark.smoke
+def test_two_islands_average_gradients_each_on_its_own_device(suite: Suite) -> None:
+    trial = suite.trial("smoke-sync", METHODS["sync"] | SHORT | {"ranks": 1}).run()
+    require_learning(trial)
+    assert len(trial.joint_rounds(0)) == 3 and "retrying" not in trial.island_logs()
+    if "simulated devices" in trial.island_logs():
+        assert all(f"simulated devices: {island}\n" in trial.island_logs(island) for island in (0, 1))
+
+
+@pytest.mark.smoke
+def test_a_sharded_island_streams_fragments_and_saves_through_pinned_memory(suite: Suite) -> None:
+    trial = one_island(suite, "smoke-streaming", checks.STREAMING | PINNED).run()
+    require_learning(trial)
+    assert [event["step"] for event in trial.events(0, "checkpoint")] == [8, 12]
+    assert {event["committed"] for event in trial.events(0, "round")} == {True}
+
+
+@pytest.mark.parametrize("name", checks.CHECKS)
+def test_each_check_of_selftest_passes(suite: Suite, name: str) -> None:
+    try:
+        print(checks.CHECKS[name](suite))  # raises CheckFailed
+    except checks.Skipped as reason:
+        pytest.skip(str(reason))
+
+
+@pytest.mark.parametrize("method", ["sync-nccl", "decoupled"])
+def test_a_killed_island_heals(suite: Suite, method: str) -> None:
+    if suite.gpus < 2:
+        pytest.skip("needs 2 GPUs")
+    assert "rejoined" in checks.rejoin(suite, method)
+
+
+def test_two_islands_share_one_device(suite: Suite) -> None:
+    first = {k: v.partition(",")[0] for k, v in suite.environment.items() if k.endswith("_VISIBLE_DEVICES")}
+    trial = suite.trial("shared", SHORT | {"ranks": 1}, first).run()
+    require_learning(trial)
+    assert len(trial.joint_rounds(0)) == 3 and "islands share GPUs" in trial.log.read_text()
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_every_layout_learns_and_saves_the_model_that_it_validated(suite: Suite, layout: str) -> None:
+    trial = one_island(suite, layout, LAYOUTS[layout]).run()
+    require_learning(trial)
+    assert saved_loss(trial, 8) == pytest.approx(trial.losses("validation")[8], abs=0.01)
+
+
+@pytest.mark.parametrize("mode", ["disabled", "async", "async_with_pinned_mem"])
+def test_each_save_mode_stores_current_weights_and_survives_a_job_wide_sigterm(
+    suite: Suite, mode: str
+) -> None:
+    saving = {
+        "checkpoint.async_mode": mode,
+        "checkpoint.interval": 2,
+        "checkpoint.keep_latest_k": 0,
+        "validation.freq": 2,
+    }
+    trial = one_island(
+        suite, mode, ALONE | PACED | saving | {"training.steps": 10_000, "model.n_kv_heads": 1}
+    )
+    with trial.running():
+        trial.wait_for(lambda: len(trial.events(0, "validation")) >= 2, "two saves")
+        trial.signal_ranks(0, signal.SIGTERM)
+        trial.wait_for_exit(EXIT_RESUMABLE)
+    assert trial.events(0, "checkpoint")[-1]["step"] == max(trial.losses())
+    assert saved_loss(trial, 4) == pytest.approx(trial.losses("validation")[4], abs=0.01)
+
+
+def test_an_island_saves_before_its_walltime_ends(suite: Suite) -> None:
+    limit = {"walltime.minutes": 10, "walltime.margin_s": 555, "training.steps": 10_000}
+    trial = one_island(suite, "walltime", PINNED | PACED | limit)
+    with trial.running():
+        trial.wait_for_exit(EXIT_RESUMABLE)
+    assert trial.events(0, "drain")[0]["deadline"]
+    assert trial.events(0, "checkpoint")[-1]["step"] == max(trial.losses())
+
+
+def test_sharded_weights_pass_through_the_hugging_face_format(suite: Suite) -> None:
+    options = ALONE | {"model.n_kv_heads": 1}
+    trained = one_island(suite, "exported", options).run()
+    exported = suite.workspace / "hf"
+    command(trained, "export", f"--to={exported}", "--format=hf")
+    for key in ("initial_load_in_hf", "last_save_in_hf", "last_save_model_only"):
+        options[f"checkpoint.{key}"] = True
+    options |= {"checkpoint.initial_load_path": exported, "optimizer.lr": 1e-30, "training.steps": 2}
+    again = one_island(suite, "imported", options).run()
+    assert again.held_out_loss == pytest.approx(trained.held_out_loss, abs=1e-3)
+    before, after = (
+        {
+            name: tensor
+            for file in folder.glob("model*.safetensors")
+            for name, tensor in load_file(file).items()
+        }
+        for folder in (exported, again.folder / "island-0/checkpoint/step-2")
+    )
+    assert before and all(tensor.equal(after[name]) for name, tensor in before.items())

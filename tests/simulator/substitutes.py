@@ -1,0 +1,58 @@
+"""Everything that is replaced on the simulator: FlexAttention (Triton), Philox initialization and TorchFT's NCCL group."""
+
+import sys
+from functools import partial
+from importlib.machinery import ModuleSpec, PathFinder
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+
+def _attention_and_initialization(cpu: Any) -> None:
+    for name, module in list(sys.modules.items()):
+        if name.startswith("torchtitan.") and "create_attention_mask" in vars(module):
+            module.create_attention_mask = partial(cpu.device.create_boolean_mask, device="sim")
+
+    def adapt_config(config: Any, user_set: Any = ()) -> None:
+        cpu.adapt.kernels.substitute_kernels(config)
+        cpu.adapt.make_init_independent_of_sharding(config.model_spec)
+
+    cpu.adapt_config = adapt_config
+
+
+def _nccl_group(torchft: Any) -> None:
+    class SimulatedGroup(torchft.ProcessGroupWrapper):
+        def _create_pg(self, store: dist.Store, rank: int, size: int) -> dist.ProcessGroup:
+            group, kind = dist.ProcessGroup(store, rank, size), dist.ProcessGroup.BackendType.CUSTOM
+            group._set_default_backend(kind)
+            group._register_backend(
+                torch.device("sim"), kind, torch.sim.backend(store, rank, size, self._timeout)
+            )
+            return group
+
+    torchft.ProcessGroupNCCL = SimulatedGroup
+
+
+PATCHES = {"torchtitan_diloco.titan.cpu": _attention_and_initialization, "torchft.process_group": _nccl_group}
+
+
+class _PatchAfterImport:
+    @classmethod
+    def find_spec(cls, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if name not in PATCHES:
+            return None
+        spec = PathFinder.find_spec(name, path, target)
+        execute = spec.loader.exec_module
+
+        def execute_and_patch(module: Any) -> None:
+            execute(module)
+            PATCHES[name](module)
+
+        spec.loader.exec_module = execute_and_patch
+        return spec
+
+
+def install() -> None:
+    """Patch each module when it is imported, so that the hub and torchrun need not import TorchTitan."""
+    sys.meta_path.insert(0, _PatchAfterImport)
