@@ -66,9 +66,10 @@ def test_clean_stops_with_a_healthy_hub_lose_nothing(fleet_of, seed):
     assert (epoch.consumed * TOKENS, epoch.lost) == (sum(site.trained for site in fleet.sites), 0)
 
 
-def test_all_steps_before_a_stop_reach_every_fragment(fleet_of):
+@pytest.mark.parametrize("step", [42, 49, 50, 59])
+def test_all_steps_before_a_stop_reach_every_fragment(fleet_of, step):
     fleet = fleet_of([1], 60, sync_every=40, fragments=8)
-    fleet.run(partial(chain, fleet.sites[0], lambda: 42, lambda: 100))
+    fleet.run(partial(chain, fleet.sites[0], lambda: step - 0.5, lambda: 100))
     assert fleet.arrived[:, 0].tolist() == [60] * 8 and fleet.sites[0].trained == 60 * TOKENS
 
 

@@ -86,6 +86,8 @@ class Gateway:
         self._uplink = Uplink(loop.setup.trace, transport.address)
         for replayed in transport.replayed:  # possibly committed after every island had stopped
             self._write_ledger(replayed)
+            if loop.setup.island in replayed.takers:
+                self._trace(replayed, replayed.outcome)
         prefetch = lambda index, anchor: loop.data_path.prefetch(loop.fragments[index], anchor, wait=True)
         self.follower = transport.follow(self.outer, self.gated, prefetch)
 
@@ -288,9 +290,7 @@ class Gateway:
             sent = self._settle(index, outcome)
             outcome = replace(outcome, bytes_sent=sent.nbytes, exchange_s=time.monotonic() - sent.began)
         self._write_ledger(replayed)
-        flush_s = self._uplink.upload_s * len(self.loop.fragments)
-        trace_round(setup.trace, setup.config.method, index, state, outcome, self._stall_s, flush_s=flush_s)
-        self._stall_s = 0.0
+        self._trace(replayed, outcome)
         merged = {"participants": outcome.participants, "weights": outcome.weights, "digest": state.digest}
         self.tape.write("apply", step, slot=outcome.slot, takers=replayed.takers, **merged)
         self._failures = self._failures + 1 if outcome.status == "failed" and not outcome.empty else 0
@@ -299,6 +299,12 @@ class Gateway:
                 f"semi_sync.max_failed_slots: {self._failures} slots in a row have failed, the last one because "
                 f"{outcome.reason}; fix the cause, or raise the limit (0 = no limit)"
             )
+
+    def _trace(self, replayed: Replayed, outcome: Outcome) -> None:
+        setup, index = self.loop.setup, self.loop.clock.fragment_of(outcome.slot)
+        state, flush_s = replayed.after.states[index], self._uplink.upload_s * len(self.loop.fragments)
+        trace_round(setup.trace, setup.config.method, index, state, outcome, self._stall_s, flush_s=flush_s)
+        self._stall_s = 0.0
 
     def _write_ledger(self, replayed: Replayed) -> None:
         if replayed.outcome.status == "committed":

@@ -216,7 +216,12 @@ class Decoupled(OuterLoop):
             self._saved or (), before, self.outer.describe(), joined.receipts, options.max_staleness
         )
         if "kept" in self._fates or set(self._fates) == {"merged"}:
-            joined = replace(joined, step=max(step, joined.step))
+            # The hub announces slots one step ahead, so a lead of one step is no reason to skip it.
+            joined = (
+                joined
+                if joined.step > step + 1 or self.outer.slot >= self.clock.slots
+                else replace(joined, step=step)
+            )
         self.gateway = (ReplayGateway if options.replay else Gateway)(self, self.transport, joined.step)
         return joined
 
