@@ -8,6 +8,7 @@ import importlib
 import sys
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import reduce
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
@@ -114,11 +115,12 @@ MOVED: dict[str, tuple[str, ...]] = {
     "hub.access": ("hub.http.auth",),
     "hub.awake": ("hub.core.timeouts",),
     "hub.bulk": ("net.http_body",),
+    "hub.core.coordinator": ("hub.core.run",),
     "hub.crew": ("hub.workers.pool",),
     "hub.dial": ("net.http_client",),
     "hub.direct": ("net.urllib3_transport",),
     "hub.far": ("hub.workers.remote_tensor",),
-    "hub.hub": ("hub.core.coordinator",),
+    "hub.hub": ("hub.core.coordinator", "hub.core.run"),
     "hub.limits": ("hub.http.limits",),
     "hub.parts": ("hub.storage.tensor_files",),
     "hub.recovery": ("hub.core.recovery",),
@@ -219,6 +221,24 @@ RENAMED: dict[str, dict[str, str]] = {
     "exchange.traffic": {"Moving": "TransferProgress"},
     "exchange.transport": {"Outranked": "LineageSuperseded"},
     "hub.core.backend": {"Workshop": "MergeBackend"},
+    "hub.core.coordinator": {
+        "Hub.seats": "membership",
+        "Hub.shelf": "handshake.snapshots",
+        "Hub.uploads": "handshake.uploads",
+        "Hub.step": "handshake.step",
+        "Hub.workshop": "run.backend",
+        "Hub.terms": "run.spec",
+        "Hub.rules": "context.timeouts",
+        "Hub.shelve": "offer_state",
+        "Hub.state": "run.state",
+        "Hub.open": "run.open",
+        "Hub.records": "run.records",
+        "Hub.payloads": "run.payloads",
+        "Hub.log": "run.log",
+        "Hub.store": "run.store",
+        "Hub.clock": "run.clock",
+        "Hub.slots": "",
+    },
     "hub.core.membership": {"Seat": "MemberEntry", "Seats": "Membership"},
     "hub.core.slot": {"Open": "OpenSlot", "Job": "MergeJob"},
     "hub.core.state_transfer": {"Shelf": "PinnedSnapshots", "Arrivals": "StateUploads"},
@@ -279,7 +299,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "semi_sync.sync.quorum": {"Assembly": "Quorum"},
     "titan.method_setup": {"take_up": "restore_method", "setup_of": "build_setup"},
 }
-"""Current module -> released name (or ``Class.method``) -> current name."""
+"""Current module -> released name -> current name. ``Class.attribute`` maps to a dotted path from the instance."""
 
 _OVERWRITTEN: dict[tuple[ModuleType, str], list[tuple[ModuleType, str, Any]]] = defaultdict(list)
 
@@ -337,6 +357,17 @@ class _ForwardingModule(ModuleType):
             super().__delattr__(name)
 
 
+def _alias(owner: type, path: str) -> Any:
+    """Return a renamed method, or a property that reads and writes the attribute at ``path`` ("" is the instance)."""
+    if callable(method := vars(owner).get(path)):
+        return method
+    names = path.split(".") if path else []
+    return property(
+        lambda self: reduce(getattr, names, self),
+        lambda self, value: setattr(reduce(getattr, names[:-1], self), names[-1], value),
+    )
+
+
 class _Loader(SourceFileLoader):
     """Load a module that still exists, then add its released names."""
 
@@ -344,9 +375,9 @@ class _Loader(SourceFileLoader):
         super().exec_module(module)
         module.__class__ = _ForwardingModule
         for old, new in _renamed(module).items():
-            owner, _, method = old.rpartition(".")
+            owner, _, name = old.rpartition(".")
             if owner:
-                setattr(vars(module)[owner], method, vars(vars(module)[owner])[new])
+                setattr(vars(module)[owner], name, _alias(vars(module)[owner], new))
         if any(old.startswith(f"{self.name.removeprefix(PREFIX)}.") for old in MOVED):
             vars(module).setdefault("__path__", [])  # it was a package
 

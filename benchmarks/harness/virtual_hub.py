@@ -100,8 +100,8 @@ class VirtualTransport(HubTransport):
         self.run.after(0.0, partial(self.hub.beat, self.member, step, self.state.slot, 0.0, step_s))
 
     def submit(self, header: Header, payload: torch.Tensor) -> None:
-        if self.hub.slots.announce(self.member, header)["missing"]:
-            upload = self.hub.slots.upload(self.member, header.slot)
+        if self.hub.announce(self.member, header).get("missing"):
+            upload = self.hub.upload(self.member, header.slot)
             self.run.after(self.run.upload_s(header), partial(_fill, upload, payload))
 
     def uploading(self) -> set[int]:

@@ -89,7 +89,7 @@ class Talker:
 
     def send(self, slot: int, part: float = 1.0) -> None:
         fragment = slot % len(SIZES)
-        plan = self.hub._merger._plans[fragment]
+        plan = self.hub.run._merger._plans[fragment]
         payload = torch.empty(plan.nbytes, dtype=torch.uint8)
         plan.encode(delta_of(self.member.island, slot, SIZES[fragment]), payload)
         data = payload.numpy().data[: int(part * plan.nbytes)]

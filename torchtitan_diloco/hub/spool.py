@@ -152,7 +152,7 @@ class SpoolReader:
         """Return whether ``member`` is a later incarnation. Neither file order nor node clocks are reliable."""
         if member == sender.member or member in sender.former:
             return False
-        rank = self._hub.seats.succession.rank
+        rank = self._hub.membership.succession.rank
         return rank(member) > rank(sender.member) or rank(member) == 2
 
     async def _reject(self, message: Message) -> None:
@@ -229,7 +229,10 @@ class SpoolReader:
     # ---- requests --------------------------------------------------------------------------------------------------
 
     async def _join(self, sender: Sender, message: Message, _: int) -> bool:
-        holder, over = self._hub.seats.holder(message.member.island), self._hub.seats.succession.is_over
+        holder, over = (
+            self._hub.membership.holder(message.member.island),
+            self._hub.membership.succession.is_over,
+        )
         if (
             holder
             and holder.member != message.member
@@ -244,7 +247,7 @@ class SpoolReader:
             except RequestError as refusal:
                 logger.info("%s: %s", message.name, refusal)  # the hub will request the tensors again
         reply = await self._request(message.member, "POST", "/join", message.body)
-        self._hub.seats[message.member].lease_s = self._lease_s
+        self._hub.membership[message.member].lease_s = self._lease_s
         sender.stranger = ""
         sender.why = str(reply.get("why", ""))
         if reply["status"] == "wait":
@@ -285,7 +288,7 @@ class SpoolReader:
         parts = {}
         for i, entry in enumerate(reply["entries"] or ()):
             if entry["record"]["nbytes"]:
-                parts[f"result.{i}"] = Pin(self._hub.log.payload(entry["at"].removeprefix("/log/")))
+                parts[f"result.{i}"] = Pin(self._hub.run.log.payload(entry["at"].removeprefix("/log/")))
                 entry["at"] = f"/log/result.{i}"
         await self._answer(message, {"reply": reply}, parts)
         return True
@@ -344,8 +347,8 @@ class SpoolReader:
         except RequestError as refusal:
             logger.info("%s: %s", message.name, refusal)
         # A backup or mirror may replay this incarnation's files.
-        self._hub.seats.succession.end(message.member)
-        await self._hub.store.writes.flushed()
+        self._hub.membership.succession.end(message.member)
+        await self._hub.run.store.writes.flushed()
         self._outbox.remove(lambda n: n.member == message.member and n.kind != NOTE)
         return True
 
@@ -354,7 +357,7 @@ class SpoolReader:
         numbers = leave.body.get("submissions")
         with suppress(RequestError):
             for number in numbers if isinstance(numbers, list) else ():
-                self._hub.seats[leave.member].step_s = 0.0  # no slot waits for it
+                self._hub.membership[leave.member].step_s = 0.0  # no slot waits for it
                 if type(number) is int:
                     reply = await self._request(leave.member, "GET", f"/slots/{number}/outcome", wait=0)
                     if reply["status"] == "unknown" or reply.get("missing"):
@@ -366,7 +369,7 @@ class SpoolReader:
 
         Results are listed in the offer's "entries". They are sent only to an island that gives the key of its state.
         """
-        log, tensors = self._hub.log, self._lacking(offer, holds)
+        log, tensors = self._hub.run.log, self._lacking(offer, holds)
         start = holds.get("key") if isinstance(holds, dict) else None
         entries = log.between(str(start), state_key(offer["state"]))
         if not entries or sum(e.record.nbytes for e in entries) > sum(
@@ -392,16 +395,21 @@ class SpoolReader:
         for name in offer["tensors"]:
             fragment = int(name.rpartition(".")[2])
             if fragment >= len(known) or known[fragment] != offer["state"]["fragments"][fragment]:
-                parts[name] = self._hub.shelf.pin(offer["key"], name)
+                parts[name] = self._hub.handshake.snapshots.pin(offer["key"], name)
         return parts
 
     def _release_results(self, sender: Sender) -> None:
         """Let the hub release results already written to the spool, without waiting for the island to apply them."""
-        holder = self._hub.seats.holder(sender.member.island)
-        if holder is None or holder.member != sender.member or self._hub.state is None or self._hub.rounds:
+        holder = self._hub.membership.holder(sender.member.island)
+        if (
+            holder is None
+            or holder.member != sender.member
+            or self._hub.run.state is None
+            or self._hub.rounds
+        ):
             return
         slots = [int(m.name.kind[5:]) for m in sender.pending.values() if m.name.kind.startswith("slot-")]
-        holder.slot = max(holder.slot, min([self._hub.state.slot, *slots]))
+        holder.slot = max(holder.slot, min([self._hub.run.state.slot, *slots]))
 
     # ---- files -----------------------------------------------------------------------------------------------------
 

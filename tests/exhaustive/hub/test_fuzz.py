@@ -88,7 +88,7 @@ def facts(hub: Hub) -> Any:
         state,
         dict(hub.records),
         sorted(hub.payloads),
-        sorted(hub._withdrawn),
+        sorted(hub._policy._withdrawn),
         hub.terms if seats else None,
     )
 

@@ -155,7 +155,7 @@ def test_a_spool_island_contributes_stale_deltas(start: Start, tmp_path: Path, l
 def test_a_stopped_island_is_merged_once_although_the_hub_restarts(
     start: Start, tmp_path: Path, way: str, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr("torchtitan_diloco.hub.core.coordinator.REMEMBERED", 1)
+    monkeypatch.setattr("torchtitan_diloco.hub.core.run.REMEMBERED", 1)
     config, mirror = config_of(2, {"max_staleness": 500}), Mirror(tmp_path / "near", tmp_path / "far", 0.1)
     options = {"http": {}, "workers": {"crewed": PoolConfig(1)}, "spool": {"spools": [mirror.hub]}}[way]
     saved = []

@@ -1,6 +1,6 @@
 """Hub membership: one entry per island, held by one incarnation at a time and kept alive by heartbeats."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
@@ -107,14 +107,14 @@ class Membership:
     ) -> None:
         self._lease_s, self._hang_s, self._now = lease_s, hang_s, now
         self.succession = succession or IncarnationLog()
-        self._seats: dict[int, MemberEntry] = {}
+        self._entries: dict[int, MemberEntry] = {}
         self._rivals: dict[
             Member, float
         ] = {}  # when each first requested an entry that another incarnation holds
 
     def __getitem__(self, member: Member) -> MemberEntry:
         """Return the member's entry. Raises RequestError if it is not in the run."""
-        entry = self._seats.get(member.island)
+        entry = self._entries.get(member.island)
         if entry is None or entry.member != member:
             raise RequestError(
                 "stranger", f"island {member.island}, incarnation {member.incarnation}, has not joined"
@@ -122,6 +122,12 @@ class Membership:
         if entry.phase not in PRESENT:
             self._require_not_evicted(entry)
             raise RequestError("stranger", f"island {member.island} was dropped from the run: {entry.why}")
+        return entry
+
+    def offered(self, member: Member) -> MemberEntry:
+        """Return the entry of a member that has been offered the run's state. Raises RequestError."""
+        if not (entry := self[member]).offered:
+            raise RequestError("stranger", f"island {member.island} has not been offered the run's state yet")
         return entry
 
     def _require_not_evicted(self, entry: MemberEntry) -> None:
@@ -133,7 +139,7 @@ class Membership:
 
         Raises RequestError if the incarnation was replaced, or another live incarnation holds the entry.
         """
-        entry, now = self._seats.get(member.island), self._now()
+        entry, now = self._entries.get(member.island), self._now()
         if entry is not None and entry.member == member:
             self._require_not_evicted(entry)
         if self.succession.is_over(member):
@@ -149,7 +155,7 @@ class Membership:
         if entry is None or entry.member != member or entry.phase not in PRESENT:
             self._rivals.pop(member, None)
             self.succession.begin(member)
-            entry = self._seats[member.island] = MemberEntry(member, now)
+            entry = self._entries[member.island] = MemberEntry(member, now)
         entry.heard = now
         return entry
 
@@ -162,7 +168,7 @@ class Membership:
     def expired(self) -> list[MemberEntry]:
         """Mark silent and hung members as lost, and return them."""
         lost = []
-        for entry in self._seats.values():
+        for entry in self._entries.values():
             silent = self._now() - entry.heard
             if entry.phase not in PRESENT:
                 continue
@@ -181,7 +187,7 @@ class Membership:
 
     def give_up(self, island: int, why: str) -> MemberEntry:
         """Mark a known island as lost. It may rejoin."""
-        entry = self._seats[island]
+        entry = self._entries[island]
         entry.phase, entry.why = Phase.LOST, why
         return entry
 
@@ -193,7 +199,7 @@ class Membership:
 
     def evict(self, island: int) -> MemberEntry:
         """Evict an island's current incarnation permanently. Raises RequestError if the island is absent."""
-        entry = self._seats.get(island)
+        entry = self._entries.get(island)
         if entry is None or entry.phase not in PRESENT:
             raise RequestError("gone", f"island {island} is not in the run")
         entry.phase, entry.why = Phase.EVICTED, f"an operator has evicted island {island}"
@@ -201,7 +207,7 @@ class Membership:
 
     def only(self, member: Member) -> bool:
         """Return whether no other island is present."""
-        return all(s.phase not in PRESENT or s.member.island == member.island for s in self._seats.values())
+        return all(s.phase not in PRESENT or s.member.island == member.island for s in self._entries.values())
 
     def founder(self, islands: int, rule: str) -> MemberEntry | None:
         """Choose the member whose state bootstraps the run; None while too few have joined (see ``outer.quorum``)."""
@@ -212,7 +218,7 @@ class Membership:
 
     def all(self) -> list[MemberEntry]:
         """List the entries of all islands that ever joined, by island id."""
-        return [entry for _, entry in sorted(self._seats.items())]
+        return [entry for _, entry in sorted(self._entries.items())]
 
     def of(self, phase: Phase) -> list[MemberEntry]:
         """List the entries in ``phase``, by island id."""
@@ -220,16 +226,16 @@ class Membership:
 
     def awaited(self, slot: int) -> list[int]:
         """Islands that take part in a slot."""
-        seats = [*self.of(Phase.MEMBER), *(s for s in self.of(Phase.JOINING) if s.founder)]
-        return sorted(entry.member.island for entry in seats if entry.first <= slot and not entry.excused)
+        entries = [*self.of(Phase.MEMBER), *(s for s in self.of(Phase.JOINING) if s.founder)]
+        return sorted(entry.member.island for entry in entries if entry.first <= slot and not entry.excused)
 
     def window_s(self, islands: list[int], sync_every: int) -> float:
         """Return the time the slowest of ``islands`` needs for ``sync_every`` run steps, or 0 if unknown.
 
         Spool islands are excluded, because their heartbeats are delayed for unrelated reasons.
         """
-        seats = [self._seats[island] for island in islands if island in self._seats]
-        return max((sync_every * entry.pace_s for entry in seats if entry.lease_s is None), default=0.0)
+        entries = [self._entries[island] for island in islands if island in self._entries]
+        return max((sync_every * entry.pace_s for entry in entries if entry.lease_s is None), default=0.0)
 
     def compiling(self, islands: list[int], waited_s: float) -> list[int]:
         """List the joiners among ``islands`` whose first step a slot stops waiting for after ``waited_s``."""
@@ -243,12 +249,17 @@ class Membership:
     def excuse(self, islands: list[int]) -> None:
         """Mark islands as stragglers that later slots do not wait for."""
         for island in islands:
-            if island in self._seats:
-                self._seats[island].excused = True
+            if island in self._entries:
+                self._entries[island].excused = True
+
+    def lift_limits(self, islands: Iterable[int]) -> None:
+        """Let all steps of these islands advance the run."""
+        for entry in filter(None, map(self.holder, islands)):
+            entry.limit = None
 
     def holder(self, island: int) -> MemberEntry | None:
         """Return the island's entry if the island is present."""
-        entry = self._seats.get(island)
+        entry = self._entries.get(island)
         return entry if entry is not None and entry.phase in PRESENT else None
 
     @property

@@ -9,12 +9,12 @@ A submission is numbered by the first slot that could merge it. A slot's record 
 import math
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from torchtitan_diloco.config.schema.decoupled import DecoupledConfig
 from torchtitan_diloco.hub.core.grace import grace_s, longest_grace_s
 from torchtitan_diloco.hub.core.membership import MemberEntry
-from torchtitan_diloco.hub.core.slot import OpenSlot
+from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy, SlotFailure
 from torchtitan_diloco.hub.core.submissions import Submission, Submissions
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
@@ -22,10 +22,6 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.lineage import MARK
 from torchtitan_diloco.outer.outcome import IDLE
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet
-from torchtitan_diloco.outer.state import OuterState
-
-if TYPE_CHECKING:
-    from torchtitan_diloco.hub.core.coordinator import Hub
 
 Script = Mapping[int, Collection[int]]
 """Slot -> islands whose submissions it consumes, from an event tape."""
@@ -42,12 +38,13 @@ class Round:
     quorum_at: float | None = None
 
 
-class QuorumRounds:
-    """Schedules a hub's slots. Its request methods replace those of ``Hub`` with the same names."""
+class QuorumRounds(RoundPolicy):
+    """The hub opens the slots, and merges whichever deltas have arrived."""
 
-    def __init__(self, hub: "Hub", settings: Mapping[str, Any], script: Script | None = None) -> None:
+    def __init__(self, hub: HubContext, settings: Mapping[str, Any], script: Script | None = None) -> None:
         """Raises ValueError or TypeError for invalid settings."""
-        self._hub, self._script = hub, script
+        super().__init__(getattr(hub, "context", hub))  # released callers pass the coordinator
+        self._script = script
         defaults = asdict(DecoupledConfig())
         self._options = options = DecoupledConfig(
             **{key: settings.get(f"semi_sync.decoupled.{key}", value) for key, value in defaults.items()}
@@ -70,11 +67,12 @@ class QuorumRounds:
     def announce(self, member: Member, header: Header) -> dict[str, Any]:
         """Accept a submission's header and return ``outcome``. Raises RequestError."""
         hub = self._hub
-        hub.check_header(member, header)
         if self.outcome(member, header.slot)["status"] == "unknown":
             upload = None
             if header.finite and header.steps > 0:
-                upload = hub.workshop.upload("payload", header.fragment, hub.nbytes(header.slot), member)
+                upload = self._run.backend.upload(
+                    "payload", header.fragment, self._run.nbytes(header.slot), member
+                )
             version = self._state.states[header.fragment].version
             self._inbox.add(member, Submission(header, hub.now(), upload, version))
         return self.outcome(member, header.slot)
@@ -93,9 +91,9 @@ class QuorumRounds:
         if (found := self._find(member, number)) is not None:
             missing = found.upload.missing() if found.upload else []
             return {"status": "open", "phase": "quorum", "islands": [], "missing": missing}
-        if record := self._hub.receipts.consumer(member.island, number):
+        if record := self._run.receipts.consumer(member.island, number):
             return {"status": "consumed", "slot": record.slot, "participants": record.participants}
-        if any(slot.numbers.get(member.island) == number for slot in self._hub.open.values()):
+        if any(slot.numbers.get(member.island) == number for slot in self._run.open.values()):
             return {"status": "open", "phase": "merge", "islands": [], "missing": []}
         return {"status": "unknown"}
 
@@ -111,7 +109,6 @@ class QuorumRounds:
         return self._inbox.next_for(slot % len(self._state.states), slot)
 
     def _find(self, member: Member, number: int) -> Submission | None:
-        self._hub.admitted(member)
         return self._inbox.find(member, number % len(self._state.states), number)
 
     def drop(self, member: Member) -> None:
@@ -129,45 +126,48 @@ class QuorumRounds:
         """
         is_earlier = lambda sender: sender.island == joiner.island and sender != joiner
         self._inbox.discard(lambda sender, _: is_earlier(sender))
-        return not any(is_earlier(sender) for slot in self._hub.open.values() for sender in slot.headers)
+        return not any(is_earlier(sender) for slot in self._run.open.values() for sender in slot.headers)
 
     def finalized(self, record: SlotRecord) -> None:
         """Let an island that missed a merge advance the run by one more sync interval, until it takes part again."""
         if record.status == "committed":
-            for island, entry in self._hub.seats.members.items():
+            for island, entry in self._membership.members.items():
                 if island not in record.participants and entry.limit is None:
-                    entry.limit = entry.step + self._hub.clock.every(record.slot)
+                    entry.limit = entry.step + self._run.clock.every(record.slot)
 
     def resume(self, records: Collection[SlotRecord] = ()) -> None:
         """Restart the schedule from a stored or adopted state. ``records`` adds to the hub's receipts."""
         self.announced = []
         for record in records:
-            self._hub.receipts.add(record)
+            self._run.receipts.add(record)
 
     # ---- scheduling ------------------------------------------------------------------------------------------------
 
-    def advance(self) -> None:
-        """Announce the due slots, and pass the oldest to the hub once it is ready to merge."""
-        hub = self._hub
-        while hub.state is not None:
-            self._announce_due()
-            for each in self.announced:
-                if not self._has_quorum(each):
-                    each.quorum_at = None
-                elif each.quorum_at is None:
-                    each.quorum_at = hub.now()
-            deadline = self.deadline()
-            if deadline is None or deadline > hub.now():
-                return
-            self._close(self.announced.pop(0).slot)
+    def advance(self) -> SlotFailure | None:
+        """Announce the due slots, and open the oldest once it is ready to merge."""
+        self._announce_due()
+        for each in self.announced:
+            if not self._has_quorum(each):
+                each.quorum_at = None
+            elif each.quorum_at is None:
+                each.quorum_at = self._hub.now()
+        deadline = self.deadline()
+        return (
+            None
+            if deadline is None or deadline > self._hub.now()
+            else self._close(self.announced.pop(0).slot)
+        )
+
+    def last_valid_step(self) -> int:
+        return self._run.clock.due(self._state.slot - 1)
 
     def deadline(self) -> float | None:
         """Return when the oldest slot closes if nothing else arrives; None while it awaits its quorum or another merge."""
         hub = self._hub
-        if hub.open or not self.announced or (quorum_at := self.announced[0].quorum_at) is None:
+        if self._run.open or not self.announced or (quorum_at := self.announced[0].quorum_at) is None:
             return None
         # After an outage every island holds a large delta. Merge them together, not in order of reconnection.
-        recovered = self._started + hub.rules.lease_s * hub.is_recovering
+        recovered = self._started + hub.timeouts.lease_s * bool(hub.recovery.returning)
         waits = self._waits(self.announced[0], quorum_at) if self._script is None else ()
         return max([quorum_at, recovered, *waits])
 
@@ -176,23 +176,26 @@ class QuorumRounds:
         hub, options, slot = self._hub, self._options, round_.slot
         if not self._missing(slot):
             return
-        times, every = [e.step_s for e in hub.seats.members.values() if e.step_s], hub.clock.every(slot)
+        times, every = (
+            [e.step_s for e in self._membership.members.values() if e.step_s],
+            self._run.clock.every(slot),
+        )
         longest_s = longest_grace_s(times, every)
-        rescue_s = max(options.max_staleness * every * min(times, default=0.0), hub.rules.lease_s)
-        rescue_until = quorum_at + min(rescue_s, hub.rules.wait_s)
+        rescue_s = max(options.max_staleness * every * min(times, default=0.0), hub.timeouts.lease_s)
+        rescue_until = quorum_at + min(rescue_s, hub.timeouts.wait_s)
         if self._expects_more(slot):
             window_s = grace_s(times, quorum_at - round_.began, self._overlap, every)
             yield quorum_at + options.grace * window_s
             if self._is_final(slot):
-                yield quorum_at + max(FINAL_GRACE * window_s, hub.rules.lease_s)
+                yield quorum_at + max(FINAL_GRACE * window_s, hub.timeouts.lease_s)
         # A delta that missed a fragment's last but one slot would take the place of the island's final one.
-        if self._is_final(slot + hub.clock.fragments):
+        if self._is_final(slot + self._run.clock.fragments):
             yield rescue_until
         for each in self.submissions(slot).values():
             if not each.complete and self._is_usable(each.header):
                 limit = rescue_until if self._is_expiring(each) else quorum_at + options.grace * longest_s
                 limit = math.inf if self._is_final(slot) else limit
-                yield each.wait_until(hub.now(), limit, max(longest_s, hub.rules.lease_s))
+                yield each.wait_until(hub.now(), limit, max(longest_s, hub.timeouts.lease_s))
 
     def _is_expiring(self, submission: Submission) -> bool:
         """Whether another merge would make this delta too stale, or the one that accumulates during its upload."""
@@ -201,28 +204,23 @@ class QuorumRounds:
         return self._staleness(header) >= most or 2 * (missed + 1) >= most
 
     @property
-    def _state(self) -> OuterState:
-        assert self._hub.state is not None
-        return self._hub.state
-
-    @property
     def _progress(self) -> int:
-        return max((entry.progress for entry in self._hub.seats.members.values()), default=0)
+        return max((entry.progress for entry in self._membership.members.values()), default=0)
 
     def _is_final(self, slot: int) -> bool:
-        return slot >= self._hub.clock.slots - len(self._state.states)
+        return slot >= self._run.clock.slots - len(self._state.states)
 
     def _announce_due(self) -> None:
-        state, clock, progress = self._state, self._hub.clock, self._progress
+        state, clock, progress = self._state, self._run.clock, self._progress
         self.announced = [each for each in self.announced if state.slot <= each.slot < clock.slots]
         # Islands answer at their next step boundary, so announce one step ahead, except for the final slots.
         due = clock.reached(progress + (progress + 1 < clock.steps))
-        members = self._hub.seats.members.values()
+        members = self._membership.members.values()
         if not any(entry.step_s and entry.progress == entry.step for entry in members):
             # No island may advance the run. One more slot shows whether their work can be merged.
             ahead = max((entry.step for entry in members), default=0)
             due = max(due, min(state.slot + 1, clock.reached(ahead)))
-        while len(busy := [*self._hub.open, *(each.slot for each in self.announced)]) < clock.fragments:
+        while len(busy := [*self._run.open, *(each.slot for each in self.announced)]) < clock.fragments:
             slot = busy[-1] + 1 if busy else state.slot
             if self._script is not None:
                 slot, due = min((s for s in self._script if s >= slot), default=clock.slots), clock.slots
@@ -243,7 +241,7 @@ class QuorumRounds:
     def _missing(self, slot: int) -> list[MemberEntry]:
         """List the members without a complete submission. A joiner counts once it has a step time, or near the end."""
         complete, final = self._complete(slot), self._is_final(slot + len(self._state.states))
-        members = self._hub.seats.members.values()
+        members = self._membership.members.values()
         return [entry for entry in members if (entry.step_s or final) and entry.member not in complete]
 
     def _expects_more(self, slot: int) -> bool:
@@ -254,7 +252,7 @@ class QuorumRounds:
         complete = self._complete(round_.slot).values()
         if self._script is not None:
             return len(complete) == len(self._script[round_.slot])
-        if not self._missing(round_.slot) or self._hub.now() - round_.began >= self._hub.rules.wait_s:
+        if not self._missing(round_.slot) or self._hub.now() - round_.began >= self._hub.timeouts.wait_s:
             return bool(complete)
         counted = [each for each in complete if self._is_usable(each.header) or not each.header.steps]
         # A delta left over from an earlier slot must not start the grace window on its own.
@@ -272,10 +270,9 @@ class QuorumRounds:
         recent = 0 <= self._staleness(header) <= self._options.max_staleness
         return header.finite and header.steps > 0 and header.tokens > 0 and same_history and recent
 
-    def _close(self, number: int) -> None:
+    def _close(self, number: int) -> SlotFailure | None:
         """Consume the complete submissions and start their merge, or fail the slot if none is usable."""
-        hub = self._hub
-        slot = hub.open[number] = OpenSlot(number, hub.clock.fragment_of(number), hub.now())
+        slot = self._run.open_slot(number)
         for member, each in self._complete(number).items():
             self._inbox.remove(member, each)
             slot.numbers[member.island] = each.header.slot
@@ -288,10 +285,11 @@ class QuorumRounds:
         asked = {name: changes for header in headers.values() for name, changes in header.asked.items()}
         dropped = tuple(island for island in headers if island not in slot.factors)
         slot.roll = ParticipantSet(tuple(slot.factors), dropped, behind=(), asked=asked)
-        if not slot.factors:
-            worked = any(header.steps for header in headers.values())
-            reason = "every delta is too stale or not finite" if worked else IDLE
-            hub.fail(slot, dropped, reason)
+        self._membership.lift_limits(island for island, header in headers.items() if not header.steps)
+        if slot.factors:
+            return None
+        worked = any(header.steps for header in headers.values())
+        return SlotFailure(slot, dropped, "every delta is too stale or not finite" if worked else IDLE)
 
     def _without_settled_samples(self, header: Header) -> Header:
         """Remove the read positions that slots of other fragments have passed since the header was written."""

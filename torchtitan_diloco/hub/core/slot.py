@@ -63,10 +63,14 @@ class OpenSlot:
         counted = self.roll is not None and member.island in self.roll.contributors
         if counted and upload is not None and upload.complete:
             return False
-        del self.headers[member]
+        self.remove(member)
+        return True
+
+    def remove(self, member: Member) -> None:
+        """Remove a member's contribution, so that the participants are selected again."""
+        self.headers.pop(member, None)
         self.uploads.pop(member, None)
         self.roll = None
-        return True
 
     def call(self, held: FragmentState, weight: Weight) -> tuple[tuple[int, ...], str]:
         """Select participants among the islands whose delta is based on ``held``.

@@ -120,9 +120,9 @@ class Service:
     @contextlib.asynccontextmanager
     async def _lifespan(self, app: Starlette) -> AsyncIterator[None]:
         running = [asyncio.create_task(call()) for call in (self._tick, *self.beside)]
-        self.hub.store.writes.deferred = True
+        self.hub.run.store.writes.deferred = True
         yield
-        self.hub.store.writes.deferred = False
+        self.hub.run.store.writes.deferred = False
         for task in running:
             task.cancel()
 
@@ -130,7 +130,7 @@ class Service:
         while True:
             await asyncio.sleep(TICK_S)
             try:
-                await self.hub.workshop.sync()
+                await self.hub.run.backend.sync()
                 for entry in self.hub.tick():
                     logger.warning("island %d is gone: %s", entry.member.island, entry.why)
                 await self._changed()
@@ -150,7 +150,7 @@ class Service:
                 raise RequestError("refused", f"{OTHER_RUN} {self._run_id}")
             response = await handler(request)
             if handler not in self._immediate:
-                await self.hub.store.writes.flushed()
+                await self.hub.run.store.writes.flushed()
         except RequestError as refusal:
             if refusal.kind in ("refused", "unseated"):  # raised only after authentication
                 self._warn_once(f"island {request.headers.get(ISLAND)} is refused: {refusal}")
@@ -166,7 +166,7 @@ class Service:
         except (Fenced, Resumable, UserError, OSError) as error:  # nothing can be made durable any more
             self._stop(error)
             response = problem(str(error), "broken", 503)
-        response.headers[EPOCH] = str(self.hub.store.epoch)
+        response.headers[EPOCH] = str(self.hub.run.store.epoch)
         return response
 
     def _warn_once(self, words: str) -> None:
@@ -178,7 +178,7 @@ class Service:
     async def _no_endpoint(self, request: Request, error: Exception) -> Response:
         assert isinstance(error, HTTPException)
         reason = f"the hub has no {request.method} {request.url.path}"
-        return problem(reason, "malformed", error.status_code, {EPOCH: str(self.hub.store.epoch)})
+        return problem(reason, "malformed", error.status_code, {EPOCH: str(self.hub.run.store.epoch)})
 
     async def _json(self, request: Request) -> dict[str, Any]:
         return message(await body_of(request, MESSAGE_LIMIT))
@@ -220,7 +220,7 @@ class Service:
             await asyncio.sleep(TICK_S / 10)
         await asyncio.get_running_loop().run_in_executor(self._merging, job.run)
         self.hub.done(job)
-        self._spawn(self.hub.store.writes.flushed)  # stop on a failed write even if no island asks
+        self._spawn(self.hub.run.store.writes.flushed)  # stop on a failed write even if no island asks
         await self._changed()
 
     async def _long_poll(self, request: Request, look: Callable[[], T], is_news: Callable[[T], object]) -> T:
@@ -245,12 +245,12 @@ class Service:
         except (ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
             raise RequestError("malformed", f"invalid join request: {error!r}") from None
         await self._hash_uploads(member)
-        before = self.hub.terms if self.hub.state else terms
+        before = self.hub.run.spec if self.hub.run.state else terms
         reply = self.hub.join(hello)
-        if before and (changed := before.differences(terms)) and self.hub.terms == terms:
+        if before and (changed := before.differences(terms)) and self.hub.run.spec == terms:
             logger.warning("resuming the run with island %d's settings; changed: %s", member.island, changed)
-        if "missing" in reply and self.hub.workshop.far:
-            await self.hub.workshop.sync()
+        if "missing" in reply and self.hub.run.backend.far:
+            await self.hub.run.backend.sync()
             reply = self.hub.join(hello)
             for name in reply.get("missing", ()):
                 reply.setdefault("at", {})[name] = require_memory(self.hub.bring(member, name)).place
@@ -259,7 +259,7 @@ class Service:
 
     async def _admit(self, request: Request) -> Response:
         data, member = await self._json(request), member_of(request)
-        known = self.hub.seats.members
+        known = self.hub.membership.members
         reply = self.hub.admit(member, natural(data, "slot"), data.get("warming") is True)
         if member.island not in known:
             logger.info("island %d takes part", member.island)
@@ -296,13 +296,16 @@ class Service:
     # ---- state -----------------------------------------------------------------------------------------------------
 
     async def _state(self, request: Request) -> Response:
-        reply = self.hub.shelve(member_of(request))
-        places = {name: place_of(self.hub.shelf.tensor(reply["key"], name)) for name in reply["tensors"]}
+        reply = self.hub.offer_state(member_of(request))
+        places = {
+            name: place_of(self.hub.handshake.snapshots.tensor(reply["key"], name))
+            for name in reply["tensors"]
+        }
         return JSONResponse(reply | {"at": {name: place for name, place in places.items() if place}})
 
     async def _tensor(self, request: Request) -> Response:
         member_of(request)
-        tensor = self.hub.shelf.tensor(request.path_params["key"], request.path_params["name"])
+        tensor = self.hub.handshake.snapshots.tensor(request.path_params["key"], request.path_params["name"])
         return await serve_chunk(request, here(tensor).view(torch.uint8))
 
     async def _upload_state(self, request: Request) -> Response:
@@ -311,7 +314,7 @@ class Service:
         return JSONResponse({})
 
     async def _hash_uploads(self, member: Member) -> None:
-        uploads = self.hub.uploads
+        uploads = self.hub.handshake.uploads
         while anchors := uploads.unhashed(member):
             uploads.digests[anchors[0]] = await asyncio.to_thread(digest_of, anchors[0].values())
 
@@ -321,20 +324,20 @@ class Service:
         look = partial(self.hub.results, member, str(data.get("from")), str(data.get("to", "")))
         found = await self._long_poll(request, look, lambda entries: entries != [])
         entries = [
-            {"record": entry.record.to_json(), "at": self.hub.log.place(entry)} for entry in found or ()
+            {"record": entry.record.to_json(), "at": self.hub.run.log.place(entry)} for entry in found or ()
         ]
         return JSONResponse({"entries": None if found is None else entries})
 
     async def _logged_result(self, request: Request) -> Response:
         member_of(request)
-        return await serve_chunk(request, here(self.hub.log.payload(request.path_params["key"])))
+        return await serve_chunk(request, here(self.hub.run.log.payload(request.path_params["key"])))
 
     # ---- slots -----------------------------------------------------------------------------------------------------
 
     async def _rounds(self, request: Request) -> Response:
         """Long-poll until the announced slots differ from those that the island knows."""
         member, data = member_of(request), await self._json(request)
-        self.hub.seats[member]
+        self.hub.membership[member]
         if self.hub.rounds is None:
             raise RequestError("malformed", "the hub announces no slots with this run's method")
         is_news = lambda reply: reply["open"] != data.get("open")
@@ -350,12 +353,12 @@ class Service:
                 natural(data, name)
         except (ValueError, TypeError) as error:
             raise RequestError("malformed", f"invalid slot header: {error}") from None
-        reply = self.hub.slots.announce(member_of(request), header)
+        reply = self.hub.announce(member_of(request), header)
         await self._changed()
         return await self._slot_response(member_of(request), slot, reply)
 
     async def _upload(self, request: Request) -> Response:
-        where = partial(self.hub.slots.upload, member_of(request), number_of(request), query(request, "of"))
+        where = partial(self.hub.upload, member_of(request), number_of(request), query(request, "of"))
         await take_chunk(request, where)
         await self._changed()
         return JSONResponse({})
@@ -363,9 +366,9 @@ class Service:
     async def _outcome(self, request: Request) -> Response:
         """Long-poll until the slot is finalized, needs data from this island, or the poll times out."""
         member, slot = member_of(request), number_of(request)
-        if self.hub.workshop.far:
+        if self.hub.run.backend.far:
             await self._poll_outcome(member, slot)
-        outcome = lambda: self.hub.slots.outcome(member, slot)
+        outcome = lambda: self.hub.outcome(member, slot)
         reply = await self._long_poll(request, outcome, lambda r: r["status"] != "open" or r["missing"])
         return await self._slot_response(member, slot, reply)
 
@@ -374,28 +377,28 @@ class Service:
 
     async def _withdraw(self, request: Request) -> Response:
         member, slot = member_of(request), number_of(request)
-        reply = self.hub.slots.withdraw(member, slot)
+        reply = self.hub.withdraw(member, slot)
         await self._changed()
         return await self._slot_response(member, slot, reply)
 
     async def _poll_outcome(self, member: Member, slot: int) -> dict[str, Any]:
         """Return the slot's outcome after polling the worker for this island's upload. Raises RequestError."""
-        reply = self.hub.slots.outcome(member, slot)
+        reply = self.hub.outcome(member, slot)
         if reply["status"] == "open" and reply["missing"]:
-            self.hub.slots.upload(member, slot)  # registers the upload for the worker's next sync
-            if await self.hub.workshop.sync():
+            self.hub.upload(member, slot)  # registers the upload for the worker's next sync
+            if await self.hub.run.backend.sync():
                 await self._changed()
-            reply = self.hub.slots.outcome(member, slot)
+            reply = self.hub.outcome(member, slot)
         return reply
 
     async def _slot_response(self, member: Member, slot: int, reply: dict[str, Any]) -> Response:
         """Build the slot response, with the payload's or result's location if a worker holds it."""
-        if self.hub.workshop.far and reply["status"] == "open" and reply["missing"]:
+        if self.hub.run.backend.far and reply["status"] == "open" and reply["missing"]:
             reply = await self._poll_outcome(member, slot)
             if reply["status"] == "open" and reply["missing"]:
-                reply["at"] = require_memory(self.hub.slots.upload(member, slot)).place
-        if self.hub.workshop.far and reply["status"] == "committed" and slot in self.hub.payloads:
-            reply["at"] = place_of(self.hub.payloads[slot])
+                reply["at"] = require_memory(self.hub.upload(member, slot)).place
+        if self.hub.run.backend.far and reply["status"] == "committed" and slot in self.hub.run.payloads:
+            reply["at"] = place_of(self.hub.run.payloads[slot])
         return JSONResponse(reply)
 
 

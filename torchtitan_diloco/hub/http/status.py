@@ -10,11 +10,11 @@ LAST = 10  # finalized slots shown
 
 def status_of(hub: Hub) -> dict[str, Any]:
     """Return the status as JSON data, with durations on the hub's clock."""
-    state, now = hub.state, hub.now()
-    workers = hub.workshop.describe()
+    state, now = hub.run.state, hub.now()
+    workers = hub.run.backend.describe()
     return ({"workers": workers} if workers else {}) | {
-        "epoch": hub.store.epoch,
-        "step": hub.step,
+        "epoch": hub.run.store.epoch,
+        "step": hub.handshake.step,
         "slot": state.slot if state else None,
         "islands": members_of(hub),
         "open": [
@@ -25,7 +25,7 @@ def status_of(hub: Hub) -> dict[str, Any]:
                 "heard": sorted(slot.by_island()),
                 "phase": "headers" if slot.roll is None else "merge" if slot.merging else "payloads",
             }
-            for _, slot in sorted(hub.open.items())
+            for _, slot in sorted(hub.run.open.items())
         ]
         + _announced(hub),
         "last": [
@@ -37,7 +37,7 @@ def status_of(hub: Hub) -> dict[str, Any]:
                 "reason": record.reason,
             }
             | ({"empty": True} if record.empty else {})
-            for _, record in sorted(hub.records.items())[-LAST:]
+            for _, record in sorted(hub.run.records.items())[-LAST:]
         ],
         "fragments": [
             {"version": held.version, "digest": held.digest, "tokens": held.tokens, "lineage": held.lineage}
@@ -60,7 +60,7 @@ def members_of(hub: Hub, relay: Inbox | None = None) -> list[dict[str, Any]]:
             "heard_s": round(now - entry.heard, 1),
             "idle_s": round(entry.idle_s, 1),
         }
-        for entry in hub.seats.all()
+        for entry in hub.membership.all()
     ]
     unknown = {"why": "", "step": 0, "slot": None, "heard_s": None, "idle_s": None}
     for island, status in sorted(relay.statuses().items()) if relay else ():
@@ -76,7 +76,7 @@ def _announced(hub: Hub) -> list[dict[str, Any]]:
     return [
         {
             "slot": each.slot,
-            "fragment": hub.clock.fragment_of(each.slot),
+            "fragment": hub.run.clock.fragment_of(each.slot),
             "began_s": round(hub.now() - each.began, 1),
             "heard": sorted(member.island for member in rounds.submissions(each.slot)),
             "phase": "quorum" if each.quorum_at is None else "grace",

@@ -1,0 +1,191 @@
+"""The join handshake: agree on the state that the run continues from, hand it over, and admit the island."""
+
+from typing import Any
+
+import msgspec
+
+from torchtitan_diloco.hub.core.membership import MemberEntry, Phase
+from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy
+from torchtitan_diloco.hub.core.recovery import later
+from torchtitan_diloco.hub.core.state_transfer import PinnedSnapshots, StateUploads
+from torchtitan_diloco.net.hub_messages import Hello
+from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.state import is_over, keeps_own
+
+
+class Handshake:
+    """Takes islands from their first request to membership. With ``gathering``, a stored run waits for all of them."""
+
+    def __init__(self, hub: HubContext, gathering: bool) -> None:
+        self._hub, self._run, self._membership = hub, hub.run, hub.membership
+        self.snapshots, self.uploads = PinnedSnapshots(hub.now), StateUploads(hub.run.backend)
+        self._gathering = gathering
+        self._start_step = 0  # run progress at which the initial members begin
+
+    def join(self, entry: MemberEntry, hello: Hello, policy: RoundPolicy) -> dict[str, Any]:
+        """See ``Hub.join``. Raises RequestError."""
+        if entry.phase is Phase.MEMBER:  # duplicate request
+            return self._offer_state(entry)
+        mine = self._run.state.describe() if self._run.state else None
+        ran_ahead = mine is not None and later(mine, hello.state) and hello.step > policy.last_valid_step()
+        entry.state, entry.step, entry.offered = hello.state, hello.step, False
+        entry.limit, entry.overdue = 0 if ran_ahead else None, entry.overdue or hello.overdue
+        if not policy.release(hello.member):
+            return {"status": "wait", "why": "the merge of a delta that this island sent before it restarted"}
+        if owed := self.uploads.owed(hello.member, hello.terms.sizes):
+            return {"status": "upload", "missing": owed}
+        if mine is None:
+            reply = self._bootstrap(entry)
+        elif not self._membership.members and not self._run.open:
+            reply = self._resume(entry)
+        elif keeps_own(entry.state, mine, self._run.clock):
+            reply = self._overtake(entry)
+        else:
+            return self._offer_state(entry)
+        if reply["status"] == "take":
+            policy.resume()
+        return reply
+
+    def admit(self, member: Member, slot: int, warming: bool = False) -> dict[str, Any]:
+        """See ``Hub.admit``."""
+        entry = self._membership[member]
+        self.snapshots.done(member)
+        if entry.phase is not Phase.MEMBER:
+            self._membership.offered(member)
+            entry.phase = Phase.MEMBER
+            if self._hub.recovery.back(member.island):
+                entry.first = slot
+            elif not entry.founder:
+                entry.first = max([slot, *(s + 1 for s in self._run.open)])
+                entry.warming = warming
+                entry.late = any(other.stepped is not None for other in self._membership.members.values())
+        elif entry.warming and not warming and slot > entry.first:
+            entry.warming = entry.excused = False  # it has compiled and caught up
+        entry.slot = max(entry.slot, slot)
+        self.uploads.drop(member)
+        self._membership.hear(member, 0.0)
+        return {"step": self._step_for(entry), "present": self.expected_islands(), "late": not entry.founder}
+
+    def _bootstrap(self, entry: MemberEntry) -> dict[str, Any]:
+        """Bootstrap the run from the island with the longest history, once enough islands have joined."""
+        assert self._run.spec is not None
+        first = self._membership.founder(self._run.spec.islands, self._run.spec.found)
+        if first is None:
+            return self._wait_for_islands()
+        if first is not entry:
+            return self._wait_for_upload(f"island {first.member.island} to upload the run's state")
+        return self._adopt(entry)
+
+    def _wait_for_islands(self) -> dict[str, Any]:
+        assert self._run.spec is not None
+        here = self._membership.of(Phase.JOINING)
+        why = f"{self._run.spec.islands} islands; islands present: {', '.join(str(s.member.island) for s in here)}"
+        return {"status": "wait", "why": why, "founders": len(here)}
+
+    def _wait_for_upload(self, why: str) -> dict[str, Any]:
+        """The waiting island restarts its timeout whenever ``uploaded`` grows."""
+        return {"status": "wait", "why": why, "uploaded": self.uploads.received}
+
+    def _start_together(self) -> None:
+        """Make the joining islands initial members: the next slot waits for each of them, and none skips a step."""
+        assert self._run.state is not None
+        entries = self._membership.of(Phase.JOINING)
+        for entry in entries:
+            entry.founder, entry.first = True, self._run.state.slot
+        current = [entry.step for entry in entries if entry.state["slot"] == self._run.state.slot]
+        self._start_step = max(current, default=0) or self.step
+        self._gathering = False
+
+    def _is_starting(self, entry: MemberEntry) -> bool:
+        """Whether the island is an initial member whose first slot has not ended."""
+        return entry.founder and self._run.state is not None and self._run.state.slot <= entry.first
+
+    def _resume(self, entry: MemberEntry) -> dict[str, Any]:
+        """Handle a join while no island is training. An island may hold newer state than the hub."""
+        assert self._run.state is not None and self._run.spec is not None
+        mine = self._run.state.describe()
+        joining = [] if is_over(mine, self._run.clock) else self._membership.of(Phase.JOINING)
+        holders = [each.member.island for each in joining if later(each.state, mine)]
+        if entry.member.island in holders:
+            return self._adopt(entry)
+        if holders:
+            return self._wait_for_upload(f"islands {holders} to upload their newer state")
+        if (
+            self._gathering
+            and joining
+            and self._membership.founder(self._run.spec.islands, self._run.spec.found) is None
+        ):
+            return self._wait_for_islands()
+        if awaited := self._hub.recovery.awaits(self._run.state, entry.member.island):
+            return {"status": "wait", "why": f"islands {awaited}, which may hold later state"}
+        self._run.forget_lost_slots()
+        if self._gathering:
+            self._start_together()
+        return self._offer_state(entry)
+
+    def _overtake(self, entry: MemberEntry) -> dict[str, Any]:
+        """Adopt the island's longer history after the run restarted from older state. The other islands then heal."""
+        if self._run.is_merging:
+            return {
+                "status": "wait",
+                "why": "a merge to finish before the hub adopts this island's longer history",
+            }
+        return self._adopt(entry)
+
+    def _adopt(self, entry: MemberEntry) -> dict[str, Any]:
+        """Adopt the island's state where its history is longer, requesting any missing tensors."""
+        run = self._run
+        assert run.spec is not None
+        bootstrap, state = run.state is None, (run.state or run.spec.blank()).copy()
+        if missing := self.uploads.adopt(entry.member, state, entry.state, bootstrap):
+            return {"status": "upload", "missing": missing}
+        run.adopt(state)
+        if bootstrap:
+            self._start_together()
+        return self._resume(entry)
+
+    def _offer_state(self, entry: MemberEntry) -> dict[str, Any]:
+        entry.offered = True
+        return {"status": "take"} | self.offer(entry.member)
+
+    def offer(self, member: Member) -> dict[str, Any]:
+        """Pin and describe the current state; ``snapshots`` serves its tensors by key. Raises RequestError.
+
+        "settled" is true if no open slot excludes this island, so it need not reload the state before its first slot.
+        """
+        entry = self._membership.offered(member)
+        assert self._run.state is not None
+        return {
+            "receipts": msgspec.to_builtins(self._run.receipts_of(member.island)),
+            "settled": not any(number < entry.first for number in self._run.open),
+            "log": True,  # release 0.1 has no result log
+            "key": self.snapshots.put(self._run.state, member),
+            "state": self._run.state.describe(),
+            "tensors": sorted(self._run.state.tensors()),
+            "step": self._start_step
+            if entry.phase is Phase.JOINING and self._is_starting(entry)
+            else self.step,
+            "present": self.expected_islands(),
+        }
+
+    @property
+    def step(self) -> int:
+        """The run step of the most advanced island."""
+        entries = self._membership.of(Phase.MEMBER) + self._membership.of(Phase.JOINING)
+        # The islands present before a hub restart may be gone.
+        slots = self._run.clock.due(self._run.state.slot - 1) if self._run.spec and self._run.state else 0
+        return max([slots, *(entry.progress for entry in entries)])
+
+    def _step_for(self, entry: MemberEntry) -> int:
+        """Choose a joiner's start step: level with the others, so that they do not wait, but before its first slot."""
+        if entry.founder:
+            return self._start_step if self._is_starting(entry) else self.step
+        now = max((each.expected(self._hub.now()) for each in self._membership.members.values()), default=0)
+        return max(self.step, min(now, self._run.clock.due(entry.first) - 1))
+
+    def expected_islands(self) -> list[int]:
+        """List the members, and the islands that slots wait for before they are admitted."""
+        starting = {
+            entry.member.island for entry in self._membership.of(Phase.JOINING) if self._is_starting(entry)
+        }
+        return sorted(self._membership.members.keys() | self._hub.recovery.returning | starting)

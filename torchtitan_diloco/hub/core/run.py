@@ -1,0 +1,224 @@
+"""The hub's copy of a run: its spec, its outer state and its slots, and their way to the disk."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+
+import torch
+
+from torchtitan_diloco.hub.core.backend import MergeBackend
+from torchtitan_diloco.hub.core.receipts import ReceiptLog
+from torchtitan_diloco.hub.core.recovery import apply_commit, replay_log
+from torchtitan_diloco.hub.core.slot import MergeJob, OpenSlot
+from torchtitan_diloco.hub.storage.offload import Holder, Offloader
+from torchtitan_diloco.hub.storage.policy import DiskPolicy
+from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
+from torchtitan_diloco.hub.storage.store import Snapshot, Store, StoredState
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
+from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.outer.outcome import NOT_FINITE
+from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.receipts import Receipts
+from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.outer.state import OuterState, OuterStepResult
+
+REMEMBERED = 256  # slot outcomes retained for late requests
+
+
+class HubRun:
+    """A run's history. It knows nothing about which islands are present.
+
+    Attributes:
+        spec, state: None until the first island has joined, and until it has uploaded the state.
+        open: The slots that are not finalized.
+        records: The latest finalized slots.
+        payloads: The encoded results that some member may still fetch, by slot.
+    """
+
+    def __init__(
+        self, store: Store, backend: MergeBackend, log: ResultLog, disk: DiskPolicy, now: Callable[[], float]
+    ) -> None:
+        self.store, self.backend, self.log = store, backend, log
+        self.spec: RunSpec | None = None
+        self.state: OuterState | None = None
+        self.open: dict[int, OpenSlot] = {}
+        self.records: dict[int, SlotRecord] = {}
+        self.receipts = ReceiptLog()
+        self.payloads: dict[int, torch.Tensor] = {}
+        self._disk, self._offloader, self._now = disk, Offloader(store.offload), now
+        self._saved_key, self._saved_at = "", now()
+
+    @property
+    def clock(self) -> SlotClock:
+        assert self.spec is not None
+        return self.spec.clock().amended(self.state.amendments if self.state else ())
+
+    @property
+    def is_merging(self) -> bool:
+        return any(slot.merging for slot in self.open.values())
+
+    # ---- starting --------------------------------------------------------------------------------------------------
+
+    def load(self) -> StoredState | None:
+        """Load the stored run, if there is one, and replay the result log. Raises UserError."""
+        stored = self.store.load()
+        self.log.open(self.backend.result_files())
+        if stored is not None:
+            self.configure(stored.terms)
+            self._merger.restore(dict(stored.residuals))
+            self._saved_key = state_key(stored.state.describe())
+            replay_log(stored, self.log, self.backend, self._merger)
+            self.state, self.records = stored.state, {record.slot: record for record in stored.records}
+        return stored
+
+    def configure(self, spec: RunSpec) -> None:
+        """Raises ValueError, TypeError or ArithmeticError for invalid merge settings."""
+        self._merger, self.spec = self.backend.merger(spec), spec
+
+    def amend(self, spec: RunSpec, state: OuterState) -> None:
+        """Continue a stopped run under another spec."""
+        residuals = self._merger.residuals()
+        self.configure(spec)
+        with suppress(ValueError):  # residuals of a different codec are discarded
+            self._merger.restore(residuals)
+        self.state = state
+        self.log.clear()  # its results may have another codec
+        self.save(at_once=True)
+
+    def adopt(self, state: OuterState) -> None:
+        """Continue from a state that an island has uploaded. Requests for the open slots then return "behind"."""
+        assert self.spec is not None
+        if self.state is None:
+            self.configure(self.spec)
+        for i, (new, old) in enumerate(
+            zip(state.states, (self.state or self.spec.blank()).states, strict=True)
+        ):
+            if new.lineage != old.lineage:  # the error-feedback residual of the adopted history is unknown
+                self._merger.reset(i)
+        self.state = state
+        self.open.clear()
+        self.save()
+
+    def forget_lost_slots(self) -> None:
+        """Let the slots be repeated that were committed, but that neither the state nor any island includes."""
+        assert self.state is not None
+        kept = [record for record in self._stored_records() if record.slot < self.state.slot]
+        self.records = {slot: record for slot, record in self.records.items() if slot < self.state.slot}
+        self.receipts = ReceiptLog(len(self.state.states), kept)
+
+    def receipts_of(self, island: int) -> Receipts:
+        assert self.state is not None
+        return Receipts(
+            min([self.state.slot, *self.records, *self.receipts.records()]), self.receipts.of(island)
+        )
+
+    # ---- slots -----------------------------------------------------------------------------------------------------
+
+    def check_header(self, header: Header) -> None:
+        """Raise RequestError if the header does not fit the run."""
+        clock = self.clock
+        if not 0 <= header.slot < clock.slots:
+            raise RequestError(
+                "malformed", f"the run has {clock.slots} slots; slot {header.slot} is out of range"
+            )
+        if header.fragment != clock.fragment_of(header.slot):
+            raise RequestError(
+                "malformed", f"slot {header.slot} does not exchange fragment {header.fragment}"
+            )
+
+    def nbytes(self, number: int) -> int:
+        """Return the size of a contribution to a slot."""
+        return sum(self._merger.sizes(self.clock.fragment_of(number), number))
+
+    def open_slot(self, number: int) -> OpenSlot:
+        """Return a slot, opening it if necessary."""
+        return self.open.setdefault(number, OpenSlot(number, self.clock.fragment_of(number), self._now()))
+
+    def close_empty_slots(self) -> None:
+        self.open = {number: slot for number, slot in self.open.items() if slot.headers or slot.merging}
+
+    def take_job(self) -> MergeJob | None:
+        """Return the oldest slot's merge if its payloads are complete."""
+        if self.state is None or not self.open or self.is_merging:
+            return None
+        slot = self.open[min(self.open)]
+        if slot.roll is None or slot.uploading():
+            return None
+        slot.merging = True
+        return self.backend.job(slot.slot, slot.fragment, slot.take(), self._merger, self.state)
+
+    def commit(self, job: MergeJob, present: tuple[int, ...], expected: Sequence[int]) -> SlotRecord:
+        """Finalize a merged slot. ``present`` are the members, and ``expected`` the islands that a restart waits for."""
+        slot = self.open[job.slot]
+        assert slot.roll is not None and job.advance is not None and job.payload is not None
+        self._merger.settle(job.fragment, job.slot, committed=job.advance.finite)
+        if not job.advance.finite:
+            return self.fail(slot, slot.roll.members, NOT_FINITE, expected)
+        self.payloads[job.slot] = job.payload
+        return self._finalize(slot.committed(job, present), expected, job.advance)
+
+    def fail(
+        self, slot: OpenSlot, takers: tuple[int, ...], reason: str, expected: Sequence[int]
+    ) -> SlotRecord:
+        """Finalize a slot without changing the anchor."""
+        record = SlotRecord(slot.slot, "failed", takers=takers, reason=reason, numbers=slot.numbers)
+        return self._finalize(record, expected, None)
+
+    def _finalize(
+        self, record: SlotRecord, expected: Sequence[int], step: OuterStepResult | None
+    ) -> SlotRecord:
+        assert self.state is not None
+        # Persist the outcome before publishing it, so that a crash cannot produce a version twice.
+        self.store.commit(record, expected)
+        parent = state_key(self.state.describe())
+        if step is None:
+            self.state.fail(record.slot)
+        else:
+            apply_commit(self.state, record, step)
+        child = state_key(self.state.describe())
+        self.log.append(LogEntry(parent, child, record, self.payloads.get(record.slot)), self.state)
+        self.receipts.add(record)
+        self.records[record.slot] = record
+        oldest = max(self.records) - REMEMBERED
+        self.records = {slot: each for slot, each in self.records.items() if slot > oldest}
+        del self.open[record.slot]
+        return record
+
+    def release_results(self, fetchers: Mapping[int, int], log_readers: Sequence[int]) -> None:
+        """Release the results that no island can still request. Both arguments hold islands' next slots."""
+        wanted = lambda s: any(fetchers.get(island, s + 1) <= s for island in self.records[s].takers)
+        self.payloads = {s: p for s, p in self.payloads.items() if s in self.records and wanted(s)}
+        self.log.release(min(log_readers, default=float("inf")))
+
+    # ---- the disk --------------------------------------------------------------------------------------------------
+
+    def save(self, at_once: bool = False) -> None:
+        """Save the state in the background if the disk policy says so. Raises Fenced."""
+        if self.spec is None or self.state is None:
+            return
+        if interval_s := self._disk.save_interval_s:
+            is_due = at_once or self._now() - self._saved_at >= interval_s
+            if not is_due and self.log.backs(self._saved_key, self.state):
+                return
+            self._saved_key, self._saved_at = state_key(self.state.describe()), self._now()
+        snapshot = Snapshot(self.spec, self.state.copy(), self._stored_records(), self._merger.residuals())
+        self.store.save(snapshot, at_once or interval_s > 0)
+
+    def _stored_records(self) -> list[SlotRecord]:
+        return [record for _, record in sorted((self.receipts.records() | self.records).items())]
+
+    def make_room(self, transfers: Sequence[Holder]) -> bool:
+        """Return whether the write backlog allows another merge. If not, start moving state ``transfers`` to disk.
+
+        The backlog consists of the tensors outside the current state that a save, the log or a transfer keeps in memory.
+        """
+        if self.state is None:
+            return True
+        current = {id(tensor) for tensor in (self.state.tensors() | self._merger.residuals()).values()}
+        holders = [h for h in transfers if id(h.data) not in current and not self._offloader.is_done(h)]
+        held = [*self.store.unwritten(), *self.log.unwritten(), *(holder.data for holder in holders)]
+        if sum({id(t): t.nbytes for t in held if id(t) not in current}.values()) <= self._disk.backlog_bytes:
+            return True
+        for holder in holders:
+            self._offloader.start(holder)
+        return False
