@@ -122,6 +122,8 @@ class Saving:
 
     def begin(self, save: Save) -> None:
         """Prepare a save. Call before any rank writes to its folder."""
+        if self.durable == save.step:  # the step is saved again, with other state
+            self.durable = None
         if self._ranks.rank == 0 and save.folder.exists():
             logger.warning("%s was interrupted and will be rewritten", save.folder)
             shutil.rmtree(save.folder, ignore_errors=True)

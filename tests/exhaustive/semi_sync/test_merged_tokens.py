@@ -172,3 +172,63 @@ def test_a_long_wait_in_the_queue_is_not_mistaken_for_a_fork(fleet_of, monkeypat
     fleet = fleet_of([1, 1], 150)
     fleet.run(fleet.sites[0].run_job, partial(chain, fleet.sites[1], lambda: 30, lambda: 70))
     assert fleet.check_accounts() == {} and not list(fleet.folder.glob("*/forks"))
+
+
+@pytest.mark.parametrize("alive_s", [0.1, 0.5, 1.5])
+def test_a_crash_right_after_a_resume_keeps_the_progress_of_the_checkpoint(fleet_of, alive_s):
+    fleet = fleet_of([1], 120, sync_every=40, fragments=4)
+    (site,) = fleet.sites
+    fleet.cut(0, 5, 70)
+    fleet.run(partial(site.run_job, 64.5))
+    fleet.clock.at(fleet.clock.now + alive_s, site.kill)
+    assert fleet.run() + fleet.run() == ["killed", "done"]
+    assert fleet.check_accounts().total() <= TOKENS
+
+
+def test_nothing_is_merged_twice_if_only_the_checkpoint_survives_a_crash(fleet_of):
+    fleet = fleet_of([1], 100)
+    (site,) = fleet.sites
+    site.save_every = 1000
+    fleet.run(partial(site.run_job, 9.5))
+    fleet.clock.at(fleet.clock.now + 35, site.kill)
+    fleet.run()
+    (fleet.folder / "island-0/account.json").unlink()
+    fleet.run()
+    assert fleet.arrived.max() <= 101
+
+
+def test_nothing_is_merged_twice_if_the_hub_returns_to_a_backup(fleet_of):
+    fleet, backup = fleet_of([1, 1], 100), []
+    store = fleet.network.store
+
+    def restore_backup():
+        store.saved, store.journal = backup
+        fleet._seen = store.journal[-1]
+        fleet.network.start_hub()
+
+    fleet.clock.at(25, lambda: backup.extend((store.saved, list(store.journal))))
+    fleet.clock.at(45.5, restore_backup)
+    fleet.run(fleet.sites[0].run_job, partial(chain, fleet.sites[1], iter([29.5, 1000]).__next__, lambda: 35))
+    assert fleet.arrived[:, 1] == pytest.approx([fleet.sites[1].trained / TOKENS] * 2, abs=0.1)
+
+
+@pytest.mark.parametrize("until", [104, 108, 112, 116])
+def test_work_that_only_some_fragments_merge_does_not_advance_the_run(fleet_of, until):
+    fleet = fleet_of([3, 1], 200, sync_every=4, overlap=0)
+    fleet.cut(1, 12, until)
+    fleet.run()
+    assert fleet.arrived.sum(axis=1).min() >= 200
+
+
+def test_the_end_of_a_run_does_not_wait_for_a_joiner_to_compile(fleet_of):
+    fleet = fleet_of([1, 550], 200, sync_every=40)
+    ended, _ = fleet.run(lambda: fleet.sites[0].run_job() and fleet.clock.now, fleet.sites[1].run_job)
+    assert ended < 220
+
+
+def test_adding_steps_keeps_the_deltas_that_a_stopped_island_has_left(fleet_of):
+    fleet = fleet_of([1, 1], 60)
+    fleet.run(*(partial(site.run_job, 28.5) for site in fleet.sites))
+    fleet.sites[0].steps = 80
+    fleet.run(fleet.sites[0].run_job)
+    assert fleet.arrived[:, 1] == pytest.approx([29, 29], abs=0.01)

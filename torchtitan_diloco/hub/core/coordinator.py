@@ -136,7 +136,7 @@ class Hub:
         """
         entry = self.membership.hear(member, idle_s)
         entry.moved(step, self.now())
-        entry.step_s = step_s
+        entry.step_s, entry.has_work = step_s, entry.has_work or step_s > 0
         entry.slot = max(entry.slot, slot)
         self._prune()
         return {"member": entry.phase is Phase.MEMBER, "settling": self.is_recovering}
@@ -252,7 +252,7 @@ class Hub:
             self.fail(*failure)
 
     def _finalized(self, record: SlotRecord) -> None:
-        self.membership.lift_limits(record.participants)
+        self.membership.lift_limits(record.participants, record.slot, self.run.clock.fragments)
         self._policy.finalized(record)
         self._prune()
 

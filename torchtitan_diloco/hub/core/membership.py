@@ -45,6 +45,8 @@ class MemberEntry:
         warming: Whether it joined a running run and may still be compiling.
         late: Whether other islands were already taking steps when it was admitted.
         limit: The step beyond which it does not advance the run, while its work may yet be dropped.
+        merged: The fragments that have merged its work since that limit was set.
+        has_work: Whether it has trained or restored progress, which a run's last slots wait for.
     """
 
     member: Member
@@ -67,6 +69,8 @@ class MemberEntry:
     warming: bool = False
     late: bool = False
     limit: int | None = None
+    merged: set[int] = field(default_factory=set)
+    has_work: bool = False
 
     @property
     def progress(self) -> int:
@@ -252,10 +256,12 @@ class Membership:
             if island in self._entries:
                 self._entries[island].excused = True
 
-    def lift_limits(self, islands: Iterable[int]) -> None:
-        """Let all steps of these islands advance the run."""
+    def lift_limits(self, islands: Iterable[int], slot: int, fragments: int) -> None:
+        """Record that a slot has all the work of these islands. Once every fragment has, their steps advance the run."""
         for entry in filter(None, map(self.holder, islands)):
-            entry.limit = None
+            entry.merged.add(slot % fragments)
+            if entry.limit is None or len(entry.merged) == fragments:
+                entry.limit, entry.merged = None, set()
 
     def holder(self, island: int) -> MemberEntry | None:
         """Return the island's entry if the island is present."""

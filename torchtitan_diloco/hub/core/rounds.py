@@ -125,7 +125,7 @@ class QuorumRounds(RoundPolicy):
         Returns False while one of them is being merged, since its receipt is not final.
         """
         is_earlier = lambda sender: sender.island == joiner.island and sender != joiner
-        self._inbox.discard(lambda sender, _: is_earlier(sender))
+        self._membership[joiner].has_work |= self._inbox.discard(lambda sender, _: is_earlier(sender))
         return not any(is_earlier(sender) for slot in self._run.open.values() for sender in slot.headers)
 
     def finalized(self, record: SlotRecord) -> None:
@@ -174,7 +174,7 @@ class QuorumRounds(RoundPolicy):
     def _waits(self, round_: Round, quorum_at: float) -> Iterator[float]:
         """Yield the times until which a slot waits for the islands that are missing."""
         hub, options, slot = self._hub, self._options, round_.slot
-        if not self._missing(slot):
+        if not (missing := self._missing(slot)):
             return
         times, every = (
             [e.step_s for e in self._membership.members.values() if e.step_s],
@@ -189,7 +189,7 @@ class QuorumRounds(RoundPolicy):
             if self._is_final(slot):
                 yield quorum_at + max(FINAL_GRACE * window_s, hub.timeouts.lease_s)
         # A delta that missed a fragment's last but one slot would take the place of the island's final one.
-        if self._is_final(slot + self._run.clock.fragments):
+        if self._is_final(slot + self._run.clock.fragments) and any(entry.has_work for entry in missing):
             yield rescue_until
         for each in self.submissions(slot).values():
             if not each.complete and self._is_usable(each.header):
@@ -285,7 +285,8 @@ class QuorumRounds(RoundPolicy):
         asked = {name: changes for header in headers.values() for name, changes in header.asked.items()}
         dropped = tuple(island for island in headers if island not in slot.factors)
         slot.roll = ParticipantSet(tuple(slot.factors), dropped, behind=(), asked=asked)
-        self._membership.lift_limits(island for island, header in headers.items() if not header.steps)
+        idle = [island for island, header in headers.items() if not header.steps]
+        self._membership.lift_limits(idle, number, len(self._state.states))
         if slot.factors:
             return None
         worked = any(header.steps for header in headers.values())

@@ -16,6 +16,7 @@ from torchtitan_diloco.hub.storage.store import Snapshot, Store, StoredState
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.outcome import NOT_FINITE
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.receipts import Receipts
@@ -95,9 +96,20 @@ class HubRun:
         ):
             if new.lineage != old.lineage:  # the error-feedback residual of the adopted history is unknown
                 self._merger.reset(i)
+        if self.state is not None and not self._has_records_up_to(state):
+            # With a gap, a missing receipt would no longer prove that a delta was not merged.
+            self.records, self.receipts = {}, ReceiptLog()
         self.state = state
         self.open.clear()
         self.save()
+
+    def _has_records_up_to(self, state: OuterState) -> bool:
+        assert self.state is not None
+        between = [record for slot, record in self.records.items() if self.state.slot <= slot < state.slot]
+        commits = sum(record.status == "committed" for record in between)
+        return commits == state.turn - self.state.turn and not have_diverged(
+            self.state.describe(), state.describe()
+        )
 
     def forget_lost_slots(self) -> None:
         """Let the slots be repeated that were committed, but that neither the state nor any island includes."""

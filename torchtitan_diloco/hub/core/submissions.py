@@ -57,15 +57,18 @@ class Submissions:
     def next_for(self, fragment: int, slot: int) -> dict[Member, Submission]:
         """Return the submission of each member that ``slot`` would consume."""
         queues = sorted(self._queues[fragment].items())
-        return {member: queue[0] for member, queue in queues if queue and queue[0].header.slot <= slot}
+        return {member: queue[0] for member, queue in queues if queue[0].header.slot <= slot}
 
     def remove(self, member: Member, submission: Submission) -> None:
-        self._queues[submission.header.fragment][member].remove(submission)
+        queues = self._queues[submission.header.fragment]
+        queues[member].remove(submission)
+        if not queues[member]:
+            del queues[member]
 
-    def discard(self, unwanted: Callable[[Member, Submission], bool]) -> None:
-        for fragment, queues in self._queues.items():
-            self._queues[fragment] = {
-                member: kept
-                for member, queue in queues.items()
-                if (kept := [each for each in queue if not unwanted(member, each)])
-            }
+    def discard(self, unwanted: Callable[[Member, Submission], bool]) -> bool:
+        """Remove the unwanted submissions, and return whether there were any."""
+        queues = [item for by_member in self._queues.values() for item in by_member.items()]
+        found = [(member, each) for member, queue in queues for each in queue if unwanted(member, each)]
+        for member, each in found:
+            self.remove(member, each)
+        return bool(found)

@@ -162,10 +162,10 @@ class Gateway:
         if target == clock.last_step:
             return target, due
         # A fragment's final slot is kept for the delta that includes the last step.
-        due = [i for i in due if self._number(i) < clock.slots - clock.fragments]
+        due = [i for i in due if self.number(i) < clock.slots - clock.fragments]
         return target, [i for i in due if self.loop.steps[i] > 0 and i not in overwrite]
 
-    def _number(self, index: int) -> int:
+    def number(self, index: int) -> int:
         """Return the first slot that could merge a fragment's unsent progress."""
         count, sent = len(self.loop.fragments), self._sent.get(index)
         return max(
@@ -191,7 +191,7 @@ class Gateway:
     def send(self, index: int, delta: Gather, finite: bool, step: int, **moments: Gather) -> None:
         """Have the data path encode and submit a fragment's unsent progress."""
         loop, outer, state = self.loop, self.outer, self.outer.states[index]
-        slot, earlier = self._number(index), self._sent.get(index)
+        slot, earlier = self.number(index), self._sent.get(index)
         header = Header(
             island=loop.setup.island,
             slot=slot,
@@ -241,7 +241,7 @@ class Gateway:
         sent = [each.header for each in self._sent.values() if each.header.finite and not each.abandoned]
         deltas = [SavedDelta(h.fragment, h.version, h.steps, h.tokens, h.slot, in_flight=True) for h in sent]
         for i, state in enumerate(self.outer.states):
-            number = self._number(i) if can_send and self._number(i) < loop.clock.slots else None
+            number = self.number(i) if can_send and self.number(i) < loop.clock.slots else None
             deltas.append(
                 SavedDelta(i, min(self._bases[i], state.version), loop.steps[i], loop.tokens[i], number)
             )

@@ -20,7 +20,7 @@ from torchtitan_diloco.semi_sync import healing
 from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.decoupled.gateway import Gateway, Plan
 from torchtitan_diloco.semi_sync.decoupled.replay import ReplayGateway
-from torchtitan_diloco.semi_sync.decoupled.unmerged import Fate, SavedDelta, fates
+from torchtitan_diloco.semi_sync.decoupled.unmerged import Fate, RestoredDeltas, SavedDelta, fates
 from torchtitan_diloco.semi_sync.outer_loop import POLL_S, OuterLoop
 from torchtitan_diloco.semi_sync.pending import PendingSync
 
@@ -55,6 +55,8 @@ class Decoupled(OuterLoop):
         self._off_anchor: set[int] = set()  # fragments whose reference is not their anchor
         self._saved: list[SavedDelta] | None = None  # from a stop until the next incarnation has joined
         self._saved_tensors: dict[str, torch.Tensor] = {}
+        self._saved_by = 0
+        self._restored = RestoredDeltas(setup.trace.folder)
         self._fates: list[Fate] = []
         self._hub_keeps_deltas = False
 
@@ -127,6 +129,7 @@ class Decoupled(OuterLoop):
         self._references[index] = local
         self._off_anchor.add(index)
         if self.gateway:
+            self._restored.sending(index, self.gateway.number(index))
             self.gateway.send(index, delta, finite, step, **gathers)
         self.steps[index] = self.tokens[index] = 0
         if not finite:
@@ -152,27 +155,35 @@ class Decoupled(OuterLoop):
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
         super().restore(description, tensors)
         own = description["own"]
-        # An incarnation that has already resumed from this checkpoint may have sent its progress.
-        if "unmerged" in own and own["account"]["joins"] == self.token_account.joins and not self.dealt_anew:
-            self._saved = msgspec.convert(own["unmerged"], list[SavedDelta])
-            names = [delta.tensor_name for delta in self._saved if delta.in_flight and self.group.is_gateway]
-            self._saved_tensors = {name: tensors[name] for name in names}
+        if "unmerged" in own and self.group.is_gateway and not self.dealt_anew:
+            self._saved_by, latest = own["account"]["joins"], self.token_account.joins
+            if self._saved_by == latest:
+                self._saved = msgspec.convert(own["unmerged"], list[SavedDelta])
+            else:  # another incarnation has resumed from this checkpoint, and may have sent its deltas
+                self._saved = self._restored.read(self._saved_by, latest) or None
+            self._saved_tensors = {
+                d.tensor_name: tensors[d.tensor_name] for d in self._saved or () if d.in_flight
+            }
 
     def _resume(self, step: int) -> int:
         """Restart from the run's anchors and data positions, plus the checkpoint's deltas that can still be merged."""
         saved = self.group.broadcast(self._saved) or []
         values = [self._saved_values(delta) for delta in saved]
-        residuals = self.wire.residuals() if self.outer and self._saved is not None else {}
+        is_first_resume = self._saved is not None and self._saved_by == self.token_account.joins
+        residuals = self.wire.residuals() if is_first_resume else {}
         positions, self.dealt_anew = self.data.positions(), True
         step = super()._resume(step)
         outcomes, self._saved = self.group.broadcast(self._fates), None
         if residuals:
             self.wire.restore(residuals)
+        feedback = self.group.broadcast(bool(residuals))
         del residuals
         for delta, fate in zip(saved, outcomes, strict=True):
-            self._restore_delta(delta, fate, values.pop(0))
-        if "kept" in outcomes and positions:
-            self.data.seek(self.outer, positions)
+            self._restore_delta(delta, fate, values.pop(0), feedback)
+        if kept := [delta for delta, fate in zip(saved, outcomes, strict=True) if fate == "kept"]:
+            self._restored.begin(self._saved_by, self.token_account.joins + 1, kept)
+            if positions:
+                self.data.seek(self.outer, positions)
         return step
 
     def _saved_values(self, delta: SavedDelta) -> Shards:
@@ -181,7 +192,7 @@ class Decoupled(OuterLoop):
             return self.data_path.fetch(fragment, self._saved_tensors.pop(delta.tensor_name, None))
         return _progress(self.fetch_anchor(delta.fragment), self.parameters.stage(fragment))
 
-    def _restore_delta(self, delta: SavedDelta, fate: Fate, values: Shards) -> None:
+    def _restore_delta(self, delta: SavedDelta, fate: Fate, values: Shards, feedback: bool) -> None:
         index, fragment = delta.fragment, self.fragments[delta.fragment]
         if fate == "kept":
             self.parameters.load(fragment, _progress(self.parameters.stage(fragment), values))
@@ -189,7 +200,7 @@ class Decoupled(OuterLoop):
             self.tokens[index] += delta.tokens
             if self.gateway:
                 self.gateway.resume(delta)
-        elif fate == "merged" and self.setup.config.codec.error_feedback:
+        elif fate == "merged" and feedback:
             # Encoding is deterministic, so this recovers the residual of the merged payload.
             gather = self.data_path.gather(fragment, values.copy)
             moments = self.moments.capture(index, index)
@@ -252,10 +263,12 @@ class Decoupled(OuterLoop):
         return description, tensors
 
     def save_and_leave(self, save: Callable[[], None], deadline: float | None = None) -> None:
+        if not self.group.broadcast(self._hub_keeps_deltas):
+            super().save_and_leave(save, deadline)
+            return
         self.pause()
         save()  # first, because the job may be killed during the uploads
-        if self.group.broadcast(self.gateway is not None and self._hub_keeps_deltas):
-            self._flush(deadline)
+        self._flush(deadline)
         self.leave("drain")
 
     def _flush(self, deadline: float | None) -> None:
