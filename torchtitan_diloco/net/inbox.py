@@ -13,6 +13,7 @@ from torchtitan_diloco.outer.quorum import Member
 
 PHASES = ("joining", "ready", "training", "done", "left", "failed")
 OVERHEAD = 1024  # bytes charged per message, so that the quota also limits empty ones
+PROGRESS_FILE = "gossip.json"  # in the hub's folder
 UNORDERED = -1
 """Turn of messages outside the sequence of mixes."""
 
@@ -95,6 +96,8 @@ class Inbox:
         self._statuses: dict[int, tuple[Status, float]] = {}
         self._messages: dict[Address, tuple[bytes, float]] = {}
         self._used: Counter[int] = Counter()
+        self.turns: dict[int, int] = {}
+        """The last turn of every island, including those that are no longer listed."""
 
     def announce(self, status: Status) -> None:
         """Record a heartbeat, unless another incarnation of the island is alive."""
@@ -102,6 +105,7 @@ class Inbox:
             holder = self.statuses().get(status.island)
             if holder is None or holder.gone or holder.member == status.member:
                 self._statuses[status.island] = status, self._now()
+                self.turns[status.island] = status.turn
             self.expire()
 
     def statuses(self) -> dict[int, Status]:

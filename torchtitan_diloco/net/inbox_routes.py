@@ -64,7 +64,7 @@ class InboxRoutes:
             raise RequestError("malformed", "the status belongs to another island")
         self.inbox.announce(status)
         listed = [one for i, one in self.inbox.statuses().items() if self._lists_all or i == status.island]
-        return JSONResponse({"islands": [asdict(one) for one in listed]})
+        return JSONResponse({"islands": [asdict(one) for one in listed], "turns": dict(self.inbox.turns)})
 
     async def _put(self, request: Request) -> Response:
         address = Address(_caller(request), *_parse_key(request.query_params.get("key", "")))

@@ -1,5 +1,6 @@
 """Decide when islands may bootstrap a new run. Islands that see the same members reach the same decision."""
 
+from collections.abc import Mapping
 from typing import Literal
 
 Rule = Literal["wait_all", "majority", "any"]
@@ -13,6 +14,23 @@ def least(rule: str, islands: int) -> int:
 def may_bootstrap(rule: str, islands: int, present: int, overdue: bool) -> bool:
     """Return whether ``present`` islands are enough. ``overdue`` means that one of them has timed out."""
     return present >= (least(rule, islands) if overdue else islands)
+
+
+def absent_leader(recorded: Mapping[int, int], present: Mapping[int, int], reset: str) -> str:
+    """Return why the present islands would start a second model, or "".
+
+    Args:
+        recorded, present: Completed rounds by island, as last recorded and as the present islands hold them.
+        reset: How the user erases the record.
+    """
+    absent = {island: rounds for island, rounds in sorted(recorded.items()) if island not in present}
+    leader, reached = max(absent, key=absent.__getitem__, default=None), max(present.values(), default=0)
+    if leader is None or absent[leader] <= reached:
+        return ""
+    return (
+        f"island {leader} holds the run's model (round {absent[leader]}, against {reached} here) and is not running; "
+        f"start it too, even if it has finished. To abandon its work, {reset}"
+    )
 
 
 def awaited(rule: str, islands: int, patience_s: float) -> str:

@@ -100,6 +100,24 @@ def test_after_the_timeout_enough_islands_bootstrap_the_run_and_a_later_one_join
     leave(*here, late)
 
 
+def test_an_island_does_not_start_a_second_model_while_the_first_is_away(
+    lighthouse: LighthouseConfig,
+) -> None:
+    impatient = replace(lighthouse, patience_s=4.0)
+    first, second = Gateway(impatient, 1, 1.0), Gateway(impatient, 0, 2.0)
+    first.join(2, found="any")
+    first.offer(1.0)
+    first.settle()
+    leave(first)
+    with pytest.raises(Resumable, match=r"island 1 holds the run's model \(round 1, against 0 here\)"):
+        second.join(2, found="any")
+    leave(second)
+    first, second = with_history(impatient, 1, 1.0, slots=1), Gateway(lighthouse, 0, 2.0)
+    first.join(2, found="any")
+    assert [heal.source for heal in second.join(2, found="any").heals] == [1]
+    leave(first, second)
+
+
 def test_after_the_timeout_a_minority_ends_and_reports_how_many_it_takes(
     lighthouse: LighthouseConfig,
 ) -> None:

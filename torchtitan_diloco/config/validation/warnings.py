@@ -162,9 +162,11 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
         )
     if c.semi_sync.found == "any" and c.semi_sync.num_islands > 1:
         found.append(
-            'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone; when '
-            "such islands connect later, the history with more committed tokens is kept and the other is put aside"
+            'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone, unless '
+            "an absent island is known to be ahead; if islands train apart nonetheless, only the longer history is kept"
         )
+    if c.island.offline_timeout_s and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
+        found.append("island.offline_timeout_s: has no effect, because this run uses no hub")
     found += held_out_warnings(c)
     found += _expert_notes(c)
     found += merging_notes(c)

@@ -11,11 +11,13 @@ import logging
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any
 
 from torchtitan_diloco.errors import Unanswered, UserError
+from torchtitan_diloco.exchange.gloo.progress_marks import MARK_EVERY_S, mark_of
 from torchtitan_diloco.exchange.peer.messages import Epoch
 from torchtitan_diloco.outer.quorum import Member
 
@@ -105,6 +107,7 @@ class Membership:
 
     Attributes:
         lost_since: Epoch seconds since which heartbeats have failed, or None.
+        marks_progress: Whether to record the slot at the Lighthouse; see ``progress_marks``.
         on_return: Called with the outage duration when the Lighthouse recovers, before the next view.
         awake: Whether the island is running. Nothing is sent to the Lighthouse while it is stalled.
     """
@@ -148,6 +151,8 @@ class Membership:
         self.changed = threading.Condition()
         self.peers: list[Peer] = []
         self.quorums = 0
+        self.marks_progress = False
+        self._marked, self._next_mark = me.slot, 0.0
         self.lost_since: float | None = None
         self._threads = [
             threading.Thread(target=self._heartbeats, daemon=True, name="lighthouse-heartbeat"),
@@ -221,6 +226,23 @@ class Membership:
                 self.changed.wait_for(lambda: self.seen_as(phase) or self._is_alone(), timeout=linger_s)
         self._stop.set()
         self._kick.set()
+        overtaken = any(p.phase == "ready" and p.tokens_total > self._me.tokens_total for p in self.peers)
+        if self.marks_progress and self.lost_since is None and not overtaken:
+            with suppress(Exception):  # TorchFT's errors have many types
+                self._mark(self._client_class(self.address, connect_timeout=timedelta(seconds=CONNECT_S)))
+
+    def _mark_is_due(self) -> bool:
+        """Only one of the running islands marks, so that they keep a majority of the Lighthouse's replicas."""
+        me = self._me
+        first = not any(p.phase == me.phase and p.island < me.island for p in self.peers)
+        return (
+            self.marks_progress and first and me.slot != self._marked and time.monotonic() > self._next_mark
+        )
+
+    def _mark(self, client: Any) -> None:
+        me = self._me
+        client.heartbeat(mark_of(me.run_id, me.island, me.slot), timeout=timedelta(seconds=CONNECT_S))
+        self._marked, self._next_mark = me.slot, time.monotonic() + MARK_EVERY_S
 
     def _is_alone(self) -> bool:
         return all(p.member == self._me.member or p.phase in GONE for p in self.peers)
@@ -235,6 +257,8 @@ class Membership:
                     self.address, connect_timeout=timedelta(seconds=CONNECT_S)
                 )
                 client.heartbeat(self._replica_id, timeout=timedelta(seconds=CONNECT_S))
+                if self._mark_is_due():
+                    self._mark(client)
             except Exception as error:  # noqa: BLE001 - as above
                 client = None
                 if self.lost_since is None:

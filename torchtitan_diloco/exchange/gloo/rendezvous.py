@@ -18,12 +18,13 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, PeerClient
 from torchtitan_diloco.exchange.gloo.membership import CONNECT_S, GONE, Membership, Peer, other_start
+from torchtitan_diloco.exchange.gloo.progress_marks import RESET, read_marks
 from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.amendments import amended, differences
-from torchtitan_diloco.outer.bootstrap import awaited, may_bootstrap
+from torchtitan_diloco.outer.bootstrap import absent_leader, awaited, may_bootstrap
 from torchtitan_diloco.outer.lineage import several_ends
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState
@@ -90,6 +91,8 @@ class Rendezvous:
         """Raises UserError naming the settings in which this island and another differ."""
         self._deadline.restart()
         self._claim()
+        self._deadline.restart()
+        self._membership.marks_progress = self._hello.found != "wait_all"
         joined: Joined | None = None
         while joined is None:
             is_founder = self._is_initial_member(state)
@@ -134,6 +137,8 @@ class Rendezvous:
             peers = self._wait(
                 "its place in the run",
                 lambda peers: bool(held_by(peers)) or self._membership.seen_as("joining"),
+                # Recent progress marks count as silent replicas, and can delay the first quorum.
+                press=lambda _: me.found != "wait_all" and time.time() < since + self._membership.hold_s,
             )
             if (holder := held_by(peers)) is None:
                 return
@@ -285,12 +290,18 @@ class Rendezvous:
         return bool(holders(peers)) or may_bootstrap(hello.found, hello.num_islands, present, overdue)
 
     def _request_bootstrap(self, peers: View) -> bool:
-        """After the timeout, request a bootstrap with the present islands if there are enough."""
+        """After the timeout, request a bootstrap with the present islands if there are enough.
+
+        Raises Resumable if an absent island is ahead of them.
+        """
         hello, present = self._hello, len(founders(peers))
         if self._membership.seen_as("due") or not may_bootstrap(
             hello.found, hello.num_islands, present, True
         ):
             return False
+        recorded = read_marks(self._membership.address, hello.run_id)
+        if why := absent_leader(recorded, {p.island: p.slot for p in founders(peers)}, RESET):
+            raise Resumable(why)
         logger.warning("bootstrapping the run without all of its islands (semi_sync.found = %s)", hello.found)
         self._deadline.restart()
         self._membership.update(phase="due")

@@ -15,11 +15,14 @@ def open_mailbox(
     """Raises UserError if the route is not configured or cannot start."""
     from torchtitan_diloco.exchange.gossip.direct import DirectMailbox
     from torchtitan_diloco.exchange.gossip.relay import RelayMailbox
+    from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 
     if transport.traits.hub_http:
         if not transport.urls:
             raise UserError("transport.urls is empty: start `torchtitan-diloco syncer` and give its address")
-        return RelayMailbox(lighthouse, transport, status, run_id, awake)
+        offline_s = island.offline_timeout_s
+        offline_s = HubTransport.offline_timeout_s if offline_s is None else offline_s
+        return RelayMailbox(lighthouse, transport, status, run_id, awake, offline_s)
     if not lighthouse.address:
         raise UserError(
             "lighthouse.address is empty: start `torchtitan-diloco lighthouse` and give its address"

@@ -17,6 +17,7 @@ from starlette.routing import Route
 from torchtitan_diloco.address import advertised
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.exchange.gloo.membership import Membership, Peer
+from torchtitan_diloco.exchange.gloo.progress_marks import RESET, read_marks
 from torchtitan_diloco.exchange.gossip.http import DEPARTURE_S, HttpMailbox
 from torchtitan_diloco.exchange.gossip.mailbox import take
 from torchtitan_diloco.listening import bind, url_of
@@ -35,12 +36,15 @@ REACH_S = 10.0  # for the Lighthouse's first response
 class DirectMailbox(HttpMailbox):
     """Connections to different peers are independent, so a failure affects only one pair."""
 
+    reset = RESET
+
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig,
         status: Status, run_id: str, awake: Callable[[], bool],
     ) -> None:  # fmt: skip
         """Raises UserError if the address is unavailable or the Lighthouse does not respond."""
         super().__init__(status, lighthouse, transport, awake)
+        self._run_id = run_id
         self._inbox = Inbox(lighthouse.heartbeat_timeout_s)
         self._urls: dict[int, str] = {}
         # One client per peer, because httpx scans its whole connection pool for every request.
@@ -62,7 +66,9 @@ class DirectMailbox(HttpMailbox):
         self._members = Membership(
             lighthouse.address,
             # In this phase, a second process with the same id does not displace the first.
-            Peer(status.island, status.incarnation, run_id, time.time(), "joining", 0, url, "", 0, 0),
+            Peer(
+                status.island, status.incarnation, run_id, time.time(), "joining", 0, url, "", status.turn, 0
+            ),
             heartbeat_interval_s=lighthouse.heartbeat_interval_s,
             quorum_interval_s=lighthouse.quorum_interval_s,
             on_change=self._discover,
@@ -72,6 +78,13 @@ class DirectMailbox(HttpMailbox):
 
     def statuses(self) -> dict[int, Status]:
         return self._inbox.statuses()
+
+    def record_turn(self, turn: int) -> None:
+        self._members.update(slot=turn)
+        self._members.marks_progress = True
+
+    def last_turns(self) -> dict[int, int]:
+        return read_marks(self._members.address, self._run_id)
 
     def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
         return take(self._inbox, Address(peer, self.status.member, turn, topic), wait_s)

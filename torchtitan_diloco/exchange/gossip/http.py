@@ -40,6 +40,7 @@ class HttpMailbox(Mailbox):
         self._pace = TokenBucket(transport.max_rate * 1e6 / 8)
         self._heartbeats: dict[int, threading.Thread] = {}
         self._duplicate_since: float | None = None
+        self._turns: dict[int, int] = {}  # from the last reply
         self._rejection = self._last_error = ""
 
     @abstractmethod
@@ -88,6 +89,7 @@ class HttpMailbox(Mailbox):
         try:
             timeout_s = self.lighthouse.heartbeat_timeout_s
             reply = self._request(island, "POST", STATUS, json=asdict(status), timeout=timeout_s).json()
+            self._turns = {int(i): int(turn) for i, turn in dict(reply).get("turns", {}).items()}
             self._on_reply({one["island"]: Status.from_json(one) for one in reply["islands"]})
         except RequestError as error:
             self._rejection = f"transport.urls: the hub does not relay for this island: {error}"

@@ -20,7 +20,10 @@ class Mailbox(ABC):
         status: What the other islands see of this one.
         streams: Messages in flight at once.
         stopped: Once set, all waits end.
+        reset: How the user erases ``last_turns``.
     """
+
+    reset = "start a new run"
 
     def __init__(self, status: Status, lighthouse: LighthouseConfig, transport: TransportConfig) -> None:
         self.status, self.lighthouse = status, lighthouse
@@ -47,6 +50,17 @@ class Mailbox(ABC):
     def outage(self) -> str:
         """Return why the other islands cannot see this one, or "". Raises UserError if that is permanent."""
         return ""
+
+    def offline_too_long(self) -> str:
+        """Return why the island should save and leave rather than train on alone, or ""."""
+        return ""
+
+    def record_turn(self, turn: int) -> None:  # noqa: B027 - most routes take it from the heartbeats
+        """Make the first turn of this island's round known to islands that arrive after it has left."""
+
+    def last_turns(self) -> dict[int, int]:
+        """Return the last known turn of every island, including absent ones. May block. Raises Resumable."""
+        return {island: status.turn for island, status in self.statuses().items()}
 
     @abstractmethod
     def _publish(self) -> None:

@@ -14,7 +14,7 @@ from torchtitan_diloco.exchange.gossip.http import HttpMailbox
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.http_client import CHECKSUM
-from torchtitan_diloco.net.inbox import Status
+from torchtitan_diloco.net.inbox import PROGRESS_FILE, Status
 from torchtitan_diloco.net.inbox_routes import MESSAGE, key_of
 from torchtitan_diloco.outer.quorum import Member
 
@@ -31,20 +31,32 @@ class _RawLink(HubLink):
 class RelayMailbox(HttpMailbox):
     """While the hub is unreachable, the island has no peers."""
 
+    reset = f"stop the hub and delete {PROGRESS_FILE} in syncer.dir"
+
     def __init__(
         self, lighthouse: LighthouseConfig, transport: TransportConfig,
-        status: Status, run_id: str, awake: Callable[[], bool],
+        status: Status, run_id: str, awake: Callable[[], bool], offline_timeout_s: float = 0.0,
     ) -> None:  # fmt: skip
         super().__init__(status, lighthouse, transport, awake)
         self._link = _RawLink(transport, run_id, status.member, CONNECTIONS, self._pace)
         self._statuses: dict[int, Status] = {}
         self._valid_until = -math.inf
+        self._offline_timeout_s = offline_timeout_s
         self._unacknowledged: set[str] = set()
         self._lock = threading.Lock()
         self._start_heartbeats(status.island)
 
     def statuses(self) -> dict[int, Status]:
         return self._statuses if time.monotonic() < self._valid_until else {}
+
+    def last_turns(self) -> dict[int, int]:
+        return self._turns | super().last_turns()
+
+    def offline_too_long(self) -> str:
+        silent_s = time.monotonic() - self._valid_until + self.lighthouse.heartbeat_timeout_s
+        if self.statuses() or not 0 < self._offline_timeout_s < silent_s:
+            return ""
+        return f"no response from {self._link.url} for {silent_s:.0f} s (island.offline_timeout_s)"
 
     def outage(self) -> str:
         silent = f"the hub does not respond ({self._last_error or self._link.url})"

@@ -14,6 +14,7 @@ from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
 from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.hub.reports import Reports
 from torchtitan_diloco.hub.spool import SpoolReader
+from torchtitan_diloco.hub.storage.gossip_progress import GossipProgress
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.result_log import ResultLog
 from torchtitan_diloco.hub.storage.store import FileStore, NoStore
@@ -54,6 +55,7 @@ class HubServer:
         access = access or Access()
         access.require_loopback(host)
         check_certificate(cert, key)
+        self._gossip = GossipProgress(folder, run_id, relay) if folder and relay else None
         self._socket = ListeningSocket(bind(host, port, f"syncer.bind = {host}:{port}"))
         self.port: int = self._socket.getsockname()[1]
         self.url = url_of(host, self.port, "https" if cert else "http")
@@ -85,6 +87,8 @@ class HubServer:
         ]
         self.reports = Reports(service, run_id, name or run_id, folder, spools, relay)
         self.reports.serve()
+        if self._gossip:
+            service.beside.append(self._gossip.keep_saving)
         self._server = server_of(service.app, cert, key)
         service.ending = lambda: self._server.should_exit
 
@@ -96,6 +100,8 @@ class HubServer:
             if self._fault is None:
                 self._hub.finish()
                 self.reports.close()
+                if self._gossip:
+                    self._gossip.save()
         finally:
             self._socket.close()
             self._hub.log.close()

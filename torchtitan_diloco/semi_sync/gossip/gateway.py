@@ -56,15 +56,18 @@ class Gateway:
 
         A drain request stops the mailbox, which ends the work early.
         """
-        setup, waiting = self._setup, Waiting("other islands", time.time(), what)
+        setup, since = self._setup, time.time()
         futures = [in_background(work)] if setup.group.is_gateway else []
+
+        def waiting() -> Waiting:
+            return Waiting("other islands", since, (self.connected and self.membership.obstacle) or what)
 
         def poll() -> tuple[T] | None:
             return (futures[0].result(),) if wait(futures, POLL_S).done else None
 
         with setup.drain.during(phase):
             return wait_for(
-                setup.group, setup.trace, setup.drain, poll, waiting=lambda: waiting, on_drain=self._stop
+                setup.group, setup.trace, setup.drain, poll, waiting=waiting, on_drain=self._stop
             )[0]
 
     def close(self, reason: str) -> None:

@@ -11,15 +11,16 @@ from torchtitan_diloco.exchange.gossip.state_transfer import fetch_state
 from torchtitan_diloco.exchange.transport import Heal
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.outer.amendments import differences
-from torchtitan_diloco.outer.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.bootstrap import absent_leader, may_bootstrap
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.gossip.state import GossipState
-from torchtitan_diloco.semi_sync.gossip.turns import round_of, turn_of
+from torchtitan_diloco.semi_sync.gossip.turns import STAGES, round_of, turn_of
 
 logger = logging.getLogger(__name__)
 
 POLL_S = 0.02
 RETRY_S = 0.5
+CHECK_S = 4.0  # between checks of why the run cannot start
 LINGER_S = 60.0  # how long the final average waits for an island that has just failed
 
 
@@ -34,15 +35,21 @@ class GossipMembership:
             final_round,
         )
         self._patience_s = mailbox.lighthouse.patience_s
+        self._trace, self._outage = setup.trace, ""
         self._last_seen: dict[int, float] = {}
+        self.obstacle = ""
+        """Why the run cannot start, while the island waits for that."""
 
-    def enter(self, restored: bool, current: bool) -> Heal | None:
+    def enter(self, restored: bool, current: bool, saved_round: int = 0) -> Heal | None:
         """Start the run together with the other islands, or join it. Raises UserError if their settings differ.
 
         ``restored``: the island has loaded a checkpoint. ``current``: it completed no round after saving that.
+        ``saved_round``: the checkpoint's round, which exceeds the state's if a finished run has been extended.
         """
         mailbox, state = self._mailbox, self._state
-        source = self._await_source()
+        if self._config.found != "wait_all":
+            mailbox.record_turn(turn_of(state.round))
+        source = self._await_source(saved_round)
         lead = round_of(source) - state.round
         if source.phase in ("training", "done") and lead >= -1:
             return self.catch_up()
@@ -50,8 +57,7 @@ class GossipMembership:
         resumes = restored and lead <= int(current)
         heal = None if resumes or source.island == mailbox.status.island else self._heal()
         mailbox.update(phase="ready", turn=turn_of(state.round))
-        settled = time.monotonic() + mailbox.lighthouse.heartbeat_timeout_s
-        self._wait(lambda: self._all_present() or time.monotonic() > settled)
+        self._wait(self._all_present, min(mailbox.lighthouse.heartbeat_timeout_s, self._patience_s))
         self._wait(lambda: not self._anyone_joining(), self._config.gossip.wait_s)
         mailbox.update(phase="training")
         self.observe()
@@ -74,8 +80,9 @@ class GossipMembership:
 
     def observe(self) -> None:
         """Note which islands are alive. Raises UserError if this one has been rejected."""
-        if outage := self._mailbox.outage():
-            logger.warning("this island is training alone: %s", outage)
+        if (outage := self._mailbox.outage()) != self._outage:
+            self._outage = outage
+            self._trace.alert("alone", outage and f"this island is training alone: {outage}")
         self._last_seen |= dict.fromkeys(self._mailbox.peers(), time.monotonic())
 
     def await_stragglers(self) -> None:
@@ -105,7 +112,7 @@ class GossipMembership:
         self._wait(all_finished, self._patience_s)
         self._wait(lambda: not self._anyone_joining(), self._config.gossip.wait_s)
 
-    def _await_source(self) -> Status:
+    def _await_source(self, saved_round: int) -> Status:
         """Return the most advanced member or, at the start of a run, the most advanced of all islands."""
         mailbox, config = self._mailbox, self._config
 
@@ -113,11 +120,18 @@ class GossipMembership:
             enough = may_bootstrap(config.found, config.num_islands, len(mailbox.peers()) + 1, overdue)
             return not mailbox.outage() and (enough or bool(self._members()))
 
-        if not (self._wait(can_start, self._patience_s) or can_start(overdue=True)):
-            reason = (
-                mailbox.outage() or f"{len(mailbox.peers()) + 1} of {config.num_islands} islands are present"
-            )
-            raise Resumable(f"the run did not start within lighthouse.patience_s: {reason}")
+        deadline = time.monotonic() + self._patience_s
+        try:
+            while not self._wait(can_start, min(CHECK_S, deadline - time.monotonic())):
+                count = f"{len(mailbox.peers()) + 1} of {config.num_islands} islands are present"
+                enough = can_start(overdue=True)
+                self.obstacle = self._absent_leader(saved_round) if enough else mailbox.outage() or count
+                if time.monotonic() > deadline:
+                    if not self.obstacle:
+                        break
+                    raise Resumable(f"the run did not start within lighthouse.patience_s: {self.obstacle}")
+        finally:
+            self.obstacle = ""
         candidates, mine = (
             self._members() or [mailbox.status, *mailbox.peers().values()],
             mailbox.status.settings,
@@ -130,6 +144,17 @@ class GossipMembership:
                 )
                 raise UserError(f"this island and island {peer.island} must agree on {'; '.join(shown)}")
         return max(candidates, key=_precedence)
+
+    def _absent_leader(self, saved_round: int) -> str:
+        """Return why the present islands must not start without the others, or ""."""
+        mailbox = self._mailbox
+        try:
+            recorded = {island: turn // STAGES for island, turn in mailbox.last_turns().items()}
+        except Resumable as error:
+            return str(error)
+        present = {island: round_of(peer) for island, peer in mailbox.peers().items()}
+        present[mailbox.status.island] = max(saved_round, self._state.round)
+        return absent_leader(recorded, present, mailbox.reset)
 
     def _heal(self) -> Heal:
         """Load a member's state, with no weight in the next Mix1."""

@@ -24,7 +24,9 @@ from torchtitan_diloco.semi_sync.gossip.gateway import Gateway
 from torchtitan_diloco.semi_sync.gossip.guidance import Guidance, initial_plan
 from torchtitan_diloco.semi_sync.gossip.mixer import digest_of
 from torchtitan_diloco.semi_sync.gossip.state import Blocks, GossipState
+from torchtitan_diloco.semi_sync.gossip.tokens import count_merged, stretch_name
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
+from torchtitan_diloco.semi_sync.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.waiting import in_background
 
 logger = logging.getLogger(__name__)
@@ -54,6 +56,7 @@ class Gossip(SemiSync):
         self.gateway = Gateway(setup)
         self.guidance = Guidance(setup, self.outer, self.gateway)
         self.data = FixedShards(setup)
+        self.token_account = TokenAccount(setup.trace, setup.run_id, [1])
         self._mix1: Future[Blocks] | None = None
         self._restored = self._pretrained = False
         self._non_finite_rounds = 0
@@ -63,6 +66,10 @@ class Gossip(SemiSync):
     def after_inner_step(self, step: int, tokens: int) -> int:
         self.outer.counts = self.outer.counts[0] + 1, self.outer.counts[1] + tokens
         self.data.stepped()
+        self.token_account.train(tokens)
+        self.token_account.publish()
+        if self.gateway.connected and (reason := self.gateway.mailbox.offline_too_long()):
+            self.setup.drain.request(reason)
         return self._exchange(step)
 
     def _exchange(self, step: int) -> int:
@@ -80,11 +87,13 @@ class Gossip(SemiSync):
             ):
                 heal = gateway.run(lambda: gateway.membership.catch_up(), "a peer's state", "membership wait")
                 step = self._adopt(heal, step)
+                count_merged(self.token_account, self.setup.island, self.outer.contents, "stale")
             self._start_round()
         return step
 
     def _start_round(self) -> None:
         if self.group.is_gateway:
+            self.gateway.mixer.stretch = stretch_name(self.setup.island, self.setup.incarnation, self.taken)
             self.gateway.mixer.begin_round()
             if self.outer.round < self.clock.slots:
                 self._mix1 = in_background(self.gateway.mixer.mix1)
@@ -149,6 +158,11 @@ class Gossip(SemiSync):
 
         self.gateway.run(average, "the final average")
         self.outer.anchor = mean
+        if self.group.is_gateway and (absent := self.gateway.mixer.absent()):
+            self.setup.trace.alert(
+                "final_average",
+                f"the final average lacks islands {absent}, and any work that they had not shared",
+            )
         self._advance(began, tokens=0, digest=digest_of(mean))
 
     def _stop_if_interrupted(self) -> None:
@@ -161,6 +175,8 @@ class Gossip(SemiSync):
         """Continue from the new anchor in the next round."""
         self._scatter()
         if self.group.is_gateway:
+            self.outer.contents = self.gateway.mixer.contents(tokens)
+            count_merged(self.token_account, self.setup.island, self.outer.contents, "non_finite")
             self.setup.trace.event(
                 "round",
                 round=self.outer.round,
@@ -208,6 +224,7 @@ class Gossip(SemiSync):
 
     def join(self, step: int) -> int:
         outer, gateway, restored = self.outer, self.gateway, self._restored
+        saved_round = outer.round
         if step < self.clock.last_step:  # a finished run may have been extended
             outer.round = min(outer.round, self.clock.reached(step))
         if not restored:
@@ -216,7 +233,7 @@ class Gossip(SemiSync):
 
         def enter() -> Heal | None:
             if not finished:
-                return gateway.membership.enter(restored, self.data.is_current())
+                return gateway.membership.enter(restored, self.data.is_current(), saved_round)
             with suppress(Resumable):
                 gateway.membership.serve_final_state()
             return None
@@ -232,6 +249,8 @@ class Gossip(SemiSync):
             self.data.enter(outer.round, restored, healed=False)
         else:
             step = self._adopt(heal, step)
+        count_merged(self.token_account, self.setup.island, outer.contents)
+        self.token_account.open([outer.counts[1]])
         self.setup.trace.event("join", slot=outer.round)
         self._start_round()
         return self._exchange(step)
@@ -248,6 +267,7 @@ class Gossip(SemiSync):
         return target
 
     def leave(self, reason: str) -> None:
+        self.token_account.close(reason)
         self.gateway.close(reason)
         if self._mix1 is not None:
             wait([self._mix1], STOP_S)
@@ -260,7 +280,8 @@ class Gossip(SemiSync):
             return {}, {}
         description, tensors = self.outer.snapshot()
         data = [self.data.lineage, self.data.positions]
-        return {"gossip": description, "data": data, "settings": self._fixed_settings()}, tensors
+        own = {"data": data, "settings": self._fixed_settings(), "account": self.token_account.state()}
+        return {"gossip": description, **own}, tensors
 
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
         if "gossip" not in description:
@@ -270,6 +291,7 @@ class Gossip(SemiSync):
                 raise ValueError(f"gossip cannot change {key}; set it back to {description['settings'][key]}")
         self.outer.load(description["gossip"], tensors)
         self.data.lineage, self.data.positions = description["data"]
+        self.token_account.restore(description.get("account"), [self.outer.counts[1]])
         self._restored = True
 
     def _fixed_settings(self) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 import hashlib
 import logging
+from collections import Counter
 from functools import partial
 from typing import Any
 
@@ -15,6 +16,7 @@ from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.gossip import pair_of
 from torchtitan_diloco.outer.merge.weighted_mean import weights
 from torchtitan_diloco.semi_sync.gossip.state import Blocks, GossipState, Mix2Plan
+from torchtitan_diloco.semi_sync.gossip.tokens import Contents, union
 from torchtitan_diloco.semi_sync.gossip.turns import MIX1, MIX2, turn_of
 
 logger = logging.getLogger(__name__)
@@ -36,10 +38,17 @@ class Mixer:
         self.sessions: list[Session] = []
         self._codec = make_codec(config.codec.wire, block=config.codec.block, rounding=config.codec.rounding)
         self._weights: dict[int, float] = {}  # of the round's last mix
+        self.stretch = ""
+        """The name under which this island's tokens are counted."""
+        self._anchor_contents: list[Contents] = []
+        self._delta_contents: Contents = {}
 
     def begin_round(self) -> None:
         self.sessions, self._weights = [], {self.mailbox.status.island: 1.0}
+        self._anchor_contents, self._delta_contents = [], {}
         self.mailbox.update(turn=turn_of(self.state.round))
+        if self.config.found != "wait_all":
+            self.mailbox.record_turn(turn_of(self.state.round))
 
     def session(self, stage: int, pairs: bool = False) -> Session:
         """Open a stage of this round, with one partner or with all live islands."""
@@ -60,7 +69,7 @@ class Mixer:
             return dict(state.anchor)
         with self.session(MIX1, pairs=kind == "pair") as session:
             origin = digest_of(state.origin) if state.origin else None
-            headers = session.greet(counts=state.anchor_counts, origin=origin)
+            headers = session.greet(counts=state.anchor_counts, origin=origin, contents=state.contents)
             shared = origin is not None and all(header["origin"] == origin for header in headers.values())
             mixed = self._copy_anchor()
             self._average(session, headers, mixed, shared, state.origin)
@@ -73,7 +82,7 @@ class Mixer:
             return
         names = [name for name in deltas if plan.enabled and (every_block or name in plan.blocks)]
         with self.session(MIX2, pairs=kind != "global") as session:
-            headers = session.greet(names, counts=counts, plan=plan)
+            headers = session.greet(names, counts=counts, plan=plan, stretch=self.stretch)
             # An island that missed a probe learns its outcome here.
             self.state.plan = max(Mix2Plan(*header["plan"]) for header in headers.values())
             if names:
@@ -88,15 +97,23 @@ class Mixer:
         )  # a retry continues from the last result, which a peer may have finished with
         for attempt in range(FINAL_ATTEMPTS):
             with self.session(attempt) as session:
-                self._average(session, session.greet(counts=self.state.anchor_counts), mean, False, {})
+                headers = session.greet(counts=self.state.anchor_counts, contents=self.state.contents)
+                self._average(session, headers, mean, False, {})
                 digests = session.all_gather("digest", digest_of(mean).encode())
             if not session.missed and len(set(digests.values())) == 1:
-                if absent := sorted(set(range(self.config.num_islands)) - digests.keys()):
-                    logger.warning("the final average lacks islands %s", absent)
                 return mean
             if self.mailbox.stopped.is_set() or self.mailbox.outage():
                 break
         raise Resumable(f"the final average failed: {self.missed() or 'the results differ'}")
+
+    def absent(self) -> list[int]:
+        """Return the islands that had no part in the last mix."""
+        return sorted(set(range(self.config.num_islands)) - self._weights.keys())
+
+    def contents(self, tokens: int) -> Contents:
+        """Return the contents of the anchor after this round's mixes and an own delta of ``tokens``."""
+        mixed = union([self.state.contents, *self._anchor_contents])
+        return dict(Counter(mixed) + Counter(self._delta_contents | {self.stretch: tokens}))
 
     def missed(self) -> dict[int, str]:
         """Return the partners lost in this round, with the reasons."""
@@ -122,7 +139,13 @@ class Mixer:
         self, session: Session, headers: Headers, values: Blocks, compress: bool, origin: Blocks
     ) -> None:
         Average(session, values, self._weigh(headers), self._codec, compress, origin).run()
-        self._weights = self._weigh({i: header for i, header in headers.items() if i not in session.missed})
+        arrived = {i: header for i, header in headers.items() if i not in session.missed}
+        self._weights = self._weigh(arrived)
+        share = sum(map(len, values.values())) / sum(block.numel for block in self.state.blocks.values())
+        for header in arrived.values():  # islands of 0.1.0 send neither field
+            self._anchor_contents.append(header.get("contents", {}))
+            if "stretch" in header:
+                self._delta_contents[header["stretch"]] = int(share * header["counts"][1])
 
     def _weigh(self, headers: Headers) -> dict[int, float]:
         counts = {island: headers[island]["counts"] for island in sorted(headers)}

@@ -35,6 +35,7 @@ class GossipState:
         origin: With a codec, the result of the last global Mix1, against which the next one is encoded.
         counts: Inner steps and tokens of this round, which weight the delta.
         anchor_counts: Those of the previous round, which weight the anchor.
+        contents: The tokens in the anchor; see ``gossip.tokens``. Replaced, never modified.
     """
 
     blocks: dict[str, Fragment]
@@ -46,6 +47,7 @@ class GossipState:
     counts: tuple[int, int] = (0, 0)
     anchor_counts: tuple[int, int] = (0, 0)
     _lock: threading.Lock = field(default_factory=threading.Lock)
+    contents: dict[str, int] = field(default_factory=dict)
 
     def outer_step(self, optimizer: OuterSGD, mixed: Blocks, deltas: Blocks) -> StepNorms:
         """Step from ``mixed``, consuming ``deltas``. A block that overflows stays there and loses its momentum."""
@@ -67,7 +69,8 @@ class GossipState:
     def snapshot(self) -> tuple[dict[str, Any], Blocks]:
         """Return JSON metadata and named tensors. Callable from any thread."""
         with self._lock:
-            description = {name: getattr(self, name) for name in ("round", "plan", "counts", "anchor_counts")}
+            names = "round", "plan", "counts", "anchor_counts", "contents"
+            description = {name: getattr(self, name) for name in names}
             tensors = {f"{kind}.{name}": flat for kind, held in self._kinds() for name, flat in held.items()}
         return description | {"format": FORMAT, "layout": self.layout()}, tensors
 
@@ -83,6 +86,7 @@ class GossipState:
                 tuple(description["counts"]),
                 tuple(description["anchor_counts"]),
             )
+            self.contents = description.get("contents", self.contents)
             for kind, held in self._kinds():
                 held.clear()
                 held |= {name: tensors[key] for name in self.blocks if (key := f"{kind}.{name}") in tensors}

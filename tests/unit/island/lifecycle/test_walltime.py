@@ -147,3 +147,13 @@ def test_the_deadline_is_a_reason_to_stop_like_a_signal(tmp_path: Path) -> None:
     clock.now += 3550
     assert flag.is_set()
     assert "the job ends at" in flag.reason and flag.phase == "inner step"
+
+
+@pytest.mark.parametrize("flush_s, reserved_s", [(40, 40), (1000, 180)])
+def test_the_last_upload_gets_up_to_a_twentieth_of_the_job(
+    tmp_path: Path, flush_s: int, reserved_s: int
+) -> None:
+    limit, clock = walltime(tmp_path, end=str(int(START + 3600)))
+    before = leaves_at(limit, clock)
+    limit.learn({"event": "round", "exchange_s": 0.0, "flush_s": flush_s})
+    assert leaves_at(limit, clock) == pytest.approx(before - reserved_s, abs=0.1)
