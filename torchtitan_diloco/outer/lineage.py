@@ -33,7 +33,7 @@ def _mark(entry: Mapping[str, Any], version: int) -> str | None:
 
 def has_ancestor(entry: Mapping[str, Any], version: int, lineage: str) -> bool:
     """Return whether a fragment's history includes this version, or is too long to tell."""
-    return version <= entry["version"] and _mark(entry, version) in (None, lineage[:MARK])
+    return not version or (version <= entry["version"] and _mark(entry, version) in (None, lineage[:MARK]))
 
 
 def _has_parted(mine: Mapping[str, Any], theirs: Mapping[str, Any]) -> bool:
@@ -53,9 +53,7 @@ def have_diverged(mine: State, theirs: State) -> bool:
 def is_too_old(mine: State, theirs: State) -> bool:
     """Return whether ``mine`` counts as diverged only because ``theirs`` no longer keeps the lineage of its versions."""
     pairs = zip(mine["fragments"], theirs["fragments"], strict=True)
-    return have_diverged(mine, theirs) and all(
-        not a["version"] or has_ancestor(b, a["version"], a["lineage"]) for a, b in pairs
-    )
+    return have_diverged(mine, theirs) and all(has_ancestor(b, a["version"], a["lineage"]) for a, b in pairs)
 
 
 def require_one_beginning(mine: State, theirs: State) -> None:

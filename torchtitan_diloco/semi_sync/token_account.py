@@ -1,7 +1,7 @@
 """Account for every token that an island trains. In each fragment, trained = merged + pending + lost.
 
-The account is rewritten after each step, so that it includes the work that a crash destroys. A checkpoint holds a copy, for
-an island that resumes in another folder.
+The account is rewritten after each step, so that it includes the work that a crash destroys. A checkpoint holds only the merged
+tokens, so that it does not depend on restarts.
 """
 
 import logging
@@ -107,7 +107,8 @@ class TokenAccount:
 
     def train(self, tokens: int) -> None:
         """Add an inner step."""
-        self._stored.steps += 1
+        # The steps of an account that began with a checkpoint follow from its tokens.
+        self._stored.steps = 1 + (self._stored.steps or self._stored.trained // max(1, tokens))
         self._stored.trained += tokens
         self._write()
 
@@ -205,28 +206,26 @@ class TokenAccount:
 
     # ---- storing and reporting -------------------------------------------------------------------------------------
 
-    def state(self) -> dict[str, Any]:
-        return dict(msgspec.to_builtins(self._stored, str_keys=True))
+    def state(self) -> list[Any]:
+        """Return each fragment's merged tokens, for a checkpoint."""
+        latest = [each.history[-1] if each.history else MergeTotal(0, "", 0) for each in self.fragments]
+        return [[each.version, each.lineage, each.merged] for each in latest]
 
-    def restore(self, state: Mapping[str, Any] | None, held: Sequence[int]) -> None:
-        """Load a checkpoint's copy, unless the file is newer. Raises ValueError.
+    def restore(self, state: list[Any] | None, held: Sequence[int]) -> None:
+        """Load the result of ``state`` from a checkpoint that ``held`` these tokens unmerged. Raises ValueError.
 
-        Older checkpoints have none. Their account begins with the tokens that they ``held`` unmerged.
+        Without its file, the account continues from the checkpoint. With an older checkpoint, it begins there.
         """
-        if state is None:
-            if not self.joins:
-                self._stored.trained = max(held)
-                for fragment, tokens in zip(self.fragments, held, strict=True):
-                    fragment.merged = max(held) - tokens
-            return
-        saved = msgspec.convert(state, Stored, str_keys=True)
-        if (saved.joins, saved.steps) > (self.joins, self._stored.steps):
-            self._stored = msgspec.structs.replace(saved, run_id=self._stored.run_id)
-            return
-        for fragment, old in zip(self.fragments, saved.fragments, strict=True):
-            # The whole run may resume from this checkpoint, whose merge may have been thinned out.
-            if old.history and old.history[-1].merged < fragment.merged:
-                known = {each.version: each for each in (old.history[-1], *fragment.history)}
+        saved = msgspec.convert(state or [[0, "", max(held) - tokens] for tokens in held], list[MergeTotal])
+        for fragment, total, tokens in zip(self.fragments, saved, held, strict=True):
+            if not self.joins or total.merged > fragment.merged:
+                fragment.merged, fragment.history, fragment.sent = total.merged, [total], {}
+                self._stored.trained = max(
+                    self._stored.trained, total.merged + sum(fragment.lost.values()) + tokens
+                )
+            elif total.merged < fragment.merged:
+                # The whole run may resume from this checkpoint, whose merge may have been thinned out.
+                known = {each.version: each for each in (total, *fragment.history)}
                 fragment.history = [known[version] for version in sorted(known)]
 
     def counts(self) -> TokenCounts:

@@ -104,7 +104,7 @@ class HubServer:
                     self._gossip.save()
         finally:
             self._socket.close()
-            self._hub.log.close()
+            self._hub.run.log.close()
             try:
                 self.store.close()
             except UserError as error:

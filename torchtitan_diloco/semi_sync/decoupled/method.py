@@ -55,7 +55,7 @@ class Decoupled(OuterLoop):
         self._off_anchor: set[int] = set()  # fragments whose reference is not their anchor
         self._saved: list[SavedDelta] | None = None  # from a stop until the next incarnation has joined
         self._saved_tensors: dict[str, torch.Tensor] = {}
-        self._saved_by = 0
+        self._saved_by, self._is_first_resume = 0, False
         self._restored = RestoredDeltas(setup.trace.folder)
         self._fates: list[Fate] = []
         self._hub_keeps_deltas = False
@@ -156,11 +156,13 @@ class Decoupled(OuterLoop):
         super().restore(description, tensors)
         own = description["own"]
         if "unmerged" in own and self.group.is_gateway and not self.dealt_anew:
-            self._saved_by, latest = own["account"]["joins"], self.token_account.joins
-            if self._saved_by == latest:
-                self._saved = msgspec.convert(own["unmerged"], list[SavedDelta])
-            else:  # another incarnation has resumed from this checkpoint, and may have sent its deltas
-                self._saved = self._restored.read(self._saved_by, latest) or None
+            self._saved_by, latest = own["joins"], self.token_account.joins
+            # Another incarnation may have resumed from this checkpoint, and sent its deltas.
+            restored = self._restored.read(self._saved_by, latest)
+            self._is_first_resume = restored is None and latest in (0, self._saved_by)
+            self._saved = (
+                msgspec.convert(own["unmerged"], list[SavedDelta]) if self._is_first_resume else restored
+            )
             self._saved_tensors = {
                 d.tensor_name: tensors[d.tensor_name] for d in self._saved or () if d.in_flight
             }
@@ -169,8 +171,7 @@ class Decoupled(OuterLoop):
         """Restart from the run's anchors and data positions, plus the checkpoint's deltas that can still be merged."""
         saved = self.group.broadcast(self._saved) or []
         values = [self._saved_values(delta) for delta in saved]
-        is_first_resume = self._saved is not None and self._saved_by == self.token_account.joins
-        residuals = self.wire.residuals() if is_first_resume else {}
+        residuals = self.wire.residuals() if self._is_first_resume else {}
         positions, self.dealt_anew = self.data.positions(), True
         step = super()._resume(step)
         outcomes, self._saved = self.group.broadcast(self._fates), None
@@ -258,7 +259,10 @@ class Decoupled(OuterLoop):
     def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
         description, tensors = super().state()
         if self.gateway and self._saved is not None:
-            description["own"]["unmerged"] = msgspec.to_builtins(self._saved)
+            description["own"] |= {
+                "unmerged": msgspec.to_builtins(self._saved),
+                "joins": self.token_account.joins,
+            }
             tensors |= self._saved_tensors
         return description, tensors
 

@@ -91,7 +91,7 @@ class RestoredDeltas:
         """Return the deltas of a checkpoint that the latest incarnation has restored, or None if it has not."""
         with suppress(OSError, ValueError):
             record = msgspec.json.decode(self._path.read_bytes() if self._path else b"", type=_Restored)
-            if (record.saved_by, record.restored_by) == (saved_by, latest):
+            if record.saved_by == saved_by != latest == record.restored_by:
                 return record.deltas
         return None
 
