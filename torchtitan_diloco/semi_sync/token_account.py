@@ -1,7 +1,7 @@
 """Account for every token that an island trains. In each fragment, trained = merged + pending + lost.
 
-The account is rewritten after each step, so that it includes the work that a crash destroys. A checkpoint holds only the merged
-tokens, so that it does not depend on restarts.
+The account is rewritten after each step, so that it includes the work that a crash destroys. A checkpoint holds only the
+merged tokens, so that it does not depend on restarts.
 """
 
 import logging
