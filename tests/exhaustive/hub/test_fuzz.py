@@ -65,7 +65,7 @@ def facts(hub: Hub) -> Any:
     """All that a refused message must leave alone."""
     seats = {
         i: (s.member, s.phase, s.heard, s.idle_s, s.step, s.slot, s.first, s.founder, s.offered, dict(s.state))
-        for i, s in hub.seats._seats.items()
+        for i, s in hub.membership._entries.items()
         if s.phase in PRESENT
     }  # fmt: skip
     slots = {

@@ -5,6 +5,7 @@ A failure means that users' programs would break: change the package, not the fi
 
 import importlib
 import inspect
+import sys
 from collections.abc import Iterator
 from itertools import takewhile
 from pathlib import Path
@@ -97,7 +98,11 @@ def breaks(path: str, owner: Any, members: dict[str, Any]) -> Iterator[str]:
             if added := set(getattr(owner, "__abstractmethods__", ())) - set(old):
                 yield f"{path} has new abstract methods: {sorted(added)}"
         elif name == "(values)":
-            yield from (f"{path}.{value} is gone" for value in old.split() if not has_attribute(owner, value))
+            # Modules with aliases also list what they import. The standard library is not part of the interface.
+            values = set(old.split()) - (sys.stdlib_module_names if inspect.ismodule(owner) else set())
+            yield from (
+                f"{path}.{value} is gone" for value in sorted(values) if not has_attribute(owner, value)
+            )
         elif (member := owner if name == "()" else getattr(owner, name, None)) is None:
             yield f"{path}.{name} is gone"
         elif isinstance(old, dict):

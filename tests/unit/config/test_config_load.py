@@ -56,6 +56,8 @@ def test_the_contracted_sections_are_there() -> None:
         "lighthouse.patience_s": 600.0,
         "transport.kind": "gloo",
         "transport.exchange_timeout_s": 90.0,
+        "island.offline_timeout_s": None,
+        "island.exchange_frozen": False,
         "transport.all_reduce": "gloo",
         "transport.max_rate": 0.0,
         "transport.streams": None,

@@ -225,11 +225,11 @@ ONE_MISTAKE = {
     ),
     "a data set that TorchTitan does not have": (
         "[training]\ndataset = 'c5'",
-        'FILE:2: training.dataset: ("c5") is not a data set of TorchTitan 0.3, which has c4, c4_test, c4_validation; prepare',
+        'FILE:2: training.dataset: ("c5") is not a data set of TorchTitan, which has c4, c4_test, c4_validation; prepare',
     ),
     "one to validate on": (
         "[validation]\nenable = true\ndataset = 'c5'",
-        'FILE:3: validation.dataset: ("c5") is not a data set of TorchTitan 0.3',
+        'FILE:3: validation.dataset: ("c5") is not a data set of TorchTitan',
     ),
     "nothing that is compiled": (
         "[compile]\ncomponents = ['modle']",

@@ -305,7 +305,12 @@ def test_a_source_edited_at_its_size_is_another_and_is_hashed_once(
         ),
         (["."], "plain", 16, r"data\.sources\.path: .* lies inside the input"),
         ([], "plain", 16, r"data\.sources\.prepare_from: no input file"),
-        (["bundled:iliad"], "plain", 16, r"bundled:iliad.*there are bundled:bpe2048, bundled:kjv"),
+        (
+            ["bundled:iliad"],
+            "plain",
+            16,
+            r"bundled:iliad.*there are bundled:bpe2048, bundled:chat, bundled:kjv",
+        ),
         (
             ["empty.txt"],
             "plain",

@@ -27,6 +27,7 @@ def resume(stopped, steps):
     connect = partial(MemoryMailbox, Inbox())
     islands = [Island(old.number, old.setup.config, connect, steps, name="b") for old in stopped]
     for new, old in zip(islands, stopped, strict=True):
+        new.method.token_account._stored = old.method.token_account._stored  # its account.json
         restore(new, old)
     return run_all(islands)
 

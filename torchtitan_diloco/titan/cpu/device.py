@@ -99,7 +99,7 @@ def install() -> bool:
     if accelerator_present():
         return False
     set_dist(GlooCollectives())
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         if name == "torchtitan" or name.startswith("torchtitan."):
             _rebind(vars(module))
     return True
