@@ -78,7 +78,11 @@ class ConnectProxy:
 class PlainProxy:
     """Passes on requests of some methods to the named hosts (name -> local port), and answers 405 to all others."""
 
-    def __init__(self, hosts: Mapping[str, int], allowed: Collection[str]) -> None:
+    def __init__(
+        self, hosts: Mapping[str, int], allowed: Collection[str], address: str = "127.0.0.1"
+    ) -> None:
+        clients: set[str] = set()
+        self.clients = clients
         seen: set[tuple[str, int]] = set()
         self.seen = seen
         """(method, status) of each request handled."""
@@ -100,6 +104,7 @@ class PlainProxy:
                 link.close()
 
             def _reply(self, status: int, headers: Mapping[str, str], body: bytes) -> None:
+                clients.add(self.client_address[0])
                 seen.add((self.command, status))
                 self.send_response(status)
                 for name, value in headers.items():
@@ -114,9 +119,9 @@ class PlainProxy:
             def log_message(self, *_: object) -> None:
                 pass
 
-        self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self._server = ThreadingHTTPServer((address, 0), Handler)
         self._server.handle_error = lambda *_: None  # type: ignore[method-assign]  # islands that hang up
-        self.url = f"http://127.0.0.1:{self._server.server_address[1]}"
+        self.url = f"http://{address}:{self._server.server_address[1]}"
         threading.Thread(target=self._server.serve_forever, daemon=True).start()
 
     def close(self) -> None:

@@ -67,6 +67,8 @@ def _device_module(count: int, extension: Any) -> ModuleType:
         current_stream=accelerator.current_stream,
         set_stream=accelerator.set_stream,
         stream=_stream,
+        get_rng_state=lambda *_: torch.get_rng_state(),
+        set_rng_state=lambda state, *_: torch.set_rng_state(state),
         memory_stats=lambda *_: {},
         get_device_name=lambda *_: "simulated A100",
         get_device_properties=lambda *_: SimpleNamespace(total_memory=64 << 30),

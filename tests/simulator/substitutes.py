@@ -21,6 +21,10 @@ def _attention_and_initialization(cpu: Any) -> None:
     cpu.adapt_config = adapt_config
 
 
+def _no_philox(random: Any) -> None:
+    random.is_rng_supported_mesh = lambda mesh: False
+
+
 def _nccl_group(torchft: Any) -> None:
     class SimulatedGroup(torchft.ProcessGroupWrapper):
         def _create_pg(self, store: dist.Store, rank: int, size: int) -> dist.ProcessGroup:
@@ -34,7 +38,11 @@ def _nccl_group(torchft: Any) -> None:
     torchft.ProcessGroupNCCL = SimulatedGroup
 
 
-PATCHES = {"torchtitan_diloco.titan.cpu": _attention_and_initialization, "torchft.process_group": _nccl_group}
+PATCHES = {
+    "torch.distributed.tensor._random": _no_philox,
+    "torchtitan_diloco.titan.cpu": _attention_and_initialization,
+    "torchft.process_group": _nccl_group,
+}
 
 
 class _PatchAfterImport:

@@ -131,7 +131,7 @@ def test_steps_add_no_synchronization_and_slots_copy_each_shard_once(
             == counts["torchtitan"]["host syncs per ordinary step"]
             > 0
         )
-        assert (
-            0 < counts[name]["shard copies to host"] <= 1 and 0 < counts[name]["shard copies to device"] <= 1
-        )
+        assert counts[name]["shard copies to host"] == 1
+        # A rebase needs both the values that were sent and the new anchor.
+        assert counts[name]["shard copies to device"] == (2 if name == "decoupled" else 1)
     assert 0 < counts["muon"]["collectives per matrix"] <= 2

@@ -16,7 +16,7 @@ from torchtitan_diloco.selftest.trial import Trial
 
 SHORT = {"training.steps": 12}
 PINNED = {"checkpoint.async_mode": "async_with_pinned_mem"}
-MUON = {"optimizer.name": "Muon"}
+MUON = {"optimizer.name": "Muon", "optimizer.lr": 0.01}
 DEEPSEEK = {
     "model.name": "deepseek_v3",
     **{f"model.{key}": 0 for key in ("dim", "n_heads", "n_kv_heads", "ffn_dim")},
@@ -32,11 +32,9 @@ LAYOUTS = {
     "pipeline": {
         "parallelism.pipeline_parallel_degree": 2,
         "training.local_batch_size": 2,
-        "training.disable_cuda_graphs": True,
     },
     "experts": {
         "parallelism.expert_parallel_degree": 2,
-        "training.disable_cuda_graphs": True,
         **DEEPSEEK,
         **MUON,
         **PINNED,

@@ -54,8 +54,8 @@ class Collectives : public c10d::Backend {
     for (auto& output : outputs) output_sizes.push_back(output.numel());
     for (auto& input : inputs) input_sizes.push_back(input.numel());
     auto received = flatten_dense_tensors(host(outputs)), sent = flatten_dense_tensors(host(inputs));
+    auto parts = received.split(output_sizes);  // gloo consumes the lists of sizes
     auto work = finished(gloo_->all_to_all_single(received, sent, output_sizes, input_sizes, options));
-    auto parts = received.split(output_sizes);
     for (int rank = 0; rank < size_; rank++) host(outputs[rank]).copy_(parts[rank].view(outputs[rank].sizes()));
     return work;
   }
