@@ -17,8 +17,10 @@ from torchtitan_diloco.selftest.trial import Trial
 SHORT = {"training.steps": 12}
 PINNED = {"checkpoint.async_mode": "async_with_pinned_mem"}
 MUON = {"optimizer.name": "Muon", "optimizer.lr": 0.01}
-DEEPSEEK = {
-    "model.name": "deepseek_v3",
+EXPERTS = {
+    "job.base": "tests.helpers.small_experts:config",
+    "model.name": "qwen3",
+    "model.flavor": "debugmodel_moe",
     **{f"model.{key}": 0 for key in ("dim", "n_heads", "n_kv_heads", "ffn_dim")},
 }
 LAYOUTS = {
@@ -35,7 +37,7 @@ LAYOUTS = {
     },
     "experts": {
         "parallelism.expert_parallel_degree": 2,
-        **DEEPSEEK,
+        **EXPERTS,
         **MUON,
         **PINNED,
     },
