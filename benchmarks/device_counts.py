@@ -23,7 +23,8 @@ COUNTED = range(SYNC_EVERY + 4, 3 * SYNC_EVERY + 4)
 """The steps of two sync intervals, after the first interval's one-time work."""
 COMMON = (
     f"--islands=1 --ranks=2 --max-restarts=0 --training.steps={COUNTED.stop + 1} --semi_sync.sync_every={SYNC_EVERY} "
-    f"--training.seq_len=16 --model.n_layers={LAYERS} --metrics.log_freq=1000 --validation.enable=false --checkpoint.enable=false"
+    f"--training.seq_len=16 --model.n_layers={LAYERS} --metrics.log_freq=1000 --validation.enable=false "
+    "--checkpoint.enable=false"
 )
 OUTER_LOOPS = {
     "diloco": "--semi_sync.method=diloco",

@@ -27,6 +27,9 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.helpers.seeds import SEED
+from torchtitan_diloco.titan.version import V04
+
+collect_ignore = [] if V04 else ["unit/titan/v04"]
 
 # No deadline per example: other work shares the CPUs, and each test has its own timeout.
 settings.register_profile(
@@ -63,6 +66,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if folder not in TIMEOUTS_S:
             raise pytest.UsageError(f"{item.path}: tests live in one of {sorted(TIMEOUTS_S)} below tests/")
         item.add_marker(folder)
+        if V04 and item.get_closest_marker("titan03"):
+            item.add_marker(pytest.mark.skip(reason="needs TorchTitan 0.3"))
         if folder in FULL_TIER and item.get_closest_marker("smoke") is None:
             item.add_marker("slow")
         if item.get_closest_marker("timeout") is None:
