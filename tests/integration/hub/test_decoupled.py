@@ -176,7 +176,8 @@ def test_a_stopped_island_is_merged_once_although_the_hub_restarts(
             with closing(resumed):
                 resumed.join()
                 assert resumed.method.token_account.counts().merged == 20 * stops.toy.trained
-                train([stays, resumed], lambda: resumed.toy.trained >= 10)
+                merges = stays.merges_with(1)
+                train([stays, resumed], lambda: stays.merges_with(1) > merges)
                 finish([stays, resumed])
     trained = 10 * stays.toy.trained + 20 * (stops.toy.trained + resumed.toy.trained)
     assert [state.tokens for state in stays.method.outer.states] == [trained] * 2

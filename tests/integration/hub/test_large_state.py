@@ -232,7 +232,7 @@ def test_the_hub_saves_after_the_interval_or_when_half_the_log_is_unsaved(tmp_pa
     with serving(tmp_path / "run" / "hub", disk=RARELY, log_size=0.15) as hub, island_at(hub) as island:
         trained(island, 2)
         until(lambda: saved_slot(tmp_path) == 0)
-        hub._hub._saved_at -= RARELY.save_interval_s
+        hub._hub.run._saved_at -= RARELY.save_interval_s
         island.run(7)
         until(lambda: saved_slot(tmp_path) == 3)
         island.run(10)

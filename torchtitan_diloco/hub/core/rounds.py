@@ -189,7 +189,9 @@ class QuorumRounds(RoundPolicy):
             if self._is_final(slot):
                 yield quorum_at + max(FINAL_GRACE * window_s, hub.timeouts.lease_s)
         # A delta that missed a fragment's last but one slot would take the place of the island's final one.
-        if self._is_final(slot + self._run.clock.fragments) and any(entry.has_work for entry in missing):
+        # A spool island's heartbeats are too late to show whether it has begun to train.
+        has_work = any(entry.has_work or entry.lease_s for entry in missing)
+        if has_work and self._is_final(slot + self._run.clock.fragments):
             yield rescue_until
         for each in self.submissions(slot).values():
             if not each.complete and self._is_usable(each.header):
