@@ -15,9 +15,16 @@ from torchtitan_diloco.config.load import to_toml
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
+from torchtitan_diloco.config.validation.held_out import held_out_warnings
+from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
 from torchtitan_diloco.hub.storage.ownership import folder_of, set_aside
-from torchtitan_diloco.launcher.checks import require_free_port, require_full_batches, require_hub_files
+from torchtitan_diloco.launcher.checks import (
+    require_chat_files,
+    require_free_port,
+    require_full_batches,
+    require_hub_files,
+)
 from torchtitan_diloco.launcher.command import (
     INCARNATION,
     RUN_ID,
@@ -73,6 +80,8 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
     manifests: dict[str, str] = {}  # path -> digest
     for number in ranks:
         view = for_island(config, number)
+        require_supported(view)
+        require_chat_files(view)
         samples = [
             open_samples(source, view.model.hf_assets_path, view.training.seq_len)
             for source in view.data.sources
@@ -171,6 +180,8 @@ def _prepare_folder(
         say(console, decision.why)
         # The hub requires this flag to change the island count, as a guard against stale files. Local islands share one file.
         config.island.amend = True
+    for warning in held_out_warnings(config):
+        say(console, f"warning: {warning}")
     config_text = _config_text(request)
     record = run_record(
         name=config.job.name,

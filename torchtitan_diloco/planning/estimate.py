@@ -116,7 +116,8 @@ def _fits_gpu(island: Island, needed: Bytes) -> bool | None:
     limit = capacity(island.job.site)
     if limit and sum(needed.values()) > limit:
         return False
-    return True if limit and "activations" in needed else None
+    is_modelled = "activations" in needed and island.config.parallelism.tensor_parallel_degree == 1
+    return True if limit and is_modelled else None
 
 
 def _shortages(scenario: Scenario, timing: Timing) -> Iterator[str]:
@@ -148,6 +149,8 @@ def _caveats(scenario: Scenario) -> Iterator[str]:
         yield "a step under 5 ms is unlikely, since small models cannot fill a GPU; use --calibrate or --step-s"
     if known_shape(scenario.config) is None:
         yield "GPU memory counts only the sharded state, since this model's activations are not modelled"
+    if any(island.config.parallelism.tensor_parallel_degree > 1 for island in scenario.islands):
+        yield "GPU memory is underestimated with tensor parallelism"
     if sync.traits.has_slots and not sync.traits.outer_loop:
         yield f'semi_sync.method = "{sync.method}" is modelled as DiLoCo'
     if sync.codec.wire not in WIRE_SETTINGS:

@@ -40,7 +40,7 @@ def test_separator_lines_and_line_ends(tmp_path: Path, name: str, end: str, firs
 @pytest.mark.parametrize(
     "name, content, lines",
     [
-        ("a.jsonl", b'{"te\n{"text": "a"}\n\n{"text": "\xff"}\n{}\n{"text": 1}\n{"text": "b"}\n\xc3', [1, 4, 5, 6, 8]),  # codespell:ignore
+        ("a.jsonl", b'{"tex\n{"text": "a"}\n\n{"text": "\xff"}\n{}\n{"text": 1}\n{"text": "b"}\n\xc3', [1, 4, 5, 6, 8]),
         ("a.json", b'[{"text": "a"},\n{"body": "x"},\n7,\n"b"]', [2, 3]),
         ("a.csv", b'sep=,\rid,text\r1,a\r2,"x\r\xff"\r3,x,y\r4,b', [4, 6]),
         ("a.csv", b'id,text\n1,"open\n2,a\n3,"b"\n4\n', [2, 5]),

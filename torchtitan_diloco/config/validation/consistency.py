@@ -20,6 +20,7 @@ AGREED: dict[str, str] = {
     "model.flavor": _PARAMETERS,
     "model.vocab_size": _PARAMETERS,
     "model.n_layers": _PARAMETERS,
+    "model.freeze": _PARAMETERS,
     "model.expert_bias": _PARAMETERS,
     **{f"model.{key}": _PARAMETERS for key in SHAPE_KEYS},
     "training.seq_len": "corpora are packed to it, and slots count tokens by it",
@@ -38,6 +39,7 @@ AGREED: dict[str, str] = {
 
 OMITTED_AT_DEFAULT = (
     *(f"model.{key}" for key in SHAPE_KEYS),
+    "model.freeze",
     "model.expert_bias",
     "data.held_out",
     "transport.all_reduce",
@@ -70,6 +72,7 @@ _NOT_BY_ISLAND: dict[str, str] = {
     "model.hf_config": _PARAMETERS,
     "job.name": _OF_THE_RUN,
     "job.description": _OF_THE_RUN,
+    "island.exchange_frozen": _PARAMETERS,
     "data.shared": _OF_THE_RUN,
     "lighthouse.heartbeat_timeout_s": _ONE_LIGHTHOUSE,
     "lighthouse.join_timeout_s": _ONE_LIGHTHOUSE,

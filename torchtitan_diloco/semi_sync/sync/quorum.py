@@ -218,6 +218,11 @@ class Quorum:
         if not source.moments:
             self._replica.drop_moments()
         self._replica.reshard()
+        if self._account.step > source.account.step:
+            lost = f"its steps {source.account.step + 1} to {self._account.step} are lost"
+            self._setup.trace.alert(
+                "discarded_steps", f"{lost}: island {source.island} continued from an earlier state"
+            )
         self._account.take(source.account)
         size = sum(self._group.all_gather(sum(buffer.nbytes for _, buffer in taken)))
         self._setup.trace.step = step = self._account.step
