@@ -66,7 +66,7 @@ def library(path: Path, megabytes: float) -> dict[str, float]:
 
 
 def preparation(path: Path, output: Path) -> dict[str, float]:
-    from torchtitan_diloco.data.prepare import prepare
+    from torchtitan_diloco.data.preparing.prepare import prepare
 
     began, used = time.monotonic(), cpu_seconds()
     manifest = prepare([path], TOKENIZER, SEQ_LEN, output)

@@ -51,7 +51,7 @@ from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.observe.events import Trace, write_json
 from torchtitan_diloco.outer.merge.slices import FEW
 from torchtitan_diloco.semi_sync import SemiSync, Setup, make_method
-from torchtitan_diloco.semi_sync.gossip.turns import MIX2, STAGES
+from torchtitan_diloco.semi_sync.methods.gossip.turns import MIX2, STAGES
 
 FORK = multiprocessing.get_context("fork")
 CONGESTION = "reno"  # available in every kernel

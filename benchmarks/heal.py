@@ -33,7 +33,7 @@ REPO = Path(__file__).parents[1]
 sys.path.insert(0, str(REPO))
 
 from benchmarks.harness.real_run import LocalRun, local_run, write_config  # noqa: E402
-from torchtitan_diloco.data.prepare import prepare  # noqa: E402
+from torchtitan_diloco.data.preparing.prepare import prepare  # noqa: E402
 
 PACE_S, SYNC_EVERY, SLACK_S = 1.0, 10, 2.0
 BUILT = "Applied FSDP to the model"

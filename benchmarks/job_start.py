@@ -22,9 +22,9 @@ import numpy as np
 import psutil
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data import prepare
 from torchtitan_diloco.data.megatron import HEADER, MAGIC
-from torchtitan_diloco.data.samples import open_samples
+from torchtitan_diloco.data.preparing import prepare
+from torchtitan_diloco.data.reading.samples import open_samples
 
 TOKENIZER, SEQ_LEN, SAMPLES = "bundled:bpe2048", 4096, 16
 DOCUMENT = np.arange(500, dtype=np.uint16)  # 1 kB

@@ -405,7 +405,7 @@ def measure(arguments: argparse.Namespace) -> dict[Run, Result]:
 
 
 def prepare_corpus(folder: Path) -> None:
-    from torchtitan_diloco.data.prepare import prepare
+    from torchtitan_diloco.data.preparing.prepare import prepare
 
     prepare(["bundled:kjv"], "bundled:bpe2048", 128, folder)
 

@@ -22,8 +22,8 @@ def trainer_config(resolved: Resolved) -> Any:
     cpu.install()
     from torchtitan_diloco.config.tokenizer import tokenizer_folder
     from torchtitan_diloco.config.validation.consistency import agreement, lockstep_agreement
-    from torchtitan_diloco.data.held_out import HeldOutSet
-    from torchtitan_diloco.data.samples import source_digest
+    from torchtitan_diloco.data.reading.held_out import HeldOutSet
+    from torchtitan_diloco.data.reading.samples import source_digest
     from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
     from torchtitan_diloco.titan.dataloader import CorpusDataLoader
     from torchtitan_diloco.titan.held_out_loader import HeldOutLoader

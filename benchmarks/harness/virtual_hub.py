@@ -29,7 +29,7 @@ from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
-from torchtitan_diloco.semi_sync.decoupled.method import Decoupled
+from torchtitan_diloco.semi_sync.methods.decoupled.method import Decoupled
 
 
 def _flat(prefix: str, table: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

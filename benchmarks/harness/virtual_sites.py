@@ -16,7 +16,7 @@ from unittest import mock
 from benchmarks.harness.virtual_hub import setup_of
 from benchmarks.harness.virtual_network import Killed, Route, VirtualClient, VirtualNetwork
 from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
-from torchtitan_diloco.data.ledger import Ledger
+from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.semi_sync import make_method
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.data.prepare import prepare
+from torchtitan_diloco.data.preparing.prepare import prepare
 
 
 @pytest.fixture(scope="session")

@@ -12,7 +12,7 @@ import pytest
 from tests.exhaustive.exchange.simulation import random_script
 from tests.helpers.schedules import Schedule, source
 from tests.helpers.seeds import SEED, run_seeds
-from torchtitan_diloco.data.streams import Source
+from torchtitan_diloco.data.reading.streams import Source
 
 SCHEDULES = int(os.environ.get("DILOCO_DATA_SCHEDULES", "60"))
 

@@ -19,7 +19,7 @@ from benchmarks.harness.events import events
 from tests.helpers.jobs import STREAMING, Cluster, Killed, asked_when, one_world
 from tests.helpers.seeds import SEED, replayed_by
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
-from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.trainer import DiLoCoTrainer

@@ -7,7 +7,7 @@ from typing import Any
 from benchmarks.harness.events import events
 from tests.golden.compare import rounds
 from tests.golden.turns import Crashed, Turns
-from tests.helpers.pacer import Pacer
+from tests.helpers.constant_step_island import Pacer
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet, Script
 from torchtitan_diloco.observe.requests import ask

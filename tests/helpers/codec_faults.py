@@ -3,7 +3,7 @@
 Mutations of the compiled kernels are listed separately, since they require recompilation.
 """
 
-from tests.helpers.faults import Fault
+from tests.helpers.mutations import Fault
 from torchtitan_diloco.outer.codec import codec, feedback, fp4, integer, nibbles, noise, topk
 from torchtitan_diloco.outer.kernels import numba_ops
 

@@ -8,7 +8,7 @@ from concurrent.futures import Future
 
 import pytest
 
-from tests.helpers.faults import Fault
+from tests.helpers.mutations import Fault
 from torchtitan_diloco.outer.kernels import jit, numba_ops
 from torchtitan_diloco.outer.kernels.jit import Loop
 

@@ -1,4 +1,4 @@
-"""Several islands of real trainers as one case of ``tests.helpers.world``."""
+"""Several islands of real trainers as one case of ``tests.helpers.forked_ranks``."""
 
 import contextlib
 import os

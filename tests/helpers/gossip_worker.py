@@ -13,7 +13,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.exchange.gossip.connect import open_mailbox
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, RUN
-from torchtitan_diloco.semi_sync.gossip.turns import MIX2, turn_of
+from torchtitan_diloco.semi_sync.methods.gossip.turns import MIX2, turn_of
 
 
 def cut_connections(mailbox, url: str) -> None:

@@ -13,7 +13,7 @@ from unittest import mock
 
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers import tiny
-from tests.helpers.struck import Struck, strike
+from tests.helpers.phase_faults import Struck, strike
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.exchange.memory import Boundary, Delivery, MemoryNet

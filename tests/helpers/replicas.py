@@ -19,7 +19,7 @@ from torchft.coordination import LighthouseServer
 
 from benchmarks.harness.ports import free_port
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
-from torchtitan_diloco.data.ledger import Ledger
+from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.exchange.gloo.data_plane import serve_store
 from torchtitan_diloco.exchange.gloo.ft_manager import ManagedLockstep
 from torchtitan_diloco.island.group import IslandGroup
@@ -28,7 +28,7 @@ from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import Setup
-from torchtitan_diloco.semi_sync.sync.method import GradientSync
+from torchtitan_diloco.semi_sync.methods.sync.method import GradientSync
 
 REPO = Path(__file__).parents[2]
 STEPS, WIDTH, ROWS = 8, 4, 3

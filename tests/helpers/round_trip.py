@@ -8,7 +8,7 @@ import torch
 from benchmarks.harness.events import events
 from torchtitan_diloco import cli
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.data.held_out import HeldOutSet, batches
+from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches
 
 # The first validation precedes the first sync, so it scores the weights as loaded.
 TOML = """

@@ -17,10 +17,10 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.config.schema.diloco import MergeConfig, SemiSyncConfig
-from torchtitan_diloco.data.audit import Account, Report, audit
-from torchtitan_diloco.data.ledger import LEDGER, READING, Ledger, read_ledger, read_reading
-from torchtitan_diloco.data.streams import Picks, Source, ids_of
-from torchtitan_diloco.data.walk import Walk
+from torchtitan_diloco.data.auditing.audit import Account, Report, audit
+from torchtitan_diloco.data.auditing.ledger import LEDGER, READING, Ledger, read_ledger, read_reading
+from torchtitan_diloco.data.reading.streams import Picks, Source, ids_of
+from torchtitan_diloco.data.reading.walk import Walk
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.exchange.transport import Outcome

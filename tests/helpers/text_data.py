@@ -9,7 +9,7 @@ from unittest import mock
 
 from datasets import Dataset, load_dataset
 
-from tests.helpers import islands, saved, tiny
+from tests.helpers import checkpointed_island, islands, tiny
 from torchtitan_diloco.titan.api import MetricsProcessor
 from torchtitan_diloco.titan.validation import IslandValidator
 from torchtitan_diloco.titan.version import V04
@@ -70,9 +70,9 @@ def text_options() -> dict[str, Any]:
 
 
 def validated(*, folder: str, documents: int, options: dict[str, Any], workers: int = 0) -> dict[str, float]:
-    """A case of ``tests.helpers.world``: the training and validation loss of one step that changes no weight."""
+    """A case of ``tests.helpers.forked_ranks``: the training and validation loss of one step that changes no weight."""
     loader = text_loader(workers)
-    config = saved.config_of(
+    config = checkpointed_island.config_of(
         Path(folder), 1, "none", lr=0.0, layers=2, tokenizer=NumberTokenizer.Config(),
         validator=IslandValidator.Config(enable=True, dataloader=loader), **options,
     )  # fmt: skip
@@ -83,7 +83,9 @@ def validated(*, folder: str, documents: int, options: dict[str, Any], workers: 
 
 def documents_read(*, folder: str, steps: int, options: dict[str, Any]) -> list[int]:
     """The documents, out of 24, on which this rank trains until step ``steps``."""
-    config = saved.config_of(Path(folder), steps, **{"method": "none", **text_options(), **options})
+    config = checkpointed_island.config_of(
+        Path(folder), steps, **{"method": "none", **text_options(), **options}
+    )
     original = tiny.Trainer.forward_backward_step
     with (
         numbered(24),

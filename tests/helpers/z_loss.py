@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from torchtitan.components.loss import ChunkedLossWrapper
 
-from tests.helpers import islands, saved
+from tests.helpers import checkpointed_island, islands
 from torchtitan_diloco.titan.loss import with_z_loss
 
 
@@ -25,8 +25,8 @@ def reference(logits: np.ndarray, labels: np.ndarray, weight: float) -> tuple[fl
 
 
 def trained(*, folder: str, weight: float, chunked: bool, options: dict[str, Any]) -> list[float]:
-    """A case of ``tests.helpers.world``: the losses and gradient norms of two steps."""
-    config = saved.config_of(Path(folder), 2, "none", enable=False, **{"batch": 2, **options})
+    """A case of ``tests.helpers.forked_ranks``: the losses and gradient norms of two steps."""
+    config = checkpointed_island.config_of(Path(folder), 2, "none", enable=False, **{"batch": 2, **options})
     config.loss = with_z_loss(
         ChunkedLossWrapper.Config(loss_fn=config.loss) if chunked else config.loss, weight
     )

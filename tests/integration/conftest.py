@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.killed import killed_in_the_end
-from torchtitan_diloco.data.prepare import prepare
+from tests.helpers.island_crash import killed_in_the_end
+from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.exchange import drain_delay
 
 

@@ -13,7 +13,7 @@ from torch import nn
 from torchft.coordination import LighthouseServer
 
 from tests.golden.compare import rounds
-from tests.helpers.cuts import Proxy, cut_gloo
+from tests.helpers.link_failures import Proxy, cut_gloo
 from tests.helpers.methods import method_of
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,

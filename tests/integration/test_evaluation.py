@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.evaluated import evaluate, validations, write_run
-from tests.helpers.world import facts, run_cases
+from tests.helpers.forked_ranks import facts, run_cases
+from tests.helpers.held_out_run import evaluate, validations, write_run
 
 LAYOUTS = {
     "fsdp": ["--parallelism.fsdp_reshard_after_forward=never", "--checkpoint.async_mode=async"],
@@ -21,7 +21,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("evaluation")
     cases = {
         name + suffix: {
-            "call": "tests.helpers.evaluated:train",
+            "call": "tests.helpers.held_out_run:train",
             "size": 2,
             "run": str(write_run(folder / (name + suffix), layers=2 if name == "pipeline" else 1)),
             "overrides": [*layout, *more],

@@ -13,13 +13,13 @@ from safetensors.torch import load_file
 from benchmarks.harness.events import events
 from benchmarks.harness.ports import free_port
 from benchmarks.harness.real_run import CONFIG, local_run
+from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.lighthouse_process import LighthouseProcess
-from tests.helpers.world import facts, run_cases
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED
 from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.export import export
 from torchtitan_diloco.export.checkpoints import newest
 from torchtitan_diloco.observe.tape import read_script

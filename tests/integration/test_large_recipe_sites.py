@@ -12,7 +12,7 @@ from benchmarks.harness.real_run import REPO, HandStarted
 from tests.helpers.certificates import make_certificates
 from tests.helpers.event_schema import problems
 from tests.helpers.hub_process import HubProcess
-from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
 

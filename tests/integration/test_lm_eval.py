@@ -12,9 +12,9 @@ import pytest
 import torch
 
 from benchmarks.harness.real_run import REPO
-from tests.helpers import evaluated, tiny
+from tests.helpers import held_out_run, tiny
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.data.tokenizer import CorpusTokenizer
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 
 PROMPT = "And the king had 7 sons in the"
 
@@ -25,9 +25,9 @@ def test_an_export_answers_a_local_task_and_ends_its_text(tmp_path: Path, monkey
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     (tmp_path / "outputs").mkdir()
-    run = evaluated.write_run(tmp_path / "outputs/quickstart")
+    run = held_out_run.write_run(tmp_path / "outputs/quickstart")
     with tiny.single_rank():
-        evaluated.train(
+        held_out_run.train(
             run=str(run),
             overrides=["--training.steps=60", "--checkpoint.interval=60", "--validation.freq=60"],
         )

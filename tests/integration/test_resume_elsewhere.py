@@ -1,6 +1,6 @@
 """Resume runs with different rank and island counts, on several ranks, or after a kill during a save.
 
-All cases fork from one process; see ``tests.helpers.world``.
+All cases fork from one process; see ``tests.helpers.forked_ranks``.
 """
 
 import shutil
@@ -14,13 +14,13 @@ from torchft.coordination import LighthouseServer
 
 from benchmarks.harness.events import events
 from benchmarks.harness.ports import free_port
-from tests.helpers.saved import EVERY, SAVE_EVERY, steps_trained
-from tests.helpers.world import facts, run_cases
+from tests.helpers.checkpointed_island import EVERY, SAVE_EVERY, steps_trained
+from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, checkpoints
 from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.checkpoint.selection import choose
-from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 
 SAVED_AT, STEPS, BUSY = 8, 16, 60
 SAVED = [2, 2]
@@ -40,7 +40,7 @@ def cases(folder: Path, corpus: Path, lighthouse: str) -> dict[str, dict[str, An
     def alone(name: str, steps: int, call: str = "on_ranks", **options: Any) -> dict[str, Any]:
         options |= {"vocab": 61, "parallelism.data_parallel_shard_degree": 2}
         about = {
-            "call": f"tests.helpers.saved:{call}",
+            "call": f"tests.helpers.checkpointed_island:{call}",
             "size": 2,
             "folder": str(folder / name),
             "steps": steps,
@@ -48,7 +48,11 @@ def cases(folder: Path, corpus: Path, lighthouse: str) -> dict[str, dict[str, An
         return {**about, "options": options}
 
     def run(name: str, ranks: list[int], steps: int) -> dict[str, Any]:
-        about = {"call": "tests.helpers.saved:several", "size": sum(ranks), "folder": str(folder / name)}
+        about = {
+            "call": "tests.helpers.checkpointed_island:several",
+            "size": sum(ranks),
+            "folder": str(folder / name),
+        }
         where = {"corpus": str(corpus), "lighthouse": lighthouse, "ports": [free_port() for _ in ranks]}
         return {**about, **where, "ranks": ranks, "steps": steps}
 
@@ -70,7 +74,7 @@ def cases(folder: Path, corpus: Path, lighthouse: str) -> dict[str, dict[str, An
         ),
     }  # fmt: skip
     for name, (function, number, _) in KILLS.items():
-        about = {"call": "tests.helpers.saved:killed", "size": 1, "folder": str(folder / name)}
+        about = {"call": "tests.helpers.checkpointed_island:killed", "size": 1, "folder": str(folder / name)}
         options = {"interval": 1, "keep_latest_k": 2, "async_mode": "async"}
         found[name] = {**about, "function": function, "number": number, "options": options}
     found["saved"] = run("saved", SAVED, SAVED_AT)

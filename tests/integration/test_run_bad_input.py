@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.harness.real_run import offline, write_config
 from tests.helpers.disks import small_disk
-from torchtitan_diloco.data.prepare import prepare
+from torchtitan_diloco.data.preparing.prepare import prepare
 
 
 @dataclass(frozen=True)

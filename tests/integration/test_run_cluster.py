@@ -18,7 +18,7 @@ from tests.golden.compare import check_run, read_send
 from tests.golden.reference import Outer
 from tests.helpers import event_schema
 from torchtitan_diloco.cli.data import main as data_command
-from torchtitan_diloco.data.prepare import prepare
+from torchtitan_diloco.data.preparing.prepare import prepare
 
 STEPS = 24
 OTHER_TEXT = "And God said, Let there be light: and there was light. "

@@ -1,13 +1,13 @@
 """Islands of several ranks: layouts gather and scatter the same bits, and our trainer trains as TorchTitan's does.
 
-All cases fork from one process; see ``tests.helpers.world``.
+All cases fork from one process; see ``tests.helpers.forked_ranks``.
 """
 
 import pytest
 import torch
 
 from tests.helpers import islands, layouts, tiny
-from tests.helpers.world import facts, run_cases
+from tests.helpers.forked_ranks import facts, run_cases
 
 ROUND_TRIPS = [
     *[(2, "fsdp", variant) for variant in layouts.VARIANTS],

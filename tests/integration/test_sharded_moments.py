@@ -4,7 +4,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.fsdp import fully_shard
 
-from tests.helpers.world import facts, run_cases
+from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.moments import IslandMoment, prepare_state
 from torchtitan_diloco.island.parameters import IslandParameters

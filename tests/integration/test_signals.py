@@ -27,7 +27,7 @@ def test_a_signal_at_any_time_leaves_a_resumable_checkpoint(
     """Half of the islands receive the signal twice, 10 ms apart."""
     with capsys.disabled():
         print(f"\n{count} islands from DILOCO_SEED={SEED}")
-    words = [sys.executable, "-W", "ignore", "-m", "tests.helpers.signalled", str(count), str(SEED)]
+    words = [sys.executable, "-W", "ignore", "-m", "tests.helpers.random_signals", str(count), str(SEED)]
     done = subprocess.run(
         [*words, str(tmp_path / "islands")],
         cwd=REPO,

@@ -1,16 +1,16 @@
-"""Signal real islands in different phases. All cases fork from one process; see ``tests.helpers.world``."""
+"""Signal real islands in different phases. All cases fork from one process; see ``tests.helpers.forked_ranks``."""
 
 from pathlib import Path
 from typing import Any, get_args
 
 import pytest
 
+from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.lighthouse_process import LighthouseProcess
-from tests.helpers.world import facts, run_cases
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.observe.reading import EventTail, read_state
 
-OURS = "tests.helpers.stopped"
+OURS = "tests.helpers.signal_cases"
 PHASES = get_args(Phase)
 TORCHRUN_S = 30.0
 """torchrun's grace period between SIGTERM and SIGKILL."""

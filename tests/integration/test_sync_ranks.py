@@ -1,6 +1,6 @@
 """Islands of one and two ranks average gradients like a single island, and a restarted island heals to the same state.
 
-All cases fork from one process; see ``tests.helpers.world``.
+All cases fork from one process; see ``tests.helpers.forked_ranks``.
 """
 
 import json
@@ -8,9 +8,9 @@ import json
 import pytest
 
 from benchmarks.harness.ports import free_port
-from tests.helpers import in_step
+from tests.helpers import gradient_sync_cases
+from tests.helpers.forked_ranks import facts, run_cases
 from tests.helpers.replicas import lighthouse
-from tests.helpers.world import facts, run_cases
 from torchtitan_diloco.observe.reading import EventTail
 
 pytestmark = pytest.mark.slow
@@ -22,12 +22,12 @@ TWICE = {"training.global_batch_size": 16}  # twice the 8 rows that four ranks r
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("in-step")
-    ours = "tests.helpers.in_step"
+    ours = "tests.helpers.gradient_sync_cases"
     alone = {"call": "tests.helpers.islands:run_case", "method": "none", "folder": str(folder)}
     cases = {
-        "one of 2": {**alone, "size": 2, "options": in_step.OPTIONS},
-        "one of 4": {**alone, "size": 4, "options": in_step.OPTIONS},
-        "one of 4, twice": {**alone, "size": 4, "options": {**in_step.OPTIONS, **TWICE}},
+        "one of 2": {**alone, "size": 2, "options": gradient_sync_cases.OPTIONS},
+        "one of 4": {**alone, "size": 4, "options": gradient_sync_cases.OPTIONS},
+        "one of 4, twice": {**alone, "size": 4, "options": {**gradient_sync_cases.OPTIONS, **TWICE}},
     }
     with lighthouse() as first, lighthouse() as second, lighthouse() as third, lighthouse() as fourth:
         for name, address, ranks, options in (
@@ -64,7 +64,9 @@ def test_islands_train_as_one_island_of_all_their_ranks(islands, alone, hooked, 
     half = len(ranks) // 2
     first, second = ranks[0], ranks[half]
     assert first["weights"] == second["weights"]
-    assert len(first["logged"]) == len(second["logged"]) == len(reference["logged"]) == in_step.STEPS
+    assert (
+        len(first["logged"]) == len(second["logged"]) == len(reference["logged"]) == gradient_sync_cases.STEPS
+    )
     for (loss, norm), (other_loss, other_norm), (expected_loss, expected_norm) in zip(
         first["logged"], second["logged"], reference["logged"], strict=True
     ):

@@ -11,8 +11,8 @@ from unittest import mock
 import pytest
 
 from benchmarks.harness.real_run import REPO, HandStarted, write_config
-from tests.helpers import evaluated
-from tests.helpers.world import facts, run_cases
+from tests.helpers import held_out_run
+from tests.helpers.forked_ranks import facts, run_cases
 from tests.unit.compat.scenario import hub
 from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
 
@@ -36,7 +36,7 @@ def train(python: str, runs: dict[Path, tuple[int, str]]) -> dict[Path, list[flo
     folder = next(iter(runs)).parent
     cases = {
         run.name: {
-            "call": "tests.helpers.evaluated:train",
+            "call": "tests.helpers.held_out_run:train",
             "size": ranks,
             "run": str(run),
             "overrides": [
@@ -90,7 +90,7 @@ def train(python: str, runs: dict[Path, tuple[int, str]]) -> dict[Path, list[flo
 def test_a_run_moves_to_04_and_back_with_the_same_losses(
     model: str, settings: str, layouts: list[tuple[int, str]], tolerance: float, tmp_path: Path
 ) -> None:
-    run = evaluated.write_run(
+    run = held_out_run.write_run(
         tmp_path / "run", model=model, layers=2, semi_sync='method = "diloco", sync_every = 2, fragments = 2'
     )
     expected = train(OLD, {run: (1, settings)})[run]
@@ -100,7 +100,7 @@ def test_a_run_moves_to_04_and_back_with_the_same_losses(
     }
     for copy, losses in train(NEW, copies).items():
         assert losses == pytest.approx(expected[2:], abs=tolerance), copies[copy]
-        assert evaluated.validations(copy) == pytest.approx(evaluated.validations(run), abs=tolerance)
+        assert held_out_run.validations(copy) == pytest.approx(held_out_run.validations(run), abs=tolerance)
     for copy, losses in train(OLD, dict.fromkeys(copies, (1, f"{settings} checkpoint.load_step=4"))).items():
         assert losses == pytest.approx(expected[4:], abs=tolerance), copies[copy]
 
@@ -147,7 +147,7 @@ def test_islands_of_both_versions_finish_with_equal_digests(
 def test_the_position_of_the_other_versions_loader_is_refused(
     first: str, second: str, install: str, tmp_path: Path
 ) -> None:
-    run = evaluated.write_run(tmp_path / "run")
+    run = held_out_run.write_run(tmp_path / "run")
     (tmp_path / "text").mkdir()
     (tmp_path / "text/data.jsonl").write_text(
         "".join(json.dumps({"text": f"And he had {i} sons."}) + "\n" for i in range(40))

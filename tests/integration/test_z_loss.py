@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.helpers.world import facts, run_cases
+from tests.helpers.forked_ranks import facts, run_cases
 
 TP = {"parallelism.tensor_parallel_degree": 2}
 BACKEND = "parallelism.spmd_backend"

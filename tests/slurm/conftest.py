@@ -8,7 +8,7 @@ import pytest
 from benchmarks.harness.real_run import write_config
 from tests.slurm.cluster import Cluster, missing
 from tests.slurm.login_node import LoginNode
-from torchtitan_diloco.data.prepare import prepare
+from torchtitan_diloco.data.preparing.prepare import prepare
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

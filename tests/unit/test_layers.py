@@ -32,6 +32,7 @@ RANK = {
     "hub": 5,
     "sites": 5,
     "net": 4,
+    "outer_factory": 3.5,
     "assets": 3,
     "checkpoint": 3,
     "config": 3,

@@ -14,7 +14,7 @@ from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.chaos import proxy
 from torchtitan_diloco.launcher.chaos.injector import FaultInjector, run_folder

@@ -12,10 +12,10 @@ from typing import Annotated, Any
 import tyro
 
 from torchtitan_diloco.cli.overrides import merge_repeated
-from torchtitan_diloco.data.formats import Format
+from torchtitan_diloco.data.auditing.run_audit import audit_run, describe
 from torchtitan_diloco.data.megatron import is_megatron, read_index
-from torchtitan_diloco.data.prepare import Manifest, Progress, Settings, load_manifest, prepare
-from torchtitan_diloco.data.run_audit import audit_run, describe
+from torchtitan_diloco.data.preparing.formats import Format
+from torchtitan_diloco.data.preparing.prepare import Manifest, Progress, Settings, load_manifest, prepare
 from torchtitan_diloco.data.stamp import open_corpus, verify_megatron, verify_once
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible

@@ -48,7 +48,7 @@ def main(argv: list[str]) -> int:
         if count is not None and count < 1:
             raise UserError(f"{flag}: must be at least 1, not {count}")
     config = run_config(options.run, options.config)
-    from torchtitan_diloco.data.held_out import HeldOutSet
+    from torchtitan_diloco.data.reading.held_out import HeldOutSet
     from torchtitan_diloco.export.checkpoints import newest
 
     chosen = newest(options.run, config, options.island, options.step)

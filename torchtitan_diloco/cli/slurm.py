@@ -18,7 +18,7 @@ from torchtitan_diloco.config.parsing.expansion import SLURM_PATHS, require_expa
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.held_out import held_out_warnings
 from torchtitan_diloco.config.validation.paths import absent_paths
-from torchtitan_diloco.data.checks import corpus_problems, unverified_corpora
+from torchtitan_diloco.data.reading.checks import corpus_problems, unverified_corpora
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.net.reachability import missing_rendezvous
 from torchtitan_diloco.observe.reading import read_island, read_state

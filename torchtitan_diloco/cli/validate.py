@@ -19,7 +19,7 @@ from torchtitan_diloco.config.validation.merging import merging_warnings
 from torchtitan_diloco.config.validation.model import shape_problems
 from torchtitan_diloco.config.validation.paths import absent_paths
 from torchtitan_diloco.config.validation.titan_version import require_supported
-from torchtitan_diloco.data.checks import corpus_problems
+from torchtitan_diloco.data.reading.checks import corpus_problems
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
 from torchtitan_diloco.preflight.disk_space import parameters

@@ -7,9 +7,9 @@ import torch.distributed.checkpoint as dcp
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
-from torchtitan_diloco.data.held_out import HeldOutSet, batches, split
-from torchtitan_diloco.data.samples import open_samples
-from torchtitan_diloco.data.streams import NAME_LENGTH
+from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
+from torchtitan_diloco.data.reading.samples import open_samples
+from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
 from torchtitan_diloco.export.model import BlankModel

@@ -6,8 +6,8 @@ from typing import Any
 
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.shape import Shape
-from torchtitan_diloco.data.tokenizer import CorpusTokenizer, load_tokenizer
-from torchtitan_diloco.data.tokenizer_files import read_config
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, load_tokenizer
+from torchtitan_diloco.data.preparing.tokenizer_files import read_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.formats import copy_assets
 from torchtitan_diloco.export.tokenizer import SETTING, token_ids, write_tokenizer

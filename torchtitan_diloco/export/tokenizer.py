@@ -7,9 +7,14 @@ from typing import Any
 
 from tokenizers import Tokenizer, processors
 
-from torchtitan_diloco.data.encoding import special_ids_around
-from torchtitan_diloco.data.tokenizer import EXPORTED_HASH, TRAINING_COPY, CorpusTokenizer, tokenizer_sha256
-from torchtitan_diloco.data.tokenizer_files import TOKENIZER_FILES, read_config
+from torchtitan_diloco.data.preparing.encoding import special_ids_around
+from torchtitan_diloco.data.preparing.tokenizer import (
+    EXPORTED_HASH,
+    TRAINING_COPY,
+    CorpusTokenizer,
+    tokenizer_sha256,
+)
+from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, read_config
 
 SETTING = "model.hf_assets_path"
 

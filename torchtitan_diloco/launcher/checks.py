@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
-from torchtitan_diloco.data.chat import Conversations, chat_file
+from torchtitan_diloco.data.reading.chat import Conversations, chat_file
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.auth_tokens import require_files
 from torchtitan_diloco.net.reachability import needs_hub
@@ -49,7 +49,7 @@ def require_full_batches(config: RunConfig, ranks: list[int], sequences: int, pa
 
     ranks: processes of each island. sequences: of the whole corpus.
     """
-    from torchtitan_diloco.data.corpus_size import require_batch
+    from torchtitan_diloco.data.reading.corpus_size import require_batch
 
     layout = config.parallelism
     per_replica = (

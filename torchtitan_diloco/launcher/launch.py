@@ -72,9 +72,9 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
     Raises:
         UserError: A source is invalid, or the corpora do not fill a batch.
     """
-    from torchtitan_diloco.data.corpus_size import require_vocabulary
-    from torchtitan_diloco.data.held_out import HeldOutSet
-    from torchtitan_diloco.data.samples import open_samples
+    from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
+    from torchtitan_diloco.data.reading.held_out import HeldOutSet
+    from torchtitan_diloco.data.reading.samples import open_samples
 
     tokenizer = tokenizer_digest(config.model.hf_assets_path)
     manifests: dict[str, str] = {}  # path -> digest

@@ -17,13 +17,6 @@ from torchtitan_diloco.config.schema.outer import (
 )
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.net.errors import OTHER_RUN, Busy, RequestError
-from torchtitan_diloco.net.outer_factory import (
-    build_codec,
-    build_merger,
-    build_moment_schedule,
-    build_optimizer,
-    is_plain_mean,
-)
 from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.merge.merger import Merger
@@ -35,6 +28,13 @@ from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.registry import Shape
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import FragmentState, OuterState
+from torchtitan_diloco.outer_factory import (
+    build_codec,
+    build_merger,
+    build_moment_schedule,
+    build_optimizer,
+    is_plain_mean,
+)
 
 RETRY_S = 1.0
 MOST_FRAGMENTS, MOST_VALUES = 10_000, 1 << 40

@@ -74,9 +74,9 @@ def _corpus(config: RunConfig, number: int) -> Probe:
 
     def look(until: float) -> list[Row]:
         # Import within the probe's time limit: imports can be slow on a shared file system.
-        from torchtitan_diloco.data.compatibility import check_fits
         from torchtitan_diloco.data.manifest import verify_sizes
         from torchtitan_diloco.data.megatron import check_megatron, is_megatron
+        from torchtitan_diloco.data.preparing.compatibility import check_fits
 
         path = Path(source.path)
         if is_megatron(path):

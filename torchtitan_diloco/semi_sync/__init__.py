@@ -1,6 +1,5 @@
 """Semi-synchronous training methods. Importing this package registers the built-in ones."""
 
-from torchtitan_diloco.semi_sync import sync
 from torchtitan_diloco.semi_sync.base import (
     Discarded,
     SemiSync,
@@ -9,10 +8,10 @@ from torchtitan_diloco.semi_sync.base import (
     method_class,
     register_semi_sync,
 )
-from torchtitan_diloco.semi_sync.decoupled.method import Decoupled
-from torchtitan_diloco.semi_sync.gossip.method import Gossip
 from torchtitan_diloco.semi_sync.methods import diloco, local_sgd, none
-from torchtitan_diloco.semi_sync.sync.method import GradientSync
+from torchtitan_diloco.semi_sync.methods.decoupled.method import Decoupled
+from torchtitan_diloco.semi_sync.methods.gossip.method import Gossip
+from torchtitan_diloco.semi_sync.methods.sync.method import GradientSync
 
 __all__ = [
     "Decoupled",
@@ -27,5 +26,5 @@ __all__ = [
     "method_class",
     "none",
     "register_semi_sync",
-    "sync",
+    "sync",  # the released path, served by _compat
 ]

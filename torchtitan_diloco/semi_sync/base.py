@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.data.ledger import Ledger
+from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.collectives import Lockstep
 from torchtitan_diloco.exchange.gossip.mailbox import MakeMailbox

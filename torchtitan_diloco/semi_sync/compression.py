@@ -6,12 +6,12 @@ import torch
 
 from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.outer_factory import build_codec, build_merger
 from torchtitan_diloco.outer.codec import ErrorFeedback, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import Values, whole
 from torchtitan_diloco.outer.kernels.jit import want, warm_up
+from torchtitan_diloco.outer_factory import build_codec, build_merger
 
 LARGE = 16_000_000
 """Fragment size in elements (64 MB of float32) from which the outer step justifies numba's cost of a second and 100 MB."""

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Collection, Mapping
 from typing import Any, Protocol
 
-from torchtitan_diloco.data.ledger import Ledger, ranges
+from torchtitan_diloco.data.auditing.ledger import Ledger, ranges
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.outer.data_assignment import lasting_share, share_of

@@ -20,7 +20,6 @@ from torchtitan_diloco.exchange.transport import Hello, Joined, LineageSupersede
 from torchtitan_diloco.island.data_path import gathered
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.island.routing import Shards
-from torchtitan_diloco.net.outer_factory import build_optimizer
 from torchtitan_diloco.observe.tokens import Cause
 from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
@@ -29,6 +28,7 @@ from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import ARITHMETIC, OuterState, agreed_in
+from torchtitan_diloco.outer_factory import build_optimizer
 from torchtitan_diloco.semi_sync import healing
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.compression import Compressor

@@ -8,7 +8,6 @@ from safetensors.torch import save_file
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.net.outer_factory import build_rules
 from torchtitan_diloco.outer.fragments import (
     Fragment,
     TensorSpec,
@@ -17,6 +16,7 @@ from torchtitan_diloco.outer.fragments import (
     by_modules,
     whole_model,
 )
+from torchtitan_diloco.outer_factory import build_rules
 
 
 def partition(config: SemiSyncConfig, specs: Sequence[TensorSpec]) -> tuple[Fragment, ...]:

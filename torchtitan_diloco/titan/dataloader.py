@@ -12,11 +12,11 @@ from torchtitan.components.tokenizer import BaseTokenizer
 
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.corpus import Sequences
-from torchtitan_diloco.data.corpus_size import require_batch, require_vocabulary
-from torchtitan_diloco.data.held_out import split
-from torchtitan_diloco.data.samples import Samples, open_samples, read_mixed
-from torchtitan_diloco.data.streams import NAME_LENGTH, Source, check_streams
-from torchtitan_diloco.data.walk import Walk
+from torchtitan_diloco.data.reading.corpus_size import require_batch, require_vocabulary
+from torchtitan_diloco.data.reading.held_out import split
+from torchtitan_diloco.data.reading.samples import Samples, open_samples, read_mixed
+from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams
+from torchtitan_diloco.data.reading.walk import Walk
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.api import BaseDataLoader
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from torchtitan.components.checkpointer import LR_SCHEDULER
 
-from torchtitan_diloco.data.ledger import Ledger
+from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange import make_transport
 from torchtitan_diloco.exchange.gossip.connect import open_mailbox
@@ -18,9 +18,9 @@ from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.methods.none import NoSync
+from torchtitan_diloco.semi_sync.methods.sync.connect import open_lockstep
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
-from torchtitan_diloco.semi_sync.sync.connect import open_lockstep
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader

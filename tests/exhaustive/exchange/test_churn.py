@@ -6,8 +6,8 @@ from collections import Counter
 import pytest
 
 from tests.exhaustive.exchange.churn import KINDS, PHASES, Churn, Event, drawn, run_drawn
-from tests.helpers.faults import Fault as Planted
-from tests.helpers.faults import plant
+from tests.helpers.mutations import Fault as Planted
+from tests.helpers.mutations import plant
 from tests.helpers.seeds import SEED, run_seeds
 from torchtitan_diloco.exchange.peer import protocol
 

@@ -14,8 +14,8 @@ from tests.exhaustive.exchange.fault_schedules import (
     shrunk,
     smaller,
 )
-from tests.helpers.faults import Fault as Planted
-from tests.helpers.faults import plant
+from tests.helpers.mutations import Fault as Planted
+from tests.helpers.mutations import plant
 from torchtitan_diloco.exchange import memory
 from torchtitan_diloco.exchange.peer import protocol
 from torchtitan_diloco.exchange.transport import Outcome

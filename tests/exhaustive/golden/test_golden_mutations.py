@@ -9,7 +9,7 @@ from tests.golden.island import Case, Plan
 from tests.golden.memory_run import MemoryRun
 from tests.golden.turns import Stuck
 from tests.helpers.codec_forms import by_torch
-from tests.helpers.faults import Fault, plant
+from tests.helpers.mutations import Fault, plant
 from torchtitan_diloco.island import parameters
 from torchtitan_diloco.outer import delta, fragments, quorum, slots, state
 from torchtitan_diloco.outer.merge import weighted_mean

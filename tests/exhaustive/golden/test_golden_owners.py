@@ -11,7 +11,7 @@ from tests.golden.island import Case, Plan
 from tests.golden.memory_run import MemoryRun, run_memory
 from tests.golden.reference import Result
 from tests.golden.turns import Stuck
-from tests.helpers.faults import Fault, plant
+from tests.helpers.mutations import Fault, plant
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
 from torchtitan_diloco.outer.merge import merger, slices
 

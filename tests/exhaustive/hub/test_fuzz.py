@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from benchmarks.harness.hub_islands import RUN
 from tests.helpers.asgi import Answer, ask
-from tests.helpers.hub_words import (
+from tests.helpers.hub_requests import (
     SIZES,
     Talker,
     a_hub,

@@ -11,7 +11,7 @@ import torch
 from benchmarks.harness.virtual_sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
 from torchtitan_diloco.config.schema.outer import CodecConfig
-from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 
 SEEDS = [
     pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 10))

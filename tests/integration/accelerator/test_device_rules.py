@@ -17,8 +17,8 @@ import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 
 from benchmarks import device_counts
-from tests.helpers import saved, tiny
-from tests.helpers.world import facts, run_cases
+from tests.helpers import checkpointed_island, tiny
+from tests.helpers.forked_ranks import facts, run_cases
 
 HERE = "tests.integration.accelerator.test_device_rules"
 FAULTS = {
@@ -97,7 +97,7 @@ def save_and_load_on_a_slow_disk(*, folder: str) -> int:
 
     dcp.FileSystemWriter.write_data = slowed(dcp.FileSystemWriter.write_data)
     dcp.FileSystemReader.read_data = slowed(dcp.FileSystemReader.read_data)
-    trainer = tiny.build_trainer(saved.config_of(Path(folder), 1, "none"))
+    trainer = tiny.build_trainer(checkpointed_island.config_of(Path(folder), 1, "none"))
     tiny.train_steps(trainer, 1)
     dist.group.WORLD.set_timeout(timedelta(seconds=2))
     trainer.checkpointer.save(1, last_step=True)
@@ -112,7 +112,9 @@ def test_a_slow_disk_is_not_subject_to_the_training_timeout(on_two_ranks: Run, t
 
 def share_of_the_state_dict(*, folder: str) -> float:
     state = (
-        tiny.build_trainer(saved.config_of(Path(folder), 1, "none")).checkpointer.states["model"].state_dict()
+        tiny.build_trainer(checkpointed_island.config_of(Path(folder), 1, "none"))
+        .checkpointer.states["model"]
+        .state_dict()
     )
     return max(tensor.to_local().untyped_storage().nbytes() / tensor.nbytes for tensor in state.values())
 

@@ -13,7 +13,7 @@ import psutil
 import pytest
 import torch
 
-from tests.helpers.cuts import cut_gloo
+from tests.helpers.link_failures import cut_gloo
 from tests.integration.exchange.test_gloo_transport import together
 from torchtitan_diloco.config.validation.rules import MESSAGE_MBIT
 from torchtitan_diloco.exchange.gloo import data_plane

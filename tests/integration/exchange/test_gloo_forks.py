@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.helpers.cuts import Proxy
-from tests.helpers.histories import BOTH, Learner, go_on, network, sides_of_a_fork
+from tests.helpers.link_failures import Proxy
+from tests.helpers.restored_islands import BOTH, Learner, go_on, network, sides_of_a_fork
 from tests.integration.exchange.conftest import serve
 from tests.integration.exchange.test_gloo_bootstrap import with_history
 from tests.integration.exchange.test_gloo_transport import Gateway, leave, together

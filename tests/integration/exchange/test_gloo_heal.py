@@ -12,7 +12,7 @@ import torch
 from starlette.requests import Request
 from starlette.responses import Response
 
-from tests.helpers.killed import kill
+from tests.helpers.island_crash import kill
 from tests.integration.exchange.test_gloo_transport import (
     SIZE,
     Gateway,

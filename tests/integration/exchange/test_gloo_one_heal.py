@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.histories import Learner, network
+from tests.helpers.restored_islands import Learner, network
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
     LighthouseConfig,

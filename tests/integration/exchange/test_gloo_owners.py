@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import torch
 
-from tests.helpers.killed import kill
+from tests.helpers.island_crash import kill
 from tests.integration.exchange.test_gloo_transport import FRAGMENTS, SIZE, Gateway, leave, together
 from torchtitan_diloco.config.schema.diloco import CodecConfig, LighthouseConfig, MergeConfig
 from torchtitan_diloco.exchange.gloo import data_plane

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import torch
 
-from tests.helpers.killed import kill
+from tests.helpers.island_crash import kill
 from tests.helpers.launcher import eventually
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError

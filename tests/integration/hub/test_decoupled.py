@@ -16,8 +16,8 @@ from benchmarks.harness.threaded_run import ThreadIsland, serving
 from tests.helpers.decoupled import Toy, config_of
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig, TransportConfig
 from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OuterConfig
-from torchtitan_diloco.data.ledger import Ledger
-from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.data.auditing.ledger import Ledger
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.observe.summary.folder import read_folders

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.harness.hub_islands import HubIsland, together
-from tests.helpers.cuts import Proxy
+from tests.helpers.link_failures import Proxy
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from benchmarks.harness.hub_islands import RUN, HubIsland, together
-from tests.helpers.blocked import closed, dropping, silent
+from tests.helpers.firewalled_ports import closed, dropping, silent
 from tests.helpers.site_proxies import ConnectProxy, PlainProxy
 from torchtitan_diloco.cli import preflight
 from torchtitan_diloco.config.schema.run import RunConfig

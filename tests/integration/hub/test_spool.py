@@ -15,7 +15,7 @@ import pytest
 from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from benchmarks.harness.spool_mirror import Mirror, files
 from tests.helpers.disks import delete
-from tests.helpers.killed import kill
+from tests.helpers.island_crash import kill
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts

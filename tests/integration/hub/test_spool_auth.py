@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.disks import delete
-from tests.helpers.killed import kill
+from tests.helpers.island_crash import kill
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from benchmarks.harness.hub_islands import settings_of, together
-from tests.helpers.histories import Bare
-from tests.helpers.killed import kill
+from tests.helpers.island_crash import kill
 from tests.helpers.methods import method_of
+from tests.helpers.restored_islands import Bare
 from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,
     IslandConfig,

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.real_run import offline
-from tests.helpers.blocked import closed, dropping, silent
+from tests.helpers.firewalled_ports import closed, dropping, silent
 from tests.helpers.wan import emulated_wan, needs_root
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight import network

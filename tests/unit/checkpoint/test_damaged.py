@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.helpers.saved import steps_trained, train
+from tests.helpers.checkpointed_island import steps_trained, train
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, UNFINISHED
 from torchtitan_diloco.checkpoint.outer import read_outer, write_outer
 from torchtitan_diloco.checkpoint.saving import Ranks

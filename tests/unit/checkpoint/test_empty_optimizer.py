@@ -10,25 +10,25 @@ from unittest import mock
 
 import pytest
 
-from tests.helpers import saved, tiny
-from tests.helpers.world import facts, run_cases
+from tests.helpers import checkpointed_island, tiny
+from tests.helpers.forked_ranks import facts, run_cases
 from tests.unit.compat.scenario import hub
 from torchtitan_diloco.island.fault_injection import StepInjector, poison
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.titan.warm_start import names_in
 
-NAN_AT, STEPS = 2 * saved.EVERY, 4 * saved.EVERY
+NAN_AT, STEPS = 2 * checkpointed_island.EVERY, 4 * checkpointed_island.EVERY
 
 
 def train(*, folder: str, options: dict[str, Any], nan: bool) -> dict[str, Any]:
-    """Also a case of ``tests.helpers.world``."""
+    """Also a case of ``tests.helpers.forked_ranks``."""
 
     def after_step(_: float, parameters: Any) -> None:
         if nan and injector.call_count == NAN_AT:
             poison(parameters)
 
     with mock.patch.object(StepInjector, "after_step", side_effect=after_step) as injector:
-        return saved.on_ranks(folder=folder, steps=STEPS, options=options)
+        return checkpointed_island.on_ranks(folder=folder, steps=STEPS, options=options)
 
 
 @contextlib.contextmanager

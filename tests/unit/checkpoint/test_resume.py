@@ -9,7 +9,7 @@ import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from benchmarks.harness.events import events
-from tests.helpers.saved import EVERY, steps_trained, train
+from tests.helpers.checkpointed_island import EVERY, steps_trained, train
 from tests.helpers.tiny import SyntheticDataLoader
 from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.errors import UserError

@@ -12,8 +12,8 @@ import pytest
 import torch
 
 from benchmarks.harness.events import events
+from tests.helpers.checkpointed_island import steps_trained, train
 from tests.helpers.disks import fill, make, small_disk
-from tests.helpers.saved import steps_trained, train
 from torchtitan_diloco.checkpoint import saving as saving_module
 from torchtitan_diloco.checkpoint.commit_marker import (
     CommitMarker,

@@ -7,7 +7,7 @@ import torch
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 
-from tests.helpers import evaluated, tiny
+from tests.helpers import held_out_run, tiny
 from torchtitan_diloco.checkpoint.staging import KeptCopy, local
 
 
@@ -55,11 +55,11 @@ def test_any_view_is_staged() -> None:
 
 
 def test_an_asynchronous_save_of_one_kv_head_resumes_exactly(tmp_path: Path) -> None:
-    run = evaluated.write_run(tmp_path / "run", semi_sync='method = "none"')
+    run = held_out_run.write_run(tmp_path / "run", semi_sync='method = "none"')
     options = ["--model.dim=32", "--model.n_heads=2", "--model.n_kv_heads=1", "--checkpoint.async_mode=async"]
     with tiny.single_rank():
-        whole = evaluated.train(run=str(run), overrides=options)
+        whole = held_out_run.train(run=str(run), overrides=options)
     shutil.rmtree(run / "island-0/checkpoint/step-7")
     with tiny.single_rank():
-        resumed = evaluated.train(run=str(run), overrides=options)
+        resumed = held_out_run.train(run=str(run), overrides=options)
     assert (resumed["weights"], resumed["logged"]) == (whole["weights"], whole["logged"][4:])

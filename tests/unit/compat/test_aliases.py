@@ -25,3 +25,10 @@ def test_a_star_import_includes_old_names():
     names = {}
     exec("from torchtitan_diloco.hub.refusal import *", names)
     assert names["Refusal"] is errors.RequestError
+
+
+def test_a_moved_subpackage_is_still_an_attribute_of_its_old_parent():
+    from torchtitan_diloco import semi_sync
+
+    assert semi_sync.sync.GradientSync is semi_sync.GradientSync
+    assert semi_sync.decoupled.method.Decoupled is semi_sync.Decoupled

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.config_errors import problems
 from tests.helpers.config_values import changed
-from tests.helpers.mistakes import problems
 from torchtitan_diloco.cli import run
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.overrides import parse_overrides

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import tomli_w
 
+from tests.helpers.config_errors import problems
 from tests.helpers.light_cli import validate
-from tests.helpers.mistakes import problems
 from torchtitan_diloco.config.load import ConfigError, load_config
 from torchtitan_diloco.config.schema.legacy import HARMLESS, RETIRED
 

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests.helpers.schedules import Feed, Sample, Schedule, source
-from torchtitan_diloco.data.audit import Account, Report, audit
-from torchtitan_diloco.data.ledger import LEDGER, READING, Ledger, read_ledger, read_reading
+from torchtitan_diloco.data.auditing.audit import Account, Report, audit
+from torchtitan_diloco.data.auditing.ledger import LEDGER, READING, Ledger, read_ledger, read_reading
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
 from torchtitan_diloco.exchange.peer.messages import Confirm
 from torchtitan_diloco.semi_sync.methods.none import NoSync

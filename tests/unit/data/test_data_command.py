@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data import writer
-from torchtitan_diloco.data.prepare import load_manifest, prepare
+from torchtitan_diloco.data.preparing import writer
+from torchtitan_diloco.data.preparing.prepare import load_manifest, prepare
 
 
 def prepare_command(text: Path, tokenizer: Path, output: Path) -> list[str]:

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from torchtitan_diloco.data.documents import DocumentReader
+from torchtitan_diloco.data.preparing.documents import DocumentReader
 from torchtitan_diloco.errors import UserError
 
 

@@ -8,12 +8,12 @@ import pytest
 from tokenizers import Tokenizer, models, normalizers, processors, trainers
 
 from torchtitan_diloco import assets
-from torchtitan_diloco.data import parsers
-from torchtitan_diloco.data import prepare as prepare_module
-from torchtitan_diloco.data.documents import DocumentReader
-from torchtitan_diloco.data.encoding import Encoder
-from torchtitan_diloco.data.packing import Continuation
-from torchtitan_diloco.data.prepare import prepare
+from torchtitan_diloco.data.preparing import parsers
+from torchtitan_diloco.data.preparing import prepare as prepare_module
+from torchtitan_diloco.data.preparing.documents import DocumentReader
+from torchtitan_diloco.data.preparing.encoding import Encoder
+from torchtitan_diloco.data.preparing.packing import Continuation
+from torchtitan_diloco.data.preparing.prepare import prepare
 
 
 @pytest.fixture(scope="module")

@@ -9,9 +9,9 @@ import pytest
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import DataConfig, DataSource, RunConfig, ValidationConfig
 from torchtitan_diloco.data.corpus import Sequences
-from torchtitan_diloco.data.held_out import HeldOutSet, batches, split
-from torchtitan_diloco.data.prepare import prepare
-from torchtitan_diloco.data.samples import Samples
+from torchtitan_diloco.data.preparing.prepare import prepare
+from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
+from torchtitan_diloco.data.reading.samples import Samples
 from torchtitan_diloco.errors import UserError
 
 SOURCES = [DataSource(path="corpus")]

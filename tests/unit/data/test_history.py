@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests.helpers.schedules import Feed, source
-from torchtitan_diloco.data.ledger import Ledger
-from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.data.auditing.ledger import Ledger
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
 

@@ -15,10 +15,10 @@ import pytest
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data import parsers
-from torchtitan_diloco.data.documents import DocumentReader
-from torchtitan_diloco.data.prepare import ensure_prepared, load_manifest, prepare
-from torchtitan_diloco.data.tokenizer import CorpusTokenizer
+from torchtitan_diloco.data.preparing import parsers
+from torchtitan_diloco.data.preparing.documents import DocumentReader
+from torchtitan_diloco.data.preparing.prepare import ensure_prepared, load_manifest, prepare
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
 from torchtitan_diloco.errors import UserError
 
 TOKENIZER = "bundled:bpe2048"

@@ -11,11 +11,12 @@ import pytest
 from tests.helpers.megatron import some_documents, write_megatron
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.data import compatibility, stamp, writer
+from torchtitan_diloco.data import stamp
 from torchtitan_diloco.data.corpus import Corpus
 from torchtitan_diloco.data.mapping import map_file
-from torchtitan_diloco.data.prepare import prepare
-from torchtitan_diloco.data.samples import open_samples
+from torchtitan_diloco.data.preparing import compatibility, writer
+from torchtitan_diloco.data.preparing.prepare import prepare
+from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.errors import UserError
 
 SEQ_LEN = 8

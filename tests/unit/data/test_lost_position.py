@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
+from tests.helpers.checkpointed_island import train
 from tests.helpers.documents import numbered_documents
-from tests.helpers.saved import train
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.data.prepare import prepare
+from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.titan import dataloader
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.trainer import DiLoCoTrainer

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.helpers.documents import BOS, EOS, numbered_documents
-from torchtitan_diloco.data import writer
 from torchtitan_diloco.data.corpus import Corpus
-from torchtitan_diloco.data.packing import Block, Packer
-from torchtitan_diloco.data.prepare import prepare
+from torchtitan_diloco.data.preparing import writer
+from torchtitan_diloco.data.preparing.packing import Block, Packer
+from torchtitan_diloco.data.preparing.prepare import prepare
 
 
 def documents_of(lengths: list[int]) -> list[np.ndarray]:

@@ -14,13 +14,13 @@ import pytest
 from datasets import Dataset
 
 from tests.helpers.documents import numbered_documents
-from torchtitan_diloco.data import chunks as chunks_module
-from torchtitan_diloco.data import prepare as prepare_module
-from torchtitan_diloco.data.chunks import cut
-from torchtitan_diloco.data.documents import DocumentReader
-from torchtitan_diloco.data.parts import Parts
-from torchtitan_diloco.data.prepare import prepare, verify
-from torchtitan_diloco.data.sources import Sources
+from torchtitan_diloco.data.preparing import chunks as chunks_module
+from torchtitan_diloco.data.preparing import prepare as prepare_module
+from torchtitan_diloco.data.preparing.chunks import cut
+from torchtitan_diloco.data.preparing.documents import DocumentReader
+from torchtitan_diloco.data.preparing.parts import Parts
+from torchtitan_diloco.data.preparing.prepare import prepare, verify
+from torchtitan_diloco.data.preparing.sources import Sources
 from torchtitan_diloco.errors import UserError
 
 DOCUMENTS = [f"{text}\nw5 w6" if i % 3 == 0 else text for i, text in enumerate(numbered_documents(300))]
@@ -97,7 +97,9 @@ def test_a_table_without_text_is_refused(tokenizer_dir: Path, tmp_path: Path) ->
 
 SLOW = """
 import sys, time
-from torchtitan_diloco.data import chunks, parts, prepare
+from torchtitan_diloco.data.preparing import chunks
+from torchtitan_diloco.data.preparing import parts
+from torchtitan_diloco.data.preparing import prepare
 prepare.CHUNK_BYTES = 500
 prepare.cut = lambda sources: chunks.cut(sources, 500)
 read = parts._read_part

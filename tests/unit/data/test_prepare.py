@@ -21,10 +21,10 @@ import numpy as np
 import pytest
 
 from tests.helpers.documents import numbered_documents
-from torchtitan_diloco.data import compatibility, sources
-from torchtitan_diloco.data import prepare as prepare_module
 from torchtitan_diloco.data.corpus import Corpus
-from torchtitan_diloco.data.prepare import ensure_prepared, load_manifest, prepare, verify
+from torchtitan_diloco.data.preparing import compatibility, sources
+from torchtitan_diloco.data.preparing import prepare as prepare_module
+from torchtitan_diloco.data.preparing.prepare import ensure_prepared, load_manifest, prepare, verify
 from torchtitan_diloco.errors import UserError
 
 SEQ_LEN = 16
@@ -437,7 +437,8 @@ import logging, os, sys, time
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from torchtitan_diloco.data import prepare, writer
+from torchtitan_diloco.data.preparing import prepare
+from torchtitan_diloco.data.preparing import writer
 logging.basicConfig(level=logging.INFO)
 writer.BLOCK_BYTES = 1024
 text, tokenizer, output, signals = sys.argv[1:]
@@ -552,7 +553,7 @@ def test_a_changed_manifest_is_refused(corpus_dir: Path, change: Callable[[str],
 
 def test_preparing_module_imports_no_torch() -> None:
     code = (
-        "import sys, torchtitan_diloco.data.prepare, torchtitan_diloco.data.corpus, torchtitan_diloco.cli.data; "
+        "import sys, torchtitan_diloco.data.preparing.prepare, torchtitan_diloco.data.corpus, torchtitan_diloco.cli.data; "
         "print('torch' in sys.modules, 'datasets' in sys.modules)"
     )
     out = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data.ledger import LEDGER, READING, Ledger
+from torchtitan_diloco.data.auditing.ledger import LEDGER, READING, Ledger
 
 
 @pytest.fixture

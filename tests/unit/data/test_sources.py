@@ -13,8 +13,8 @@ from tests.helpers.megatron import CODES, some_documents, write_megatron
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data import stamp
-from torchtitan_diloco.data.prepare import prepare
-from torchtitan_diloco.data.samples import open_samples, source_digest
+from torchtitan_diloco.data.preparing.prepare import prepare
+from torchtitan_diloco.data.reading.samples import open_samples, source_digest
 from torchtitan_diloco.errors import UserError
 
 SEQ_LEN = 8

@@ -7,8 +7,8 @@ import pytest
 
 from torchtitan_diloco.exchange.gloo import transport as gloo
 from torchtitan_diloco.exchange.gloo.transport import GlooTransport
-from torchtitan_diloco.semi_sync.sync import quorum
-from torchtitan_diloco.semi_sync.sync.quorum import Quorum
+from torchtitan_diloco.semi_sync.methods.sync import quorum
+from torchtitan_diloco.semi_sync.methods.sync.quorum import Quorum
 
 SAID = "this island has finished; it waits, at most 0.3 s, for islands [1], which have not"
 

@@ -14,7 +14,7 @@ import torch
 from starlette.responses import Response
 
 from benchmarks.harness.hub_islands import RUN, HubIsland
-from tests.helpers.collector import gc_disabled
+from tests.helpers.garbage_collector import gc_disabled
 from tests.integration.exchange.conftest import serve
 from tests.integration.exchange.test_gloo_transport import Gateway, leave, together
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig

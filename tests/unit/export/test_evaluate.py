@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.helpers import evaluated, tiny
-from tests.helpers.evaluated import evaluate, validations, write_run
+from tests.helpers import held_out_run, tiny
+from tests.helpers.held_out_run import evaluate, validations, write_run
 from torchtitan_diloco import cli
 from torchtitan_diloco.data.corpus import Corpus
 from torchtitan_diloco.errors import UserError
@@ -16,7 +16,7 @@ from torchtitan_diloco.titan.validation import IslandValidator
 
 def train(run: Path, *overrides: str) -> dict[str, Any]:
     with tiny.single_rank():
-        return evaluated.train(run=str(run), overrides=list(overrides))
+        return held_out_run.train(run=str(run), overrides=list(overrides))
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers import round_trip, tiny
-from tests.helpers.evaluated import train, validations
+from tests.helpers.held_out_run import train, validations
 from torchtitan_diloco import cli
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config import hf_config

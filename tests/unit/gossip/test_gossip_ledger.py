@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from tests.helpers.gossip import H, config_of, islands_of
-from torchtitan_diloco.data.ledger import Ledger
-from torchtitan_diloco.data.run_audit import audit_run
-from torchtitan_diloco.semi_sync.gossip.data import FixedShards
+from torchtitan_diloco.data.auditing.ledger import Ledger
+from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.semi_sync.methods.gossip.data import FixedShards
 
 
 class Feed:

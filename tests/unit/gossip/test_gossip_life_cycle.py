@@ -12,7 +12,7 @@ from tests.helpers.gossip import H, Island, config_of, islands_of, run_all
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.semi_sync.gossip.turns import MIX2, turn_of
+from torchtitan_diloco.semi_sync.methods.gossip.turns import MIX2, turn_of
 from torchtitan_diloco.semi_sync.waiting import in_background
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.hub_words import Talker, a_hub, a_run, commit, merge, terms_of
+from tests.helpers.hub_requests import Talker, a_hub, a_run, commit, merge, terms_of
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from benchmarks.harness.hub_islands import RUN, HubIsland
-from tests.helpers.hub_words import a_hub, a_run, commit
-from tests.helpers.killed import kill
+from tests.helpers.hub_requests import a_hub, a_run, commit
+from tests.helpers.island_crash import kill
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer

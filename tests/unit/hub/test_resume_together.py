@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.hub_words import Clock, Talker, a_hub, a_run, commit, terms_of, write
+from tests.helpers.hub_requests import Clock, Talker, a_hub, a_run, commit, terms_of, write
 from torchtitan_diloco.hub.storage.store import FileStore
 
 Restart = Callable[..., list[Talker]]

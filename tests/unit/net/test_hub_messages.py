@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.helpers.hub_words import terms_of
+from tests.helpers.hub_requests import terms_of
 from torchtitan_diloco.net.hub_messages import RunSpec
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.helpers.hub_words import write
+from tests.helpers.hub_requests import write
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
 

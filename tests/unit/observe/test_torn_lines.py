@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.data.ledger import LEDGER, Ledger, read_ledger
+from torchtitan_diloco.data.auditing.ledger import LEDGER, Ledger, read_ledger
 from torchtitan_diloco.durable import Lines
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import EventTail, read_state

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.histories import Learner, network
+from tests.helpers.restored_islands import Learner, network
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.semi_sync import outer_loop
 

@@ -10,7 +10,7 @@ from torch import nn
 from tests.helpers.methods import method_of
 from tests.helpers.schedules import Feed, Schedule, source
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.data.ledger import Ledger, read_reading
+from torchtitan_diloco.data.auditing.ledger import Ledger, read_reading
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.island.group import IslandGroup

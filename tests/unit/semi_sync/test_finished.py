@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from tests.golden.turns import Turns, TurnsTransport
-from tests.helpers.pacer import Pacer
+from tests.helpers.constant_step_island import Pacer
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.memory import MemoryNet

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from tests.helpers import event_schema
-from tests.helpers.histories import BOTH, Learner, go_on, network, sides_of_a_fork, together
+from tests.helpers.restored_islands import BOTH, Learner, go_on, network, sides_of_a_fork, together
 from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig

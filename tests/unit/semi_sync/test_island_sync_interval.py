@@ -11,8 +11,8 @@ from torch import nn
 
 from tests.golden.compare import rounds
 from tests.golden.turns import Turns, TurnsTransport
+from tests.helpers.constant_step_island import Pacer
 from tests.helpers.methods import method_of
-from tests.helpers.pacer import Pacer
 from torchtitan_diloco.config.schema.diloco import MergeConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.memory import BULK_TIMEOUT_S, MemoryNet, MemoryTransport
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo

@@ -14,8 +14,8 @@ from torch import nn
 from tests.golden.compare import rounds
 from tests.golden.turns import Turns
 from tests.helpers.amended_run import STEPS, AmendedRun
+from tests.helpers.constant_step_island import Pacer
 from tests.helpers.methods import method_of
-from tests.helpers.pacer import Pacer
 from tests.helpers.schedules import Feed, source
 from torchtitan_diloco.config.schema.diloco import OuterConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport

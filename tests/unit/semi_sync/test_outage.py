@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from tests.golden.turns import TurnsTransport
-from tests.helpers.histories import BOTH, Learner, network, together
+from tests.helpers.restored_islands import BOTH, Learner, network, together
 from torchtitan_diloco.config.schema.diloco import OuterConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.transport import Outcome
 

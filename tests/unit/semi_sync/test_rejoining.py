@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.helpers.histories import BOTH, Learner, network, together
+from tests.helpers.restored_islands import BOTH, Learner, network, together
 from torchtitan_diloco.config.schema.diloco import OuterConfig, SemiSyncConfig
 
 MEAN = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.golden.turns import Turns, TurnsTransport
-from tests.helpers.pacer import Pacer
+from tests.helpers.constant_step_island import Pacer
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.exchange.transport import Hello, Joined

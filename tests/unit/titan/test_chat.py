@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from benchmarks.harness.real_run import REPO
-from tests.helpers import evaluated, tiny
+from tests.helpers import held_out_run, tiny
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.data.chat import ChatFile, Conversations
+from torchtitan_diloco.data.reading.chat import ChatFile, Conversations
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.utils import tokenizer_class
 from torchtitan_diloco.titan.version import V04
@@ -37,7 +37,7 @@ def answers(folder: Path, *settings: str) -> list[int]:
         tiny.single_rank(),
         mock.patch.object(tiny.Trainer, "forward_backward_step", autospec=True, side_effect=original) as step,
     ):
-        evaluated.train(run=str(folder), overrides=[f"--{word}" for word in (*common.split(), *settings)])
+        held_out_run.train(run=str(folder), overrides=[f"--{word}" for word in (*common.split(), *settings)])
     found = []
     for call in step.call_args_list:
         labels = call.kwargs["microbatch_groups"][0][0].labels if V04 else call.kwargs["labels"]
@@ -68,7 +68,7 @@ def test_the_sft_base_trains_and_validates_on_a_local_file(tmp_path: Path) -> No
         f"validation.dataset_path={tmp_path}/chat.jsonl",
     )
     assert len(answers(tmp_path, "job.base=llama3.sft_debugmodel", "training.dataset=", *validation)) == 6
-    losses = evaluated.validations(tmp_path / "config")
+    losses = held_out_run.validations(tmp_path / "config")
     assert losses[6] < losses[1]
 
 

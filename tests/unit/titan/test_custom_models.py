@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers import evaluated, tiny
+from tests.helpers import held_out_run, tiny
 from torchtitan_diloco import cli
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.load import ConfigError, agreement, load_config, to_toml
@@ -101,7 +101,7 @@ def test_validate_refuses(file: Path, options: str, message: str, capsys: pytest
 
 
 def test_a_model_from_the_users_module_validates_trains_and_evaluates(tmp_path: Path) -> None:
-    run = evaluated.write_run(tmp_path / "run")
+    run = held_out_run.write_run(tmp_path / "run")
     file = run / "config.toml"
     file.write_text(
         file.read_text().replace(
@@ -111,8 +111,8 @@ def test_a_model_from_the_users_module_validates_trains_and_evaluates(tmp_path: 
     assert load_config(file).config.model.flavor == ("debugmodel" if V04 else "tiny")
     assert cli.dispatch(["validate", str(file)]) == 0
     with tiny.single_rank():
-        evaluated.train(run=str(run), overrides=[])
-    assert evaluated.evaluate(run)["loss"] < evaluated.validations(run)[1]
+        held_out_run.train(run=str(run), overrides=[])
+    assert held_out_run.evaluate(run)["loss"] < held_out_run.validations(run)[1]
 
 
 def own_config() -> object:

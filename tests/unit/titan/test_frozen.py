@@ -8,7 +8,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.helpers import evaluated, tiny
+from tests.helpers import held_out_run, tiny
 from tests.unit.compat.scenario import hub
 from tests.unit.compat.scenario import train as train_through_hub
 from torchtitan_diloco import cli
@@ -22,7 +22,7 @@ TRAINED = 2048 * 16 + 4 * 16 * 16 + 3 * 16
 
 @pytest.fixture
 def run(tmp_path: Path) -> Path:
-    run = evaluated.write_run(tmp_path / "run")
+    run = held_out_run.write_run(tmp_path / "run")
     file = run / "config.toml"
     model = f"model = {{dim = 16, n_heads = 2, vocab_size = 2048, freeze = {list(FROZEN)}, "
     file.write_text(file.read_text().replace("model = {", model))
@@ -31,7 +31,7 @@ def run(tmp_path: Path) -> Path:
 
 def train(run: Path, *overrides: str) -> dict[str, Any]:
     with tiny.single_rank():
-        return evaluated.train(run=str(run), overrides=list(overrides))
+        return held_out_run.train(run=str(run), overrides=list(overrides))
 
 
 def exchanged(run: Path) -> int:
@@ -57,7 +57,7 @@ def test_only_the_trainable_parameters_change_and_travel(run: Path) -> None:
     assert {name for name in after if after[name].equal(before[name])} == {
         name for name in after if name.startswith(FROZEN)
     }
-    assert evaluated.evaluate(run)["loss"] == pytest.approx(evaluated.validations(run)[7], abs=1e-5)
+    assert held_out_run.evaluate(run)["loss"] == pytest.approx(held_out_run.validations(run)[7], abs=1e-5)
     assert train(run, "--checkpoint.load_step=4")["logged"][0] == straight["logged"][4]
 
 
@@ -66,7 +66,7 @@ def test_a_run_that_exchanged_them_keeps_its_fragments(run: Path) -> None:
     assert MARK not in json.loads((run / "island-0/checkpoint/step-4/outer.json").read_text())
     assert train(run, "--checkpoint.load_step=4")["logged"][0] == straight["logged"][4]
     assert exchanged(run) > TRAINED
-    assert evaluated.evaluate(run)["loss"] == pytest.approx(evaluated.validations(run)[7], abs=1e-5)
+    assert held_out_run.evaluate(run)["loss"] == pytest.approx(held_out_run.validations(run)[7], abs=1e-5)
 
 
 def test_an_island_with_other_frozen_weights_cannot_join(run: Path) -> None:

@@ -10,7 +10,7 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from tests.helpers import islands, tiny
-from tests.helpers.saved import config_of, train
+from tests.helpers.checkpointed_island import config_of, train
 from tests.helpers.text_data import numbered, text_loader, text_options
 from torchtitan_diloco.observe.wandb_run import RUN_ID, wandb_variables
 from torchtitan_diloco.semi_sync.methods.none import NoSync

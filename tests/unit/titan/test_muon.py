@@ -10,8 +10,8 @@ from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.debug import CommDebugMode
 from torch.distributed.tensor.placement_types import _StridedShard
 
-from tests.helpers import evaluated, tiny
-from tests.helpers.world import facts, run_cases
+from tests.helpers import held_out_run, tiny
+from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.config.schema.run import ModelConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.titan.api import Trainer
@@ -39,12 +39,12 @@ def test_embeddings_output_and_norms_stay_with_adamw() -> None:
 
 
 def test_a_resumed_run_ends_with_the_same_weights(tmp_path: Path) -> None:
-    run = evaluated.write_run(tmp_path / "run", semi_sync='method = "diloco", sync_every = 4')
+    run = held_out_run.write_run(tmp_path / "run", semi_sync='method = "diloco", sync_every = 4')
     with tiny.single_rank():
-        whole = evaluated.train(run=str(run), overrides=MUON)
+        whole = held_out_run.train(run=str(run), overrides=MUON)
     shutil.rmtree(run / "island-0/checkpoint/step-7")
     with tiny.single_rank():
-        resumed = evaluated.train(run=str(run), overrides=MUON)
+        resumed = held_out_run.train(run=str(run), overrides=MUON)
     assert (resumed["weights"], resumed["logged"]) == (whole["weights"], whole["logged"][4:])
 
 
@@ -106,8 +106,8 @@ def test_every_layout_learns(tmp_path: Path) -> None:
     cases = {
         name: {
             "size": size,
-            "call": "tests.helpers.evaluated:train",
-            "run": str(evaluated.write_run(tmp_path / name, layers=2)),
+            "call": "tests.helpers.held_out_run:train",
+            "run": str(held_out_run.write_run(tmp_path / name, layers=2)),
             "overrides": [*options, "--validation.enable=false"],
         }
         for name, (size, options) in layouts.items()

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from tests.helpers.saved import train
+from tests.helpers.checkpointed_island import train
 from tests.helpers.tiny import default_adamw
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 

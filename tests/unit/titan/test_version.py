@@ -8,7 +8,7 @@ import pytest
 from torch.distributed.checkpoint.metadata import TensorProperties
 
 from benchmarks.harness.real_run import QUICKSTART
-from tests.helpers import saved
+from tests.helpers import checkpointed_island
 from torchtitan_diloco import cli
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan import version
@@ -48,15 +48,15 @@ def save_with_properties(folder: Path, *added: object) -> None:
             dump(*arguments)
 
     with mock.patch("pickle.dump", extended):
-        saved.train(folder, 4)
+        checkpointed_island.train(folder, 4)
 
 
 def test_a_checkpoint_with_the_strides_of_torch_2_15_resumes(tmp_path: Path) -> None:
     save_with_properties(tmp_path, None)
-    assert len(saved.train(tmp_path, 6)["logged"]) == 2
+    assert len(checkpointed_island.train(tmp_path, 6)["logged"]) == 2
 
 
 def test_unknown_metadata_is_blamed_on_the_pytorch_version(tmp_path: Path) -> None:
     save_with_properties(tmp_path, None, "future")
     with pytest.raises(UserError, match=r"checkpoint\.folder: .*needs a newer PyTorch"):
-        saved.train(tmp_path, 6)
+        checkpointed_island.train(tmp_path, 6)

@@ -15,7 +15,7 @@ from tests.helpers import islands, tiny
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.checkpoint.commit_marker import SEAL
 from torchtitan_diloco.config.schema.diloco import DataSource
-from torchtitan_diloco.data.prepare import prepare
+from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.warm_start import go_on_reading, names_in

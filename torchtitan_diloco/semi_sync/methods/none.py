@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.data.ledger import ranges
+from torchtitan_diloco.data.auditing.ledger import ranges
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
 
 

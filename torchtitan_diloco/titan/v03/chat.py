@@ -10,7 +10,7 @@ from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.hf_datasets.text_datasets import ChatDataset
 
 from torchtitan_diloco.config.schema.titan import LoaderConfig
-from torchtitan_diloco.data.chat import ChatFile, Conversations
+from torchtitan_diloco.data.reading.chat import ChatFile, Conversations
 
 
 class ChatLoader(ParallelAwareDataloader):

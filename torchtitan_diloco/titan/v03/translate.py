@@ -19,7 +19,7 @@ from torchtitan.tools.profiler import Profiler
 
 from torchtitan_diloco.config.schema import run
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.data.chat import chat_file
+from torchtitan_diloco.data.reading.chat import chat_file
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.generate_catalog import optimizer_values
 from torchtitan_diloco.titan.muon import MuonOptimizers

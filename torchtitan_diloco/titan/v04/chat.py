@@ -10,7 +10,7 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
-from torchtitan_diloco.data.chat import ChatFile, Conversations
+from torchtitan_diloco.data.reading.chat import ChatFile, Conversations
 from torchtitan_diloco.titan.v04.grain_loader import OpenSource
 
 

@@ -9,8 +9,8 @@ import tomli_w
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.helpers.config_errors import problems
 from tests.helpers.config_values import changed, toml_values
-from tests.helpers.mistakes import problems
 from torchtitan_diloco.cli.run import island_ranks, require_ranks
 from torchtitan_diloco.cli.validate import main as validate
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config, to_toml

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.mistakes import problems
+from tests.helpers.config_errors import problems
 
 MISTAKES = {
     "NCCL's lists of interfaces": (

@@ -9,7 +9,7 @@ import torch
 from starlette.requests import Request
 from starlette.responses import Response
 
-from tests.helpers.collector import gc_disabled
+from tests.helpers.garbage_collector import gc_disabled
 from torchtitan_diloco.exchange.gloo import control_plane
 from torchtitan_diloco.exchange.gloo.control_plane import ControlServer, PeerClient
 from torchtitan_diloco.net import chunks

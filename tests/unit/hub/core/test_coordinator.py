@@ -6,7 +6,17 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.helpers.hub_words import SIZES, Clock, Talker, a_hub, a_run, commit, fresh_state, merge, terms_of
+from tests.helpers.hub_requests import (
+    SIZES,
+    Clock,
+    Talker,
+    a_hub,
+    a_run,
+    commit,
+    fresh_state,
+    merge,
+    terms_of,
+)
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.slot import OpenSlot
 from torchtitan_diloco.hub.storage.store import FileStore

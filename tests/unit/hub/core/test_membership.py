@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.hub_words import Clock
+from tests.helpers.hub_requests import Clock
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.membership import MemberEntry, Membership, Phase
 from torchtitan_diloco.hub.storage.incarnations import FILE, IncarnationLog

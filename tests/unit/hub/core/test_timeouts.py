@@ -1,6 +1,6 @@
 """Hub stalls do not count towards timeouts."""
 
-from tests.helpers.hub_words import Clock, a_hub, a_run, merge
+from tests.helpers.hub_requests import Clock, a_hub, a_run, merge
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.timeouts import ActiveClock
 

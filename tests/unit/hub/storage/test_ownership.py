@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from tests.helpers.hub_words import a_hub, a_run, commit
+from tests.helpers.hub_requests import a_hub, a_run, commit
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.ownership import claim, owner_of, set_aside

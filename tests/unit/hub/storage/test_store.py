@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.hub_words import Talker, a_hub, a_run, commit
+from tests.helpers.hub_requests import Talker, a_hub, a_run, commit
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.storage.store import Fenced, FileStore, Snapshot

@@ -4,7 +4,7 @@ from collections import deque
 
 import torch
 
-from tests.helpers.collector import gc_disabled
+from tests.helpers.garbage_collector import gc_disabled
 from torchtitan_diloco.hub.storage.tensor_files import fragment_of
 from torchtitan_diloco.hub.workers.pool import assign_fragments
 from torchtitan_diloco.hub.workers.remote_tensor import (

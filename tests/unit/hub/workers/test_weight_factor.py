@@ -4,7 +4,7 @@ import asyncio
 
 import torch
 
-from tests.helpers.hub_words import fresh_state, terms_of
+from tests.helpers.hub_requests import fresh_state, terms_of
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.workers.pool import Worker, WorkerPool
 from torchtitan_diloco.hub.workers.remote_tensor import remote_tensor

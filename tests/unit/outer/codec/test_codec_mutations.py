@@ -9,7 +9,7 @@ from tests.golden.codec_reference import Wire, decode
 from tests.helpers.codec_faults import CODEC_FAULTS, LOOP_FAULTS, UNIT_FAULTS
 from tests.helpers.codec_forms import by_torch, plant_in_loops
 from tests.helpers.codecs import awkward, check_wire, gaussian, heavy_tailed
-from tests.helpers.faults import Fault, plant
+from tests.helpers.mutations import Fault, plant
 from torchtitan_diloco.outer.codec import ErrorFeedback, make_codec, noise_seed
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 

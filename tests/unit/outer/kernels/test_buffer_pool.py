@@ -4,7 +4,7 @@ import threading
 
 import torch
 
-from tests.helpers.collector import gc_disabled
+from tests.helpers.garbage_collector import gc_disabled
 from torchtitan_diloco.outer.kernels.buffer_pool import SMALL, BufferPool
 
 NUMEL = SMALL  # float32: four times what is worth keeping

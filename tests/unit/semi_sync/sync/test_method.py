@@ -23,10 +23,10 @@ from tests.helpers.replicas import (
     make_model,
     run_all,
 )
-from torchtitan_diloco.data.run_audit import audit_run
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.observe.reading import EventTail
-from torchtitan_diloco.semi_sync.sync import quorum
+from torchtitan_diloco.semi_sync.methods.sync import quorum
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from torch import nn
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.models.gpt_oss.moe import GptOssGroupedLinear
 
-from tests.helpers import evaluated, islands, saved, tiny
+from tests.helpers import checkpointed_island, held_out_run, islands, tiny
 from torchtitan_diloco.checkpoint.dcp_metadata import has_stacked_projections
 from torchtitan_diloco.island import muon
 from torchtitan_diloco.titan.tensors import canonical_layout
@@ -20,12 +20,14 @@ UNSUPPORTED = pytest.mark.xfail(reason="see the limits in docs/versions.md")
 
 
 def test_a_plain_04_checkpoint_continues_with_its_optimizer(tmp_path: Path) -> None:
-    config = saved.config_of(tmp_path / "plain", 7, None)
+    config = checkpointed_island.config_of(tmp_path / "plain", 7, None)
     config.checkpointer = CheckpointManager.Config(interval=4, keep_latest_k=0)
     with tiny.single_rank():
         plain = islands.run_to_the_end(config)
     start = str(tmp_path / "plain/checkpoint/step-4")
-    ours = saved.train(tmp_path / "ours", 7, "none", initial_load_path=start, initial_load_model_only=False)
+    ours = checkpointed_island.train(
+        tmp_path / "ours", 7, "none", initial_load_path=start, initial_load_model_only=False
+    )
     assert ours["logged"] == plain["logged"][4:]
     assert has_stacked_projections(start) and not has_stacked_projections(
         str(tmp_path / "ours/checkpoint/step-7")
@@ -75,7 +77,7 @@ def test_muon_updates_fused_experts_as_their_canonical_matrices(interleaved: boo
     ],
 )
 def test_other_models_learn_resume_and_evaluate(model: str, base: str, tmp_path: Path) -> None:
-    run = evaluated.write_run(tmp_path / "run", model=model, layers=3)
+    run = held_out_run.write_run(tmp_path / "run", model=model, layers=3)
     file = run / "config.toml"
     file.write_text(
         file.read_text().replace("job = {", f'job = {{base = "{base}", ').replace("loss.z_loss = 0.01", "")
@@ -83,9 +85,9 @@ def test_other_models_learn_resume_and_evaluate(model: str, base: str, tmp_path:
 
     def train(*overrides: str) -> Any:
         with tiny.single_rank():
-            return evaluated.train(run=str(run), overrides=list(overrides))["logged"]
+            return held_out_run.train(run=str(run), overrides=list(overrides))["logged"]
 
     assert train()[4] == train("--checkpoint.load_step=4")[0]
-    losses = evaluated.validations(run)
+    losses = held_out_run.validations(run)
     assert losses[7] < losses[1]
-    assert evaluated.evaluate(run)["loss"] == pytest.approx(losses[7], abs=1e-2)
+    assert held_out_run.evaluate(run)["loss"] == pytest.approx(losses[7], abs=1e-2)

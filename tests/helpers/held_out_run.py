@@ -1,0 +1,53 @@
+"""A small streaming run with a held-out share, trained from its TOML file and scored by ``eval``."""
+
+import contextlib
+import io
+import json
+from pathlib import Path
+from typing import Any
+
+from benchmarks.harness.events import events
+from tests.helpers import islands
+from torchtitan_diloco import cli
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.configure import trainer_config
+
+TOML = """
+job = {{dump_folder = "{run.parent}", name = "{run.name}"}}
+model = {{name = "{model}", n_layers = {layers}, hf_assets_path = "bundled:bpe2048"}}
+training = {{local_batch_size = 2, seq_len = 16, steps = 7}}
+lr_scheduler.warmup_steps = 1
+activation_checkpoint.mode = "none"
+metrics.log_freq = 1
+checkpoint = {{enable = true, interval = 4}}
+debug.seed = 0
+loss.z_loss = 0.01
+validation = {{enable = true, freq = 2}}
+data = {{held_out = 0.1, shards = 2, sources = [{{path = "{run}/corpus", prepare_from = "{run}/text.txt"}}]}}
+semi_sync = {{{semi_sync}}}
+"""
+STREAMING = 'method = "diloco", sync_every = 4, fragments = 2, overlap = 1, mix_alpha = 0.5'
+
+
+def write_run(run: Path, *, model: str = "llama3", layers: int = 1, semi_sync: str = STREAMING) -> Path:
+    run.mkdir()
+    (run / "text.txt").write_text("\n\n".join(f"And the king had {i} sons in the land." for i in range(60)))
+    (run / "config.toml").write_text(TOML.format(run=run, model=model, layers=layers, semi_sync=semi_sync))
+    return run
+
+
+def train(*, run: str, overrides: list[str]) -> dict[str, Any]:
+    """Train one island to the end. Also a case of ``tests.helpers.forked_ranks``."""
+    config = trainer_config(load_config(Path(run) / "config.toml", overrides))
+    config.transport.kind = "memory"
+    return islands.run_to_the_end(config)
+
+
+def validations(run: Path) -> dict[int, float]:
+    return {event["step"]: event["loss"] for event in events(run / "island-0", "validation")}
+
+
+def evaluate(run: Path, *options: str) -> dict[str, Any]:
+    with contextlib.redirect_stdout(io.StringIO()) as out:
+        assert cli.dispatch(["eval", str(run), "--json", *options]) == 0
+    return dict(json.loads(out.getvalue()))

@@ -1,0 +1,1 @@
+"""Record which samples the islands read, and check the records."""

@@ -1,0 +1,333 @@
+"""Audit the islands' ledgers: classify every sample as consumed, lost, repeated, deferred or unread.
+
+A sample is *consumed* when its inner step belongs to a committed slot (with method "none", when the step completes). This
+must happen at most once per epoch. The shard's next owner rereads uncommitted samples; they are *lost* if the run ended first
+or a window's weights were not finite. Samples in shards that no island of the last slot holds are *deferred*. The rest of an
+epoch is *unread*.
+"""
+
+import itertools
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from torchtitan_diloco.data.auditing.history import Entry, History
+from torchtitan_diloco.data.auditing.ledger import ranges
+from torchtitan_diloco.data.reading.streams import shard_size
+from torchtitan_diloco.outer.data_assignment import expand, split, stream
+
+BEFORE_THE_LEDGERS = -1
+"""Placeholder island id for samples consumed in slots that no ledger records."""
+
+
+@dataclass(frozen=True, slots=True)
+class Lost:
+    """Lost positions [begin, end) of a stream within one epoch, with the cause."""
+
+    stream: str
+    begin: int
+    end: int
+    cause: str
+
+
+@dataclass(slots=True)
+class EpochReport:
+    """Counts of one source in one epoch; they add up to ``samples``."""
+
+    source: str
+    path: str
+    epoch: int
+    samples: int
+    consumed: int = 0
+    repeated: int = 0
+    lost: int = 0
+    in_flight: int = 0
+    deferred: int = 0
+    unread: int = 0
+    ranges: list[Lost] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Report:
+    """Result of an audit.
+
+    ``slot`` is the last committed slot, or -1. If ``slots`` is False, the method has no slots and ``slot`` is the inner step
+    of the last checkpoint. ``empty`` means that no island has joined yet. ``problems`` lists policy violations and ledger
+    inconsistencies.
+    """
+
+    slot: int = -1
+    slots: bool = True
+    lineage: str = ""
+    empty: bool = False
+    epochs: list[EpochReport] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    @property
+    def ok(self) -> bool:
+        return not self.problems
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self) | {"ok": self.ok}
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """Positions [begin, end) of one stream and their use: "consumed", "skipped" or "read"."""
+
+    begin: int
+    end: int
+    use: str
+    island: int
+    cause: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Account:
+    """One island's ledger entries.
+
+    ``reading`` is its ``reading.json``. ``running`` means that it may still commit the samples it has read.
+    """
+
+    island: int
+    entries: Sequence[Entry]
+    reading: Entry | None = None
+    running: bool = False
+
+    @property
+    def slots(self) -> bool:
+        starts = [entry for entry in self.entries if entry["kind"] == "start"]
+        return not starts or bool(starts[-1].get("slots", True))
+
+
+def audit(accounts: Sequence[Account]) -> Report:
+    """Audit a run from its islands' ledgers. Each ledger covers all slots committed while that island was a member."""
+    report = Report()
+    sources = _sources(accounts, report)
+    # With gossip, each island records only its own rounds.
+    separate = any(entry.get("own_history") for account in accounts for entry in account.entries)
+    heads = []
+    for group in [[account] for account in accounts] if separate else [accounts]:
+        heals = not separate and all(account.slots for account in group)
+        history = History([entry for account in group for entry in account.entries], heals=heals)
+        if head := _head(group, history, report):
+            heads.append((head, history.chain(head["lineage"]), group))
+    if not heads:
+        report.empty = True
+        return report
+    report.slots = any(account.slots for account in accounts)
+    spans: dict[str, list[Span]] = defaultdict(list)
+    held: set[str] = set()
+    for head, chain, group in sorted(heads, key=lambda found: found[0]["slot"]):
+        found = _follow(head, chain, report)
+        on_chain = {entry["lineage"] for entry in chain} | {head["lineage"]}
+        _add_reads(found, group, on_chain, report.lineage)
+        held |= _held(chain, group)
+        for name, more in found.items():
+            spans[name] += more
+    for name, about in sorted(sources.items()):
+        report.epochs += _source_report(name, about, spans, held, report)
+    known = {split(name)[0] for name in spans} - sources.keys()
+    report.problems += [f"source {name} is in the ledgers but described in none" for name in sorted(known)]
+    return report
+
+
+# ---- the history ---------------------------------------------------------------------------------------------------
+
+
+def _sources(accounts: Sequence[Account], report: Report) -> dict[str, dict[str, Any]]:
+    sources: dict[str, dict[str, Any]] = {}
+    for account in accounts:
+        for entry in (e for e in account.entries if e["kind"] == "start"):
+            for name, about in entry["sources"].items():
+                known = sources.setdefault(name, dict(about))
+                if (known["samples"], known["shards"]) != (about["samples"], about["shards"]):
+                    report.problems.append(
+                        f"source {name} has conflicting shard layouts: {known['samples']} samples in {known['shards']} "
+                        f"shards and {about['samples']} in {about['shards']}"
+                    )
+    return sources
+
+
+def _head(accounts: Sequence[Account], history: History, report: Report) -> Entry | None:
+    """Return the run's head: the newest island head that is not an ancestor of another."""
+    last = {
+        account.island: next((e for e in reversed(account.entries) if e["kind"] in ("head", "commit")), None)
+        for account in accounts
+    }
+    heads = {island: entry for island, entry in last.items() if entry is not None}
+    if not heads:
+        return None
+    best = max(heads.values(), key=lambda e: (e["t"], e["tokens_total"], e["island"]))
+    known = {best["lineage"], *(e["lineage"] for e in history.chain(best["lineage"]))}
+    for island, entry in sorted(heads.items()):
+        ahead = [
+            e
+            for e in history.chain(entry["lineage"])
+            if e["lineage"] not in known and e["parent"] is not None
+        ]
+        if entry["lineage"] in known or not ahead:
+            continue
+        # An island that committed on top of this head is newer, regardless of timestamps.
+        if any(e["parent"] == best["lineage"] for e in ahead):
+            best, known = entry, known | {e["lineage"] for e in ahead}
+        else:
+            report.notes.append(
+                f"island {island} is on a diverged history (slot {entry['slot']}); its {len(ahead)} slots since the "
+                "fork are not counted"
+            )
+    return best
+
+
+def _follow(head: Entry, chain: Sequence[Entry], report: Report) -> dict[str, list[Span]]:
+    """Follow the chain of committed slots and check that the consumed ranges are contiguous."""
+    spans: dict[str, list[Span]] = defaultdict(list)
+    reached: dict[str, int] = {}
+    if chain and chain[0]["parent"]:
+        report.problems.append(
+            f"no ledger records the commit before slot {chain[0]['slot']}, so earlier slots cannot be audited; "
+            "a ledger is missing or damaged, or islands of release 0.1 received that commit by healing"
+        )
+    for previous, entry in zip([None, *chain], chain, strict=False):
+        if entry["kind"] == "gap":
+            unrecorded = ranges(reached, entry["positions"])
+            for name, (begin, end) in unrecorded.items():
+                spans[name].append(Span(begin, end, "consumed", BEFORE_THE_LEDGERS))
+                reached[name] = end
+            report.notes.append(
+                _gap_note(previous, entry, sum(end - begin for begin, end in unrecorded.values()))
+            )
+            continue
+        for use, part in (("skipped", entry["skipped"]), ("consumed", entry["consumed"])):
+            for island, streams in part.items():
+                cause = f"the weights of island {island} were not finite at slot {entry['slot']}"
+                if "skip_cause" in entry:
+                    cause = f"a delta of island {island} before slot {entry['slot']} {entry['skip_cause']}"
+                for name, (begin, end) in streams.items():
+                    if begin > reached.get(name, 0):
+                        report.problems.append(
+                            f"slot {entry['slot']}: stream {name} continues at {begin}, but ended at {reached.get(name, 0)}"
+                        )
+                    spans[name].append(Span(begin, end, use, int(island), cause if use == "skipped" else ""))
+                    reached[name] = max(reached.get(name, 0), end)
+        report.slot = entry["slot"]
+    report.slot = max(report.slot, head["slot"] - (head["kind"] == "head"))
+    report.lineage = head["lineage"]
+    return spans
+
+
+def _gap_note(previous: Entry | None, gap: Entry, samples: int) -> str:
+    if previous is None:
+        return f"the ledgers begin after slot {gap['slot']}; earlier samples count as consumed"
+    first, last = previous["slot"] + 1, gap["slot"]
+    slots = f"slot {last}" if first == last else f"slots {first} to {last}"
+    return (
+        f"the audited islands received {slots} only by healing; the {samples} samples up to the healed positions count as "
+        "consumed, but no ledger records which island read them or whether any were skipped"
+    )
+
+
+def _add_reads(
+    spans: dict[str, list[Span]], accounts: Sequence[Account], on_chain: set[str], lineage: str
+) -> None:
+    """Add the samples that islands recorded as read but did not commit."""
+    for account in accounts:
+        for entry in account.entries:
+            if entry["kind"] == "dropped":
+                _add(spans, entry["streams"], account.island, entry["cause"])
+            elif entry["kind"] == "commit" and entry["lineage"] not in on_chain:
+                cause = f"{'slot' if account.slots else 'step'} {entry['slot']} belongs to a history that was not continued"
+                for island, streams in [*entry["consumed"].items(), *entry["skipped"].items()]:
+                    _add(spans, streams, int(island), cause)
+        if account.reading is not None and not account.slots and account.reading["lineage"] == lineage:
+            for name, (begin, end) in account.reading["streams"].items():
+                spans[name].append(Span(begin, end, "consumed", account.island))
+        elif account.reading is not None:
+            going = account.running and account.reading["lineage"] == lineage
+            cause = (
+                "" if going else f"island {account.island} stopped or failed before its slot was committed"
+            )
+            _add(spans, account.reading["streams"], account.island, cause)
+
+
+def _add(spans: dict[str, list[Span]], streams: Mapping[str, Sequence[int]], island: int, cause: str) -> None:
+    for name, (begin, end) in streams.items():
+        spans[name].append(Span(begin, end, "read", island, cause))
+
+
+def _held(chain: Sequence[Entry], accounts: Sequence[Account]) -> set[str]:
+    """Streams that an island of the last slot can read; before the first slot, that any island can."""
+    if commits := [entry for entry in chain if entry["kind"] == "commit"]:
+        all_holds = list(commits[-1]["members"].values())
+    else:
+        all_holds = [e["holds"] for a in accounts for e in a.entries if e["kind"] == "start"]
+    return {stream(s, k) for holds in all_holds for s, shards in holds.items() for k in expand(shards)}
+
+
+# ---- samples -------------------------------------------------------------------------------------------------------
+
+
+def _source_report(
+    name: str, about: Mapping[str, Any], spans: Mapping[str, list[Span]], held: set[str], report: Report
+) -> list[EpochReport]:
+    samples, shards = about["samples"], about["shards"]
+    sizes = [shard_size(samples, shards, shard) for shard in range(shards)]
+    last = [max((span.end for span in spans.get(stream(name, k), ())), default=0) for k in range(shards)]
+    epochs = max([1, *(-(-end // size) for end, size in zip(last, sizes, strict=True) if size)])
+    reports = [EpochReport(name, about["path"], epoch, samples) for epoch in range(epochs)]
+    for shard, size in enumerate(sizes):
+        key = stream(name, shard)
+        if not size:  # more shards than samples
+            if last[shard]:
+                report.problems.append(f"stream {key}: was read up to {last[shard]}, but has no samples")
+            continue
+        borders = {epoch * size for epoch in range(epochs + 1)}
+        for begin, end, covering in _pieces(spans.get(key, ()), borders):
+            _count(reports[begin // size], key, begin, end, covering, key in held, report)
+    return reports
+
+
+def _pieces(spans: Iterable[Span], borders: set[int]) -> Iterable[tuple[int, int, list[Span]]]:
+    """Split [0, last boundary) into intervals, each with the spans that cover it."""
+    begins: dict[int, list[Span]] = defaultdict(list)
+    points = set(borders)
+    for span in spans:
+        begins[span.begin].append(span)
+        points |= {span.begin, span.end}
+    covering: list[Span] = []
+    ordered = sorted(points)
+    for begin, end in itertools.pairwise(ordered):
+        covering = [span for span in covering if span.end > begin] + [
+            span for span in begins[begin] if span.end > begin
+        ]
+        yield begin, end, covering
+
+
+def _count(
+    row: EpochReport, key: str, begin: int, end: int, covering: list[Span], held: bool, report: Report
+) -> None:
+    number = end - begin
+    uses = [span for span in covering if span.use == "consumed"]
+    if len(uses) > 1:
+        row.repeated += number
+        who = ", ".join(str(span.island) for span in uses)
+        report.problems.append(
+            f"stream {key}: positions {begin} to {end} (epoch {row.epoch}) were consumed {len(uses)} times, "
+            f"by islands {who}"
+        )
+    elif uses:
+        row.consumed += number
+    elif skipped := [span for span in covering if span.use == "skipped"]:
+        row.lost += number
+        row.ranges.append(Lost(key, begin, end, skipped[0].cause))
+    elif any(not span.cause for span in covering):
+        row.in_flight += number
+    elif covering:
+        row.lost += number
+        row.ranges.append(Lost(key, begin, end, covering[-1].cause))
+    elif held:
+        row.unread += number
+    else:
+        row.deferred += number

@@ -1,0 +1,168 @@
+"""Record of sample usage: ``island-<id>/ledger.jsonl``, append-only, and ``reading.json`` beside it.
+
+Every island records every committed slot with the samples of *all* its participants, as their headers gave them, so one
+surviving disk is enough. Entries are chained by lineage: a run that resumes from an older checkpoint leaves entries behind
+that are on no chain any more, and ``audit`` skips them. Lines are JSON objects with ``t`` (epoch seconds) and ``kind``:
+
+- ``start``: an incarnation begins. seed, sources (name -> path, samples, shards), holds. slots is false where a sample
+  counts once its inner step is done: with method "none", whose entries ``commit`` are its checkpoints, numbered by step.
+- ``head``: the island's position after it joined or healed. lineage, slot, tokens_total, positions.
+- ``commit``: a slot. lineage, parent (lineage before), slot, tokens_total, consumed and skipped (island -> stream ->
+  [from, to)), members (island -> shards it holds), and optionally skip_cause.
+- ``dropped``: read and trained on, but no longer part of this island's weights. lineage, streams, cause.
+
+``reading.json`` is overwritten after every inner step: lineage, and streams -> [from, to) read since its last entry.
+"""
+
+import json
+import os
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.data.auditing.entries import is_entry
+from torchtitan_diloco.durable import Lines
+
+LEDGER = "ledger.jsonl"
+READING = "reading.json"
+
+Ranges = Mapping[str, tuple[int, int]]
+"""Stream -> [from, to)."""
+
+
+class Ledger:
+    """Writes one island's ledger. One process writes it at a time."""
+
+    def __init__(self, folder: Path, island: int, clock: Callable[[], float] = time.time) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        self.island, self._clock = island, clock
+        self._path = folder / LEDGER
+        self._reading_path = folder / READING
+        self._open: dict[str, tuple[int, int]] = {}
+        self._lineage = ""
+        self._file = Lines(self._path)
+        self._reading = os.open(self._reading_path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o666)
+
+    def begin(self, description: Mapping[str, Any], holds: Mapping[str, str]) -> None:
+        """Record a new incarnation, and the uncommitted reads of the previous one."""
+        left = read_reading(self._reading_path)
+        self._write("start", **description, holds=dict(holds))
+        if left is not None and left["streams"]:
+            missed = "its slot was committed" if description.get("slots", True) else "its next checkpoint"
+            self._write("dropped", **left, cause=f"island {self.island} stopped before {missed}")
+        self.read({})
+
+    def head(self, lineage: str, slot: int, tokens_total: int, positions: Mapping[str, int]) -> None:
+        """Record the island's position after it joined or healed."""
+        self._lineage = lineage
+        values = {
+            "lineage": lineage,
+            "slot": slot,
+            "tokens_total": tokens_total,
+            "positions": dict(positions),
+        }
+        self._write("head", **values)
+
+    def read(self, streams: Ranges) -> None:
+        """Record all samples trained on since the last committed slot, replacing the previous record."""
+        self._open = dict(streams)
+        text = json.dumps({"lineage": self._lineage, "streams": self._open}, separators=(",", ":")) + "\n"
+        data = text.encode()
+        with suppress(OSError):  # the disk may be full; the next step retries
+            os.pwrite(self._reading, data, 0)
+            os.ftruncate(self._reading, len(data))
+
+    def drop(self, cause: str) -> None:
+        """Record that the uncommitted reads are no longer part of the weights."""
+        if self._open:
+            self._write("dropped", lineage=self._lineage, streams=self._open, cause=cause)
+        self.read({})
+
+    def commit(
+        self,
+        *,
+        slot: int,
+        parent: str,
+        lineage: str,
+        tokens_total: int,
+        consumed: Mapping[int, Ranges],
+        skipped: Mapping[int, Ranges],
+        members: Mapping[int, Mapping[str, str]],
+        skip_cause: str = "",
+    ) -> None:
+        """Record a committed slot, which finalizes this island's reads."""
+        self._write(
+            "commit",
+            slot=slot,
+            parent=parent,
+            lineage=lineage,
+            tokens_total=tokens_total,
+            consumed=dict(sorted(consumed.items())),
+            skipped=dict(sorted(skipped.items())),
+            members=dict(sorted(members.items())),
+            **({"skip_cause": skip_cause} if skip_cause and any(skipped.values()) else {}),
+        )
+        self._lineage = lineage
+        self.read({})
+
+    def reached(self) -> dict[str, int]:
+        """Return the furthest position of each stream known to this island."""
+        ends: dict[str, int] = {}
+        for entry in read_ledger(self._path)[0]:
+            recorded = [entry.get("streams", {})]
+            recorded += [
+                streams for kind in ("consumed", "skipped") for streams in entry.get(kind, {}).values()
+            ]
+            positions = [*entry.get("positions", {}).items()]
+            for name, end in positions + [
+                (name, end) for streams in recorded for name, (_, end) in streams.items()
+            ]:
+                ends[name] = max(end, ends.get(name, 0))
+        return ends
+
+    def close(self) -> None:
+        if not self._file.closed:
+            self._file.close()
+            os.close(self._reading)
+
+    def _write(self, kind: str, **values: Any) -> None:
+        line = {"t": self._clock(), "kind": kind, "island": self.island, **values}
+        self._file.write(json.dumps(line, separators=(",", ":")) + "\n")
+
+
+def read_ledger(path: Path) -> tuple[list[dict[str, Any]], int]:
+    """Return (entries in file order, number of unreadable lines). Raises OSError."""
+    entries, broken = [], 0
+    with open(path, encoding="utf-8", errors="replace") as file:
+        for line in filter(str.strip, file):
+            try:
+                entry = json.loads(line)
+                if not is_entry(str(entry["kind"]), entry):
+                    raise ValueError
+                entries.append({"kind": entry["kind"], **entry})
+            except (ValueError, TypeError, KeyError, RecursionError):
+                broken += 1
+    return entries, broken
+
+
+def read_reading(path: Path) -> dict[str, Any] | None:
+    """``lineage`` and ``streams`` of a ``reading.json``; None where there is none or it is damaged."""
+    try:
+        first = path.read_text(encoding="utf-8").partition("\n")[0]
+        value = json.loads(first)
+        if not is_entry("reading", value):
+            return None
+        return {"lineage": value["lineage"], "streams": value["streams"]}
+    except (OSError, ValueError, TypeError, RecursionError):
+        return None
+
+
+def ranges(before: Mapping[str, int], positions: Mapping[str, int]) -> dict[str, tuple[int, int]]:
+    """Return the range from the old to the new position of each stream that moved."""
+    return {
+        name: (before.get(name, 0), end)
+        for name, end in sorted(positions.items())
+        if end > before.get(name, 0)
+    }

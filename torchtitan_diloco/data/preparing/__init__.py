@@ -1,0 +1,1 @@
+"""Turn documents into a tokenized, packed corpus."""

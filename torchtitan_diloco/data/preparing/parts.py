@@ -1,0 +1,198 @@
+"""Tokenises chunks in worker processes. Every finished chunk is a file, so a killed preparation can resume.
+
+Workers import neither torch nor TorchTitan. Each has one thread of the tokenizers library: reading, tokenising and the
+conversion of ids then all run in parallel, where the library's own threads leave the last to one core.
+"""
+
+import hashlib
+import json
+import multiprocessing
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future, ProcessPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+
+import numpy as np
+
+from torchtitan_diloco.data.preparing.bad_rows import BadRows, TooManyBadRows
+from torchtitan_diloco.data.preparing.chunks import Chunk
+from torchtitan_diloco.data.preparing.documents import DocumentReader, count_lines
+from torchtitan_diloco.data.preparing.encoding import Encoder
+from torchtitan_diloco.data.preparing.formats import Format
+from torchtitan_diloco.data.preparing.packing import Continuation, Tokens
+
+_BATCH_CHARACTERS = 1 << 18  # the library keeps some hundred bytes per token of a batch
+_LAYOUT_VERSION = 2
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Recipe:
+    """How to turn text into ids; tokenizer: JSON of the ``tokenizers`` library."""
+
+    tokenizer: str
+    prefix: tuple[int, ...]
+    suffix: tuple[int, ...]
+    dtype: str
+    text_key: str
+    setting: str
+    input_format: Format = "auto"
+
+
+def identity(recipe: Recipe, chunks: Sequence[Chunk], sources: Sequence[str]) -> str:
+    """Hash everything that determines the parts' contents. ``sources`` holds the input files' hashes."""
+    record = [
+        recipe.tokenizer, recipe.prefix, recipe.suffix, recipe.dtype, recipe.text_key,
+        [(chunk.path.name, chunk.part) for chunk in chunks], list(sources), recipe.input_format, _LAYOUT_VERSION,
+    ]  # fmt: skip
+    return hashlib.sha256(json.dumps(record).encode()).hexdigest()
+
+
+class Parts:
+    """Tokenised parts in ``folder``, including any left by an interrupted preparation."""
+
+    def __init__(
+        self, folder: Path, recipe: Recipe, chunks: Sequence[Chunk], key: str, bad_rows: BadRows | None = None
+    ) -> None:
+        self._bad_rows = bad_rows or BadRows(recipe.setting)
+        self._counted: dict[Path, tuple[int, int]] = {}  # bytes and lines
+        self._folder, self._recipe, self._chunks = folder, recipe, chunks
+        folder.mkdir(exist_ok=True)
+        stamp = folder / "key"
+        if not stamp.exists() or stamp.read_text() != key:
+            for old in folder.iterdir():
+                old.unlink()
+            stamp.write_text(key)
+        for unfinished in folder.glob("*.tmp"):
+            unfinished.unlink()
+        self.found = sum(self._path(number).exists() for number in range(len(chunks)))
+        """Number of parts that already exist."""
+        self.skipped = 0
+        """Null or empty records in the parts read so far."""
+
+    def _path(self, number: int) -> Path:
+        return self._folder / f"part-{number:06d}.npy"
+
+    def documents(self, workers: int) -> Iterator[tuple[int, list[Tokens]]]:
+        """Yield (cumulative input bytes, documents) in small batches, in chunk order.
+
+        Propagates worker errors: UserError for unreadable input, OSError for a full disk.
+        """
+        context = multiprocessing.get_context("spawn")
+        with ProcessPoolExecutor(workers, context, _start_worker, (self._recipe,)) as pool:
+            futures: list[Future[None] | None] = [
+                None
+                if self._path(n).exists()
+                else pool.submit(_make_part, chunk, self._path(n), self._bad_rows.limit)
+                for n, chunk in enumerate(self._chunks)
+            ]
+            done = 0
+            try:
+                for number, future in enumerate(futures):
+                    if future is not None:
+                        future.result()
+                    self._list_bad_rows(number)
+                    done += self._chunks[number].bytes
+                    for skipped, documents in _read_part(self._path(number)):
+                        self.skipped += skipped
+                        yield done, documents
+            except BaseException:
+                pool.shutdown(cancel_futures=True)  # wait for running workers before their folder is removed
+                raise
+
+    def _list_bad_rows(self, number: int) -> None:
+        """Report a part's malformed rows with their lines in the whole file. Raises TooManyBadRows."""
+        file, chunk = self._path(number).with_suffix(".json"), self._chunks[number]
+        if not file.exists():
+            return
+        offset, rows = json.loads(file.read_text())
+        position, counted = self._counted.get(chunk.path, (0, 0))
+        if offset < position:  # the file is an input twice
+            position = counted = 0
+        lines = counted + count_lines(chunk.path, position, offset)
+        self._counted[chunk.path] = offset, lines
+        for line, problem in rows:
+            self._bad_rows.add(chunk.path, lines + line, problem)
+
+    def remove(self) -> None:
+        for file in self._folder.iterdir():
+            file.unlink()
+        self._folder.rmdir()
+
+
+def _read_part(path: Path) -> Iterator[tuple[int, list[Tokens]]]:
+    """Yield (skipped records, documents) of each batch.
+
+    A batch is two arrays: lengths (negative for a `Continuation`) and tokens. The number of skipped records ends the file.
+    """
+    with open(path, "rb") as file:
+        while (lengths := np.load(file)).ndim:
+            tokens, ends = np.load(file), np.abs(lengths).cumsum().tolist()
+            documents = [tokens[begin:end] for begin, end in pairwise([0, *ends])]
+            for index in np.flatnonzero(lengths < 0):
+                documents[index] = documents[index].view(Continuation)
+            yield 0, documents
+        yield int(lengths), []
+
+
+# ---- in the worker -------------------------------------------------------------------------------------------------
+
+_worker: tuple[Recipe, Encoder] | None = None
+
+
+def _start_worker(recipe: Recipe) -> None:
+    global _worker
+    os.environ["TOKENIZERS_PARALLELISM"] = "false"
+    from tokenizers import Tokenizer
+
+    tokenizer = Tokenizer.from_str(recipe.tokenizer)
+    tokenizer.no_padding()
+    tokenizer.no_truncation()
+    _worker = recipe, Encoder(tokenizer, recipe.prefix, recipe.suffix, recipe.dtype)
+    threading.Thread(target=_end_with_parent, daemon=True).start()
+
+
+def _end_with_parent() -> None:
+    """Exit when the parent dies, instead of waiting for work forever."""
+    parent = multiprocessing.parent_process()
+    if parent is not None:
+        parent.join()
+        os._exit(1)
+
+
+def _make_part(chunk: Chunk, target: Path, max_bad_rows: int) -> None:
+    """Write the part, and its malformed rows beside it. If there are too many of those, write only them."""
+    assert _worker is not None
+    recipe, encoder = _worker
+    bad_rows = []
+
+    def on_bad(line: int, problem: str) -> None:
+        bad_rows.append((line, problem))
+        if len(bad_rows) > max_bad_rows:
+            raise TooManyBadRows(problem)
+
+    reader = DocumentReader(
+        chunk.path,
+        text_key=recipe.text_key,
+        setting=recipe.setting,
+        part=chunk.part,
+        input_format=recipe.input_format,
+        on_bad=on_bad,
+    )
+    temporary = target.with_suffix(".tmp")
+    try:
+        with reader, open(temporary, "wb") as file, suppress(TooManyBadRows):
+            for batch in encoder.batches(reader.pieces(), _BATCH_CHARACTERS):
+                np.save(file, [-ids.size if isinstance(ids, Continuation) else ids.size for ids in batch])
+                np.save(file, np.concatenate(batch))
+            np.save(file, reader.skipped)
+        if bad_rows:
+            offset = chunk.part[0] if chunk.part and not reader.is_table else 0
+            target.with_suffix(".json").write_text(json.dumps([offset, bad_rows]))
+        if len(bad_rows) <= max_bad_rows:
+            os.replace(temporary, target)
+    finally:
+        temporary.unlink(missing_ok=True)

@@ -1,0 +1,346 @@
+"""Prepares a corpus: documents -> tokens -> packed rows -> a folder that appears complete or not at all.
+
+The result depends on the documents, the tokenizer and seq_len only, so every island can prepare its own copy:
+equal input gives an equal ``Manifest.digest`` on any machine.
+"""
+
+import errno
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import get_args
+
+from torchtitan_diloco import assets
+from torchtitan_diloco.data.atomic import appearing_folder, exclusive
+from torchtitan_diloco.data.manifest import (
+    FILE_NAME,
+    FORMAT_VERSION,
+    Counts,
+    FileRecord,
+    Manifest,
+    TokenizerRecord,
+    is_manifest,
+    load_manifest,
+    sha256_file,
+    verify,
+    verify_sizes,
+)
+from torchtitan_diloco.data.missing_corpus import holds_corpus_files, remedy
+from torchtitan_diloco.data.preparing.bad_rows import BadRows, TooManyBadRows
+from torchtitan_diloco.data.preparing.chunks import CHUNK_BYTES, cut, workers_for
+from torchtitan_diloco.data.preparing.compatibility import Settings, check_fits, check_same_source
+from torchtitan_diloco.data.preparing.formats import Format
+from torchtitan_diloco.data.preparing.inputs import is_saved_dataset
+from torchtitan_diloco.data.preparing.packing import Packer, Tokens
+from torchtitan_diloco.data.preparing.parts import Parts, Recipe, identity
+from torchtitan_diloco.data.preparing.sources import BATCH_CHARACTERS, Sources
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, tokenizer_sha256
+from torchtitan_diloco.data.preparing.tokenizer_files import locate_tokenizer
+from torchtitan_diloco.data.preparing.writer import MAX_SEQ_LEN, CorpusWriter, rows_per_block
+from torchtitan_diloco.data.stamp import mark_verified, open_corpus, source_stamp, verify_once
+from torchtitan_diloco.errors import Absent, UserError
+
+logger = logging.getLogger(__name__)
+
+__all__ = ["Manifest", "Progress", "Settings", "ensure_prepared", "load_manifest", "prepare", "verify"]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Progress:
+    """Progress of a preparation, in bytes of the source files as stored."""
+
+    bytes_read: int
+    bytes_total: int
+    documents: int
+    sequences: int
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class _Job:
+    """A validated request, which determines the contents of the corpus."""
+
+    sources: Sources
+    tokenizer_dir: str
+    tokenizer_sha256: str
+    seq_len: int
+    settings: Settings
+    progress: Callable[[Progress], None] | None = field(default=None)
+    jobs: int | None = None
+    report: Callable[[str], None]
+    bad_rows: BadRows
+
+
+def prepare(
+    inputs: Sequence[str | Path],
+    tokenizer_dir: str | Path,
+    seq_len: int,
+    output: str | Path,
+    *,
+    text_key: str = "text",
+    progress: Callable[[Progress], None] | None = None,
+    settings: Settings | None = None,
+    jobs: int | None = None,
+    input_format: Format = "auto",
+    report: Callable[[str], None] = logger.info,
+    max_bad_rows: int = 0,
+) -> Manifest:
+    """Tokenises and packs `inputs` into the folder `output`, in memory that does not grow with the number of documents.
+
+    Args:
+        inputs: files (see DocumentReader), folders, glob patterns, ``hf:DATASET`` or ``bundled:NAME``, in order.
+        tokenizer_dir: folder, file or Hub name of a Hugging Face tokenizer, or ``bundled:NAME``.
+        seq_len: inputs per sequence; rows hold one token more (see packing).
+        output: folder to make. Nothing is done if it was already made from the same files and arguments. If another
+            process is making it, the call waits.
+        input_format: overrides format detection for all files.
+        report: receives messages about detected formats and skipped records.
+        max_bad_rows: malformed rows to skip and report, in all files together.
+        progress: called periodically.
+        settings: names of the arguments in messages.
+        jobs: processes that tokenise; None = as many as there are cores. Their output survives a kill, and is
+            taken up again by the next call with the same arguments.
+
+    Raises:
+        UserError: an input, the tokenizer or the output cannot be used, the disk is full, or `output` holds
+        something else.
+            Nothing half-written is left behind.
+    """
+    settings = settings or Settings()
+    if jobs is not None and jobs < 1:
+        raise UserError(f"--jobs: must be at least 1, not {jobs}; leave it out for one per core")
+    if max_bad_rows < 0:
+        raise UserError(f"--max-bad-rows: must be at least 0, not {max_bad_rows}")
+    if not 1 <= seq_len <= MAX_SEQ_LEN:
+        raise UserError(f"{settings.seq_len}: must be at least 1 and at most {MAX_SEQ_LEN}, not {seq_len}")
+    if input_format not in get_args(Format):
+        raise UserError(f"--format: must be one of {', '.join(get_args(Format))}, not {input_format!r}")
+    if (located := locate_tokenizer(tokenizer_dir, settings.tokenizer)) != str(tokenizer_dir):
+        report(f'to train with this tokenizer, set model.hf_assets_path = "{located}"')
+        tokenizer_dir = located
+    target = Path(output)
+    _require_apart(inputs, target, settings)
+    job = _Job(
+        sources=Sources.find(inputs, text_key, settings.input, input_format),
+        tokenizer_dir=str(tokenizer_dir),
+        tokenizer_sha256=tokenizer_sha256(assets.resolve(tokenizer_dir), setting=settings.tokenizer),
+        seq_len=seq_len,
+        settings=settings,
+        progress=progress,
+        jobs=jobs,
+        report=report,
+        bad_rows=BadRows(settings.input, max_bad_rows, report),
+    )
+    try:
+        # Created first, so that it does not cover an input that changes during tokenisation.
+        stamp = source_stamp(target, assets.resolve(inputs[0]), job.sources.paths)
+        manifest = _create(target, job)
+        stamp.write({"sha256": [record.sha256 for record in manifest.sources]})
+        open_corpus(target, setting=settings.output)  # stores the layout
+    except OSError as error:
+        raise UserError(_output_problem(error, target, settings.output)) from error
+    return manifest
+
+
+def _create(target: Path, job: _Job) -> Manifest:
+    """Create the corpus, or check the existing one. Either way it is stamped as verified."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with exclusive(target) as locked:
+        if not _is_free(target):
+            return _existing(target, job)
+        try:
+            with appearing_folder(target, clean=locked) as folder:
+                manifest = _fill(folder, job, target.parent / f".{target.name}.parts")
+        except OSError as error:
+            if locked or error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+                raise
+            return _existing(target, job)  # without locks, another process was faster
+        mark_verified(target, manifest)
+        return manifest
+
+
+def ensure_prepared(
+    path: str | Path,
+    prepare_from: str,
+    tokenizer_dir: str | Path,
+    seq_len: int,
+    *,
+    text_key: str = "text",
+    progress: Callable[[Progress], None] | None = None,
+) -> Manifest:
+    """The manifest of the corpus at `path`, which is prepared first from `prepare_from` if it is not there.
+
+    Safe to call in any number of processes at once. The tokenizer must be the one the corpus was made with.
+
+    Raises UserError as `prepare` does, and when the corpus is absent and `prepare_from` empty, or does not
+    fit the arguments.
+    """
+    settings = Settings()
+    if _is_free(Path(path)):
+        if prepare_from:
+            return prepare([prepare_from], tokenizer_dir, seq_len, path, text_key=text_key, progress=progress)
+        raise Absent(
+            f"{settings.output}: no prepared corpus at {path}; set data.sources.prepare_from, or run\n"
+            f"  torchtitan-diloco data prepare --input FILE --tokenizer {tokenizer_dir} --seq-len {seq_len} "
+            f"--output {path}"
+        )
+    if not (Path(path) / FILE_NAME).exists():
+        raise Absent(
+            f"{settings.output}: no prepared corpus at {path}: {remedy(path, tokenizer=tokenizer_dir, seq_len=seq_len)}"
+        )
+    manifest = load_manifest(path)
+    check_fits(manifest, path, tokenizer_dir, seq_len)
+    if prepare_from:
+        check_same_source(manifest, path, prepare_from)
+    return manifest
+
+
+def _require_apart(inputs: Sequence[str | Path], target: Path, settings: Settings) -> None:
+    """Raise UserError if the output is or contains an input, so that no later error advises removing it."""
+    output = target.resolve()
+    for given in inputs:
+        path = assets.resolve(given).resolve()
+        if path == output:
+            raise UserError(f"{settings.output}: {target} is the input itself; give another folder")
+        if path in output.parents and path.is_dir() and not is_saved_dataset(path):
+            raise UserError(f"{settings.output}: {target} lies inside the input {given}; give another folder")
+        if output in path.parents:
+            raise UserError(f"{settings.output}: the input {given} lies inside {target}; give another folder")
+
+
+def _is_free(target: Path) -> bool:
+    """Whether a folder can be put at `target`: nothing is there, or an empty folder."""
+    return not target.exists() or (target.is_dir() and not any(target.iterdir()))
+
+
+def _existing(target: Path, job: _Job) -> Manifest:
+    if not holds_corpus_files(target) and not is_manifest(target / FILE_NAME):
+        what = "holds something other than a prepared corpus" if target.is_dir() else "is a file"
+        raise UserError(f"{job.settings.output}: {target} {what}; give another folder")
+    found = verify_sizes(target, setting=job.settings.output)
+    if (found.sources, found.seq_len, found.text_key, found.tokenizer.sha256) != (
+        job.sources.records,
+        job.seq_len,
+        job.sources.text_key,
+        job.tokenizer_sha256,
+    ):
+        raise UserError(
+            f"{job.settings.output}: {target} holds another corpus (other input, tokenizer or sequence length); "
+            "remove it or give another folder"
+        )
+    if found.input_format != job.sources.input_format:
+        raise UserError(
+            f"{job.settings.output}: {target} was prepared with --format {found.input_format}; "
+            "remove it or give another folder"
+        )
+    verify_once(target, setting=job.settings.output)
+    job.report(f"{target} is up to date")
+    return found
+
+
+def _output_problem(error: OSError, target: Path, setting: str) -> str:
+    if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+        return f"{setting}: not enough space to write {target} ({error.strerror}); free some space or give a folder elsewhere"
+    return f"{setting}: cannot write {target}: {error.strerror or error} ({error.filename})"
+
+
+def _documents(
+    job: _Job, tokenizer: CorpusTokenizer, parts_folder: Path
+) -> Iterator[tuple[int, list[Tokens]]]:
+    """Yield (input bytes processed, documents) in order. Small inputs use no workers or resumable parts."""
+    chunks = cut(job.sources)
+    if len(chunks) == 1 or job.sources.size <= CHUNK_BYTES:
+        encoder, done, skipped = tokenizer.encoder(), 0, 0
+        for path, record in zip(job.sources.paths, job.sources.records, strict=True):
+            with job.sources.open(path, job.bad_rows) as reader:
+                for batch in encoder.batches(reader.pieces(), BATCH_CHARACTERS):
+                    yield done + reader.bytes_read, batch
+            done, skipped = done + record.bytes, skipped + reader.skipped
+            yield done, []
+        _report_skipped(job, skipped)
+        return
+    recipe = Recipe(
+        tokenizer=tokenizer.to_json(),
+        prefix=tokenizer.prefix,
+        suffix=tokenizer.suffix,
+        dtype=str(tokenizer.dtype),
+        text_key=job.sources.text_key,
+        setting=job.settings.input,
+        input_format=job.sources.input_format,
+    )
+    key = identity(recipe, chunks, [record.sha256 for record in job.sources.records])
+    parts = Parts(parts_folder, recipe, chunks, key, job.bad_rows)
+    if parts.found:
+        logger.info("%d of %d parts are already tokenised and will be reused", parts.found, len(chunks))
+    try:
+        yield from parts.documents(workers_for(chunks, job.jobs))
+    except TooManyBadRows as error:
+        raise TooManyBadRows(f"{error}. The finished parts in {parts_folder} will be reused") from None
+    except (OSError, UserError):
+        parts.remove()
+        raise
+    parts.remove()
+    _report_skipped(job, parts.skipped)
+
+
+def _report_skipped(job: _Job, count: int) -> None:
+    if count:
+        job.report(f"skipped {count} record(s) with null or empty text")
+    if job.bad_rows.count:
+        job.report(f"warning: skipped {job.bad_rows.count} malformed row(s), listed above")
+
+
+def _fill(folder: Path, job: _Job, parts_folder: Path) -> Manifest:
+    """Writes everything into the empty `folder`."""
+    formats = job.sources.formats()
+    job.report("reading " + ", ".join(f"{count} file(s) as {name}" for name, count in formats.items()))
+    for path in job.sources.empty_files(job.bad_rows.limit):
+        job.report(f"warning: {path} holds no documents")
+    tokenizer = CorpusTokenizer(assets.resolve(job.tokenizer_dir), setting=job.settings.tokenizer)
+    packer = Packer(job.seq_len, rows_per_block(job.seq_len, tokenizer.dtype), tokenizer.dtype)
+
+    with CorpusWriter(folder, job.seq_len, tokenizer.dtype) as writer:
+        for done, documents in _documents(job, tokenizer, parts_folder):
+            for block in packer.add(documents):
+                writer.add(block)
+            if job.progress is not None:
+                counts = {"documents": packer.documents, "sequences": packer.sequences}
+                job.progress(Progress(bytes_read=done, bytes_total=job.sources.size, **counts))
+        for block in packer.finish():
+            writer.add(block)
+    if packer.sequences == 0:
+        raise UserError(
+            f"{job.settings.input}: {packer.documents} documents with {packer.pending} tokens to predict in "
+            f"{', '.join(record.name for record in job.sources.records)}, fewer than one sequence of {job.seq_len}"
+        )
+    if packer.documents == len(job.sources.paths) and all(name.startswith("text") for name in formats):
+        job.report("each file is one document; for one document per line, give --format lines")
+    names = writer.close()
+    manifest = Manifest(
+        format_version=FORMAT_VERSION,
+        seq_len=job.seq_len,
+        dtype=str(tokenizer.dtype),
+        tokenizer=TokenizerRecord(
+            sha256=job.tokenizer_sha256,
+            path=job.tokenizer_dir,
+            vocab_size=tokenizer.vocab_size,
+            bos_id=tokenizer.bos_id,
+            eos_id=tokenizer.eos_id,
+        ),
+        counts=Counts(
+            documents=packer.documents,
+            sequences=packer.sequences,
+            tokens=packer.sequences * job.seq_len,
+            dropped_tokens=packer.pending,
+        ),
+        content_sha256=writer.content_sha256,
+        text_key=job.sources.text_key,
+        files=tuple(
+            FileRecord(name=name, bytes=(folder / name).stat().st_size, sha256=sha256_file(folder / name))
+            for name in names
+        ),
+        sources=job.sources.records,
+        input_format=job.sources.input_format,
+    )
+    (folder / FILE_NAME).write_text(manifest.to_json(), encoding="utf-8")
+    return manifest

@@ -1,0 +1,134 @@
+"""Batch tokenization with TorchTitan's tokenizer class, and the hash that identifies a tokenizer."""
+
+import hashlib
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+import numpy.typing as npt
+
+from torchtitan_diloco.data.preparing.encoding import Encoder
+from torchtitan_diloco.data.preparing.tokenizer_files import VOCABULARY_FILES, infer_eos_id, read_config
+from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.titan.utils import tokenizer_class
+
+if TYPE_CHECKING:
+    from tokenizers import Tokenizer
+
+SPECIAL_KEYS = tuple(f"{name}_token" for name in ("bos", "eos", "pad", "unk", "sep", "cls", "mask"))
+TRAINING_COPY = "training_tokenizer"
+"""Subfolder of an export that holds the tokenizer as it was in training, so that the run's corpora still fit."""
+EXPORTED_HASH = "exported.sha256"
+"""File in that subfolder. The copy stands for the exported tokenizer only while that has this hash."""
+
+
+def tokenizer_sha256(folder: Path, *, setting: str = "model.hf_assets_path") -> str:
+    """Hash of everything that determines the ids of a text: vocabulary files and declared special tokens; no chat templates.
+
+    Raises UserError naming `setting` when the folder holds no tokenizer.
+    """
+    return _hash_files(_training_folder(folder, setting), setting)
+
+
+def _training_folder(folder: Path, setting: str) -> Path:
+    with suppress(OSError):
+        if (folder / TRAINING_COPY / EXPORTED_HASH).read_bytes() == _hash_files(folder, setting).encode():
+            return folder / TRAINING_COPY
+    return folder
+
+
+def _hash_files(folder: Path, setting: str) -> str:
+    present = [name for name in VOCABULARY_FILES if (folder / name).is_file()]
+    if not present:
+        raise Absent(
+            f"{setting}: no tokenizer.json in {folder}; give a folder that holds a Hugging Face tokenizer"
+        )
+    used = present[:1] if present[0] == "tokenizer.json" else present
+    try:
+        content = {name: hashlib.sha256((folder / name).read_bytes()).hexdigest() for name in used}
+    except OSError as error:
+        raise UserError(
+            f"{setting}: cannot read the tokenizer in {folder}: {error.strerror or error}"
+        ) from error
+    config = read_config(folder / "tokenizer_config.json", setting)
+    special = {key: config[key] for key in (*SPECIAL_KEYS, "added_tokens_decoder") if config.get(key)}
+    return hashlib.sha256(json.dumps([content, special], sort_keys=True).encode()).hexdigest()
+
+
+def load_tokenizer(file: Path, setting: str) -> "Tokenizer":
+    """Load a ``tokenizer.json``. Raises UserError naming ``setting`` if it is damaged or empty."""
+    from tokenizers import Tokenizer
+
+    try:
+        tokenizer = Tokenizer.from_file(str(file))
+    except Exception as error:  # the tokenizers library raises plain Exception for a damaged file
+        raise UserError(
+            f"{setting}: the tokenizer {file} cannot be loaded ({error}); copy it again or give another"
+        ) from error
+    if not tokenizer.get_vocab_size():
+        raise UserError(f"{setting}: the tokenizer {file} has no entries; copy it again or give another")
+    return tokenizer
+
+
+class CorpusTokenizer:
+    """Encodes documents as TorchTitan's text loader does, with BOS and EOS, but in batches and on all cores.
+
+    Raises UserError naming `setting` when the folder holds no usable tokenizer or one without an end-of-text
+    token.
+    """
+
+    def __init__(self, folder: Path, *, setting: str = "model.hf_assets_path") -> None:
+        self.folder = folder = _training_folder(folder, setting)
+        self.sha256 = tokenizer_sha256(folder, setting=setting)
+        # Not at the top of the file: this imports torch (2 s), which inspecting a corpus does not need.
+
+        try:
+            self._wrapper = tokenizer_class()(tokenizer_path=str(folder))
+        except Exception as error:  # the tokenizers library raises plain Exception for a damaged file
+            raise UserError(f"{setting}: the tokenizer in {folder} cannot be loaded: {error}") from error
+        eos_id = self._wrapper.eos_id
+        if eos_id is None:
+            eos_id = infer_eos_id(folder, self._wrapper.tokenizer, setting)
+        if eos_id is None:
+            raise UserError(
+                f"{setting}: the tokenizer in {folder} has no end-of-text token; "
+                'set "eos_token" in its tokenizer_config.json'
+            )
+        self._tokenizer = self._wrapper.tokenizer
+        # A batch would otherwise be padded to its longest document.
+        self._tokenizer.no_padding()
+        self._tokenizer.no_truncation()
+        self.bos_id: int | None = self._wrapper.bos_id
+        self.eos_id: int = eos_id
+        self.vocab_size: int = max(self._tokenizer.get_vocab().values()) + 1
+        """Largest id plus one: vocabularies may have holes."""
+        self.dtype: npt.DTypeLike = np.dtype(np.uint16 if self.vocab_size <= 1 << 16 else np.uint32)
+        self._prefix = [self.bos_id] if self.bos_id is not None and not self._wrapper.hf_adds_bos else []
+        adds_eos = self._wrapper.hf_adds_eos or self._tokenizer.encode("").ids[-1:] == [eos_id]
+        self._suffix = [] if adds_eos else [self.eos_id]
+
+    def encoder(self) -> Encoder:
+        """Return a streaming encoder that gives the same ids as `encode`."""
+        return Encoder(self._tokenizer, self._prefix, self._suffix, self.dtype)
+
+    def encode(self, texts: Sequence[str]) -> list[npt.NDArray[np.unsignedinteger]]:
+        """One array of ids per text, BOS and EOS included, in the corpus' dtype."""
+        encodings = self._tokenizer.encode_batch_fast(list(texts))
+        return [np.array([*self._prefix, *e.ids, *self._suffix], dtype=self.dtype) for e in encodings]
+
+    @property
+    def prefix(self) -> tuple[int, ...]:
+        """Ids prepended to every text."""
+        return tuple(self._prefix)
+
+    @property
+    def suffix(self) -> tuple[int, ...]:
+        """Ids appended to every text."""
+        return tuple(self._suffix)
+
+    def to_json(self) -> str:
+        """The tokenizer itself, as the ``tokenizers`` library writes it."""
+        return str(self._tokenizer.to_str())

@@ -1,0 +1,1 @@
+"""Choose and read the samples of an island."""

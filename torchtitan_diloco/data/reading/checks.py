@@ -1,0 +1,54 @@
+"""Check a configuration's corpora before a job is submitted. Reads only manifests and stamps, and skips absent corpora."""
+
+import os
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from torchtitan_diloco import assets
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
+from torchtitan_diloco.errors import UserError
+
+
+def corpus_problems(config: RunConfig) -> Iterator[str]:
+    """Yield a message for each prepared corpus with a damaged manifest, another sequence length or another tokenizer."""
+    tokenizer, seq_len = config.model.hf_assets_path, config.training.seq_len
+    for setting, path in _corpora(config):
+        if not os.access(Path(path, FILE_NAME), os.R_OK):
+            continue
+        from torchtitan_diloco.data.preparing.compatibility import (  # slow: imports Arrow
+            check_fits,
+            check_seq_len,
+        )
+
+        try:
+            manifest = load_manifest(path, setting=setting)
+            if os.access(assets.resolve(tokenizer) / "tokenizer.json", os.R_OK):
+                check_fits(manifest, path, tokenizer, seq_len)
+            else:
+                check_seq_len(manifest, path, seq_len)
+        except UserError as error:
+            yield str(error)
+
+
+def unverified_corpora(config: RunConfig) -> Iterator[str]:
+    """Yield a warning for each corpus that the first job would have to read in full."""
+    for setting, path in _corpora(config):
+        from torchtitan_diloco.data.stamp import is_verified  # slow: imports Arrow
+
+        with suppress(UserError, OSError):  # absent or incomplete: it may still be in transfer
+            if not is_verified(path):
+                yield (
+                    f"{setting}: {path} has not been verified here, so the first job will read all of it; "
+                    f"run `torchtitan-diloco data verify {shlex.quote(path)}` first"
+                )
+
+
+def _corpora(config: RunConfig) -> Iterator[tuple[str, str]]:
+    """Yield (setting, path) of the training and validation data."""
+    for i, source in enumerate(config.data.sources):
+        yield f"data.sources[{i}].path", source.path
+    if config.validation.enable and config.validation.dataset_path:
+        yield "validation.dataset_path", config.validation.dataset_path

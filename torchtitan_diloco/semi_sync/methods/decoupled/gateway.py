@@ -1,0 +1,333 @@
+"""The gateway's part of a decoupled island: decide what to apply and send, and account for every delta."""
+
+import logging
+import time
+from concurrent.futures import Future
+from dataclasses import asdict, dataclass, replace
+
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
+from torchtitan_diloco.exchange.hub_client.follower import HubView
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.exchange.transport import Heal, Outcome
+from torchtitan_diloco.island.data_path import Gather, gathered
+from torchtitan_diloco.observe.tape import TapeWriter
+from torchtitan_diloco.outer.amendments import Amendment, Changes
+from torchtitan_diloco.outer.outcome import NOT_FINITE
+from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.state import OuterState
+from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import SavedDelta
+from torchtitan_diloco.semi_sync.methods.decoupled.uplink import Uplink
+from torchtitan_diloco.semi_sync.outer_loop import POLL_S, OuterLoop
+from torchtitan_diloco.semi_sync.pending import trace_round
+from torchtitan_diloco.semi_sync.waiting import REPORT_S, report
+
+logger = logging.getLogger(__name__)
+
+SMOOTHING = 0.2  # weight of the newest step time in its moving average
+REMIND_S = 60.0  # seconds between reports while training without the hub
+ON_TIME = 2  # versions from a delta's base to its result, if it missed at most one merge
+DROPPED = "was too stale or not finite"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The fragments that all ranks overwrite, rebase and send at a step boundary, and the step to continue from.
+
+    Attributes:
+        in_flight: The fragments whose earlier deltas are still outstanding.
+        rewind: Set if the island's progress was too stale: the data positions of the deltas that can still be merged.
+    """
+
+    step: int
+    next_slot: int
+    amendments: tuple[Amendment, ...]
+    overwrite: list[int]
+    rebase: list[int]
+    send: list[int]
+    in_flight: tuple[int, ...] = ()
+    rewind: dict[str, int] | None = None
+
+
+@dataclass(slots=True)
+class Sent:
+    """A submission that no applied slot has consumed yet. ``receipt`` is the hub's response once a slot has.
+
+    ``abandoned`` means that it has become too stale, and that the island reads its samples again.
+    """
+
+    header: Header
+    nbytes: int
+    began: float
+    submitted: Future[None]
+    receipt: Outcome | None = None
+    abandoned: bool = False
+
+
+class Gateway:
+    """Tracks each fragment's base version and pending submission. Used from the training thread."""
+
+    gated = False
+
+    def __init__(self, loop: OuterLoop, transport: HubTransport, step: int) -> None:
+        self.loop, self.transport = loop, transport
+        self.options = loop.setup.config.decoupled
+        self.tape = TapeWriter(loop.setup.trace.folder)
+        self.tape.write("start", step)
+        # The version for which each fragment's unsent progress would be on time.
+        self._bases = [state.version for state in self.outer.states]
+        self._sent: dict[int, Sent] = {}
+        self._stepped: float | None = None
+        self._step_s = self._stall_s = 0.0
+        self._reported = time.monotonic()
+        self._failures = 0
+        self._stopping = False
+        self._dropped = False  # the hub has dropped a stale delta since the last plan
+        self._uplink = Uplink(loop.setup.trace, transport.address)
+        for replayed in transport.replayed:  # possibly committed after every island had stopped
+            self._write_ledger(replayed)
+            if loop.setup.island in replayed.takers:
+                self._trace(replayed, replayed.outcome)
+        prefetch = lambda index, anchor: loop.data_path.prefetch(loop.fragments[index], anchor, wait=True)
+        self.follower = transport.follow(self.outer, self.gated, prefetch)
+
+    @property
+    def outer(self) -> OuterState:
+        assert self.loop.outer is not None
+        return self.loop.outer
+
+    def stepped(self, now: float) -> None:
+        """Update the step time. The first step, which includes compilation, does not count."""
+        if self._stepped is not None:
+            # A checkpoint or a stall must not inflate the grace window.
+            seconds = min(now - self._stepped, 2 * self._step_s or float("inf"))
+            self._step_s += (SMOOTHING if self._step_s else 1.0) * (seconds - self._step_s)
+            if not self.transport.is_cut_off:
+                encoding = {sent.header.slot for sent in self._sent.values() if not sent.submitted.done()}
+                every = self.loop.clock.every(self.outer.slot)
+                self._uplink.sample(encoding | self.transport.uploading(), self._step_s, every)
+        self._stepped = now
+
+    def end_turn(self, stall_s: float) -> None:
+        self._stall_s += stall_s
+        self.tape.turn += 1
+
+    # ---- planning --------------------------------------------------------------------------------------------------
+
+    def plan(self, step: int) -> Plan | None:
+        """Adopt the newest outer state and plan this turn. Blocks, briefly, only after the last step."""
+        loop, last = self.loop, self.loop.clock.last_step
+        self.transport.report(step, self._step_s)
+        view = self.follower.take(POLL_S if step >= last and not self.gated else 0.0)
+        changed = self._adopt(view, step)
+        self._report_wait(step >= last)
+        amendments, everything = self.outer.amendments, list(range(len(loop.fragments)))
+        if self.outer.slot >= loop.clock.amended(amendments).slots:
+            self.tape.write("end", step)
+            return Plan(last, self.outer.slot, amendments, everything, [], [])
+        overwrite, rewind, start = changed if self.options.apply == "overwrite" else [], None, step
+        if self._dropped or any(self._is_expired(self._bases[i], i) for i in changed):
+            overwrite, rewind = everything, self._abandon()
+            start = min(step, loop.clock.due(self.outer.slot - 1))
+            self.tape.write("discard", step)
+        target, send = self.choose(view, start, overwrite)
+        if target != step or start != step:
+            self.tape.write("jump", step, to=target)
+        if target < step:
+            self.transport.report(target, self._step_s)
+        rebase = [i for i in changed if i not in overwrite]
+        return Plan(target, self.outer.slot, amendments, overwrite, rebase, send, tuple(self._sent), rewind)
+
+    def _abandon(self) -> dict[str, int]:
+        """Give up the progress that is too stale. Return the data positions of the deltas that can still be merged."""
+        self._dropped, positions = False, dict[str, int]()
+        self._uplink.dropped()
+        for index, sent in self._sent.items():
+            sent.abandoned = self._is_expired(sent.header.version, index)
+            for name, end in ({} if sent.abandoned else sent.header.positions).items():
+                positions[name] = max(end, positions.get(name, 0))
+        return positions
+
+    def _is_expired(self, base: int, index: int) -> bool:
+        return self.outer.states[index].version - base > self.options.max_staleness
+
+    def choose(self, view: HubView, step: int, overwrite: list[int]) -> tuple[int, list[int]]:
+        """Return the step to continue from and the fragments to send."""
+        clock = self.loop.clock
+        target = min(max(step, view.step), clock.last_step)
+        due = [clock.fragment_of(slot) for slot in view.open if slot >= self.outer.slot]
+        # An island that hears of slots only after they close, as over a spool, sends without being asked.
+        due += [i for i in range(clock.fragments) if i not in due and self._staleness(i) > 0]
+        due = [i for i in due if i not in self._sent]
+        if target == clock.last_step:
+            return target, due
+        # A fragment's final slot is kept for the delta that includes the last step.
+        due = [i for i in due if self.number(i) < clock.slots - clock.fragments]
+        return target, [i for i in due if self.loop.steps[i] > 0 and i not in overwrite]
+
+    def number(self, index: int) -> int:
+        """Return the first slot that could merge a fragment's unsent progress."""
+        count, sent = len(self.loop.fragments), self._sent.get(index)
+        return max(
+            self.outer.slot + (index - self.outer.slot) % count, sent.header.slot + count if sent else 0
+        )
+
+    def amendments_for(self, slot: int) -> dict[str, Changes]:
+        return self.loop.amending.wanted(slot, self.loop.clock, self.loop.data.sources())
+
+    def _staleness(self, index: int) -> int:
+        return self.outer.states[index].version - self._bases[index]
+
+    def _report_wait(self, blocked: bool) -> None:
+        if not (blocked or self.transport.is_cut_off):
+            self._reported = time.monotonic()
+        elif time.monotonic() - self._reported >= (REPORT_S if blocked else REMIND_S):
+            self._reported = time.monotonic()
+            if waiting := self.transport.waiting():
+                report(self.loop.setup.trace, waiting)
+
+    # ---- sending and applying --------------------------------------------------------------------------------------
+
+    def send(self, index: int, delta: Gather, finite: bool, step: int, **moments: Gather) -> None:
+        """Have the data path encode and submit a fragment's unsent progress."""
+        loop, outer, state = self.loop, self.outer, self.outer.states[index]
+        slot, earlier = self.number(index), self._sent.get(index)
+        header = Header(
+            island=loop.setup.island,
+            slot=slot,
+            fragment=index,
+            version=min(self._bases[index], state.version),
+            digest=state.digest,
+            lineage=state.lineage,
+            tokens_total=state.tokens,
+            steps=loop.steps[index],
+            tokens=loop.tokens[index],
+            finite=finite,
+            asked=self.amendments_for(slot),
+            **loop.data.header(outer),
+        )
+        self._bases[index] = state.version + 1
+
+        def submit() -> None:
+            if earlier:  # only when stopping: continue from its error feedback
+                loop.wire.settle(index, earlier.header.slot, False, not earlier.abandoned)
+            payload = loop.wire.encode(
+                index, slot, delta(), **{name: gathered(m) for name, m in moments.items()}
+            )
+            if slot < loop.clock.slots:
+                self.transport.submit(header, payload)
+            if self._stopping:  # free the error feedback, which the next incarnation computes again
+                loop.wire.settle(index, slot, False, False)
+
+        loop.token_account.send(index, slot, header.tokens)
+        self._uplink.begin(slot)
+        nbytes = sum(loop.wire.merge.sizes(index, slot)) if header.steps else 0
+        self._sent[index] = Sent(header, nbytes, time.monotonic(), loop.data_path.submit(submit))
+        counts = {"base": header.version, "steps": header.steps, "tokens": header.tokens}
+        self.tape.write("send", step, fragment=index, **counts, asked=header.asked)
+
+    def restart(self, index: int) -> None:
+        """Record that a fragment was overwritten with its anchor."""
+        self._bases[index] = self.outer.states[index].version
+
+    # ---- stopping and resuming -------------------------------------------------------------------------------------
+
+    def stop(self, step: int, can_send: bool) -> list[SavedDelta]:
+        """Stop following the hub, and list the unmerged deltas. With ``can_send``, number the unsent ones."""
+        loop, self._stopping = self.loop, True
+        self.transport.report(step, 0.0)  # slots wait only for islands with a step time
+        self.follower.pause()
+        loop.data_path.flush()
+        sent = [each.header for each in self._sent.values() if each.header.finite and not each.abandoned]
+        deltas = [SavedDelta(h.fragment, h.version, h.steps, h.tokens, h.slot, in_flight=True) for h in sent]
+        for i, state in enumerate(self.outer.states):
+            number = self.number(i) if can_send and self.number(i) < loop.clock.slots else None
+            deltas.append(
+                SavedDelta(i, min(self._bases[i], state.version), loop.steps[i], loop.tokens[i], number)
+            )
+            if number is not None and loop.steps[i]:
+                loop.token_account.send(i, number, loop.tokens[i])
+        return [delta for delta in deltas if delta.steps]
+
+    def resume(self, delta: SavedDelta) -> None:
+        """Record that a fragment's unsent progress includes a delta from the checkpoint."""
+        self._bases[delta.fragment] = min(delta.base, self._bases[delta.fragment])
+
+    # ---- accounting ------------------------------------------------------------------------------------------------
+
+    def _adopt(self, view: HubView, step: int) -> list[int]:
+        """Make the view's state the island's outer state. Return the fragments whose anchor changed."""
+        loop, old = self.loop, self.outer
+        heals = [update for update in view.updates if isinstance(update, Heal)]
+        loop.outer = view.state
+        for update in view.updates:
+            if isinstance(update, Heal):
+                loop.setup.trace.event("heal", **asdict(update))
+                self.tape.write("heal", step)
+            else:
+                self.record(update, step)
+        if heals:
+            loop.data.moved_to(self.outer)
+            loop.token_account.follow(self.outer)
+            loop.count_lost("stale")
+        if view.updates:
+            loop.data.stepped(self.outer)
+        # A state download skips the records that would name this island.
+        for index, sent in list(self._sent.items()):
+            if sent.submitted.done():
+                sent.submitted.result()  # raises the data path's error
+            sent.receipt = sent.receipt or self.transport.receipt(sent.header.slot)
+            if sent.receipt and sent.receipt.slot < self.outer.slot:
+                self._settle(index, sent.receipt)
+        return [i for i, state in enumerate(self.outer.states) if state.lineage != old.states[i].lineage]
+
+    def record(self, replayed: Replayed, step: int) -> None:
+        """Write a slot to the ledger, the events and the tape. Raises UserError after too many failed slots."""
+        setup, outcome = self.loop.setup, replayed.outcome
+        index = self.loop.clock.fragment_of(outcome.slot)
+        state = replayed.after.states[index]
+        if setup.island in replayed.takers and index in self._sent:
+            sent = self._settle(index, outcome)
+            outcome = replace(outcome, bytes_sent=sent.nbytes, exchange_s=time.monotonic() - sent.began)
+        self._write_ledger(replayed)
+        self._trace(replayed, outcome)
+        merged = {"participants": outcome.participants, "weights": outcome.weights, "digest": state.digest}
+        self.tape.write("apply", step, slot=outcome.slot, takers=replayed.takers, **merged)
+        self._failures = self._failures + 1 if outcome.status == "failed" and not outcome.empty else 0
+        if 0 < setup.config.max_failed_slots <= self._failures:
+            raise UserError(
+                f"semi_sync.max_failed_slots: {self._failures} slots in a row have failed, the last one because "
+                f"{outcome.reason}; fix the cause, or raise the limit (0 = no limit)"
+            )
+
+    def _trace(self, replayed: Replayed, outcome: Outcome) -> None:
+        setup, index = self.loop.setup, self.loop.clock.fragment_of(outcome.slot)
+        state, flush_s = replayed.after.states[index], self._uplink.upload_s * len(self.loop.fragments)
+        trace_round(setup.trace, setup.config.method, index, state, outcome, self._stall_s, flush_s=flush_s)
+        self._stall_s = 0.0
+
+    def _write_ledger(self, replayed: Replayed) -> None:
+        if replayed.outcome.status == "committed":
+            before = replayed.before
+            self.loop.data.committed(
+                before.lineage, before.positions, replayed.after, replayed.outcome, DROPPED
+            )
+
+    def _settle(self, index: int, outcome: Outcome) -> Sent:
+        sent, counted = self._sent.pop(index), self.loop.setup.island in outcome.participants
+        sent.submitted.result()
+        self.transport.forget(sent.header.slot)
+        self.loop.wire.settle(index, outcome.slot, counted, counted)
+        header, state = sent.header, self.outer.states[index]
+        self.loop.token_account.settle(index, header.slot, counted, state.version, state.lineage)
+        if counted and state.version - header.version <= ON_TIME:
+            self._uplink.merged_on_time()
+        elif header.steps and not counted:
+            logger.warning("slot %d dropped this island's delta, which %s", outcome.slot, DROPPED)
+            if header.finite and outcome.reason != NOT_FINITE:
+                self._dropped |= not sent.abandoned
+                self.loop.count_lost("stale", [index])
+            else:
+                self.loop.data.skip(header.positions)
+                self.loop.count_lost("non_finite", [index])
+        return sent

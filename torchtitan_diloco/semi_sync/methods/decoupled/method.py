@@ -1,0 +1,313 @@
+"""The learner of Decoupled DiLoCo (arXiv 2604.21428)."""
+
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import msgspec
+import torch
+
+from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.exchange.transport import Joined
+from torchtitan_diloco.island.data_path import gathered
+from torchtitan_diloco.island.routing import Shards
+from torchtitan_diloco.outer.digest import is_finite
+from torchtitan_diloco.semi_sync import healing
+from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
+from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
+from torchtitan_diloco.semi_sync.methods.decoupled.replay import ReplayGateway
+from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import Fate, RestoredDeltas, SavedDelta, fates
+from torchtitan_diloco.semi_sync.outer_loop import POLL_S, OuterLoop
+from torchtitan_diloco.semi_sync.pending import PendingSync
+
+logger = logging.getLogger(__name__)
+
+EXIT_S = 10.0  # kept free of uploads before the job ends
+
+
+@register_semi_sync("decoupled")
+class Decoupled(OuterLoop):
+    """After each inner step, apply the results that have arrived and send the fragments that the hub has announced.
+
+    A fragment's *reference* marks where its unsent progress begins::
+
+        send:   delta = reference - local                 reference = local
+        apply:  local = anchor - (reference - local)      reference = anchor     apply = "rebase"
+                local = anchor                                                   apply = "overwrite"
+
+    The gateway broadcasts one ``Plan`` per step, so all ranks act together. The island waits only for the final results.
+
+    A stopping island checkpoints its unmerged deltas and then leaves them at the hub. When it resumes, the hub's receipts
+    show which of them were merged, and it continues with the others.
+    """
+
+    now: Callable[[], float] = staticmethod(time.monotonic)
+
+    def __init__(self, setup: Setup) -> None:
+        super().__init__(setup)
+        self.gateway: Gateway | None = None
+        self._references: list[Shards] = [{} for _ in self.fragments]  # each rank keeps its own shards
+        self._in_flight: dict[int, Callable[[], Shards]] = {}  # the outstanding deltas
+        self._off_anchor: set[int] = set()  # fragments whose reference is not their anchor
+        self._saved: list[SavedDelta] | None = None  # from a stop until the next incarnation has joined
+        self._saved_tensors: dict[str, torch.Tensor] = {}
+        self._saved_by, self._is_first_resume = 0, False
+        self._restored = RestoredDeltas(setup.trace.folder)
+        self._fates: list[Fate] = []
+        self._hub_keeps_deltas = False
+
+    # ---- training --------------------------------------------------------------------------------------------------
+
+    def after_inner_step(self, step: int, tokens: int) -> int:
+        self.steps = [steps + 1 for steps in self.steps]
+        self.tokens = [seen + tokens for seen in self.tokens]
+        self.token_account.train(tokens)
+        self.data.stepped(self.outer)
+        if self.gateway:
+            self.gateway.stepped(self.now())
+        return self.exchange(step)
+
+    def exchange(self, step: int, at_once: bool = False) -> int:
+        step = self.turn(step)
+        while step >= self.clock.last_step and not self.complete():
+            if self.group.any(self.setup.drain.is_set()):
+                raise Resumable("stopped while waiting for the final results")
+            step = self.turn(step)
+        return step
+
+    def turn(self, step: int) -> int:
+        """Carry out the gateway's next plan on all ranks. Return the step to continue from."""
+        plan: Plan = self._wait(partial(self._plan, step), self._stop_waiting, "offer")
+        began = time.monotonic()
+        self.next_slot = plan.next_slot
+        self._follow(plan.amendments)
+        self.data.weigh(self.amending.weights(self.next_slot))
+        self._in_flight = {index: self._in_flight[index] for index in plan.in_flight}
+        alpha = 0.0 if self.complete() or plan.rewind is not None else self.setup.config.mix_alpha
+        with self.setup.drain.during("apply"):
+            for index in plan.overwrite:
+                self.begin_at_anchor(index, alpha)
+            for index in plan.rebase:
+                self._rebase(index, alpha)
+        if plan.rewind is not None:
+            self.taken += 1
+            self.count_lost("stale")
+            self.data.seek(self.outer, plan.rewind, f"a delta of island {self.setup.island} was too stale")
+        self.count_lost("run_ended" if self.complete() else "overwrite", plan.overwrite)
+        with self.setup.drain.during("snapshot"):
+            for index in plan.send:
+                self._send(index, step)
+        if self.gateway:
+            self.gateway.end_turn(time.monotonic() - began)
+        self.token_account.publish()
+        return plan.step
+
+    def _rebase(self, index: int, alpha: float) -> None:
+        anchor = self.fetch_anchor(index)
+        self.parameters.rebase(self.fragments[index], self._references[index], anchor, alpha)
+        self._references[index] = anchor
+        self._off_anchor.discard(index)
+
+    def _plan(self, step: int) -> Plan | None:
+        assert self.gateway is not None
+        return self.gateway.plan(step)
+
+    def _send(self, index: int, step: int) -> None:
+        fragment, path = self.fragments[index], self.data_path
+        local = self.parameters.stage(fragment)
+        # Only Fisher weights, which every slot carries.
+        moments = {name: moment.stage(fragment) for name, moment in self.moments.sent(index, index).items()}
+        staged = [values for shards in (local, *moments.values()) for values in shards.values()]
+        finite = not self.group.any(not all(map(is_finite, staged)))
+        self._in_flight[index] = partial(_progress, self._references[index], local)
+        delta = path.gather(fragment, self._in_flight[index])
+        gathers = {name: path.gather(fragment, shards.copy) for name, shards in moments.items()}
+        self._references[index] = local
+        self._off_anchor.add(index)
+        if self.gateway:
+            self._restored.sending(index, self.gateway.number(index))
+            self.gateway.send(index, delta, finite, step, **gathers)
+        self.steps[index] = self.tokens[index] = 0
+        if not finite:
+            healing.reset_non_finite(self)
+            self.data.discard(self.outer)
+
+    def begin_at_anchor(self, index: int, alpha: float = 0.0) -> None:
+        self._references[index] = self.fetch_anchor(index)
+        self._off_anchor.discard(index)
+        self.parameters.load(self.fragments[index], self._references[index], alpha)
+        self.steps[index] = self.tokens[index] = 0
+        if self.gateway:
+            self.gateway.restart(index)
+
+    def take_over(self, flight: PendingSync) -> None:
+        self.begin_at_anchor(flight.fragment)
+
+    def unmerged_tokens(self, index: int) -> int:
+        return self.tokens[index] + self.token_account.in_flight(index)
+
+    # ---- joining ---------------------------------------------------------------------------------------------------
+
+    def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
+        super().restore(description, tensors)
+        own = description["own"]
+        if "unmerged" in own and self.group.is_gateway and not self.dealt_anew:
+            self._saved_by, latest = own["joins"], self.token_account.joins
+            # Another incarnation may have resumed from this checkpoint, and sent its deltas.
+            restored = self._restored.read(self._saved_by, latest)
+            self._is_first_resume = restored is None and latest in (0, self._saved_by)
+            self._saved = (
+                msgspec.convert(own["unmerged"], list[SavedDelta]) if self._is_first_resume else restored
+            )
+            self._saved_tensors = {
+                d.tensor_name: tensors[d.tensor_name] for d in self._saved or () if d.in_flight
+            }
+
+    def _resume(self, step: int) -> int:
+        """Restart from the run's anchors and data positions, plus the checkpoint's deltas that can still be merged."""
+        saved = self.group.broadcast(self._saved) or []
+        values = [self._saved_values(delta) for delta in saved]
+        residuals = self.wire.residuals() if self._is_first_resume else {}
+        positions, self.dealt_anew = self.data.positions(), True
+        step = super()._resume(step)
+        outcomes, self._saved = self.group.broadcast(self._fates), None
+        if residuals:
+            self.wire.restore(residuals)
+        feedback = self.group.broadcast(bool(residuals))
+        del residuals
+        for delta, fate in zip(saved, outcomes, strict=True):
+            self._restore_delta(delta, fate, values.pop(0), feedback)
+        if kept := [delta for delta, fate in zip(saved, outcomes, strict=True) if fate == "kept"]:
+            self._restored.begin(self._saved_by, self.token_account.joins + 1, kept)
+            if positions:
+                self.data.seek(self.outer, positions)
+        return step
+
+    def _saved_values(self, delta: SavedDelta) -> Shards:
+        fragment = self.fragments[delta.fragment]
+        if delta.in_flight:
+            return self.data_path.fetch(fragment, self._saved_tensors.pop(delta.tensor_name, None))
+        return _progress(self.fetch_anchor(delta.fragment), self.parameters.stage(fragment))
+
+    def _restore_delta(self, delta: SavedDelta, fate: Fate, values: Shards, feedback: bool) -> None:
+        index, fragment = delta.fragment, self.fragments[delta.fragment]
+        if fate == "kept":
+            self.parameters.load(fragment, _progress(self.parameters.stage(fragment), values))
+            self.steps[index] += delta.steps
+            self.tokens[index] += delta.tokens
+            if self.gateway:
+                self.gateway.resume(delta)
+        elif fate == "merged" and feedback:
+            # Encoding is deterministic, so this recovers the residual of the merged payload.
+            gather = self.data_path.gather(fragment, values.copy)
+            moments = self.moments.capture(index, index)
+            if self.gateway:
+                assert delta.number is not None
+                self.wire.encode(
+                    index, delta.number, gather(), **{n: gathered(m) for n, m in moments.items()}
+                )
+                self.wire.settle(index, delta.number, False, True)
+        elif fate == "lost" and self.gateway:
+            self.wire.reset(index)
+
+    def _enter(self, step: int, finished: bool = False) -> Joined:
+        assert self.outer is not None
+        before, options = self.outer.describe(), self.setup.config.decoupled
+        if self._saved is None and self.begun is None and not finished:
+            step = min(step, self.clock.due(self.outer.slot - 1))  # the later steps are lost
+        joined = super()._enter(step, finished)
+        assert isinstance(self.transport, HubTransport)
+        if finished:
+            return joined
+        self._hub_keeps_deltas = joined.receipts is not None
+        self._fates = fates(
+            self._saved or (), before, self.outer.describe(), joined.receipts, options.max_staleness
+        )
+        if "kept" in self._fates or set(self._fates) == {"merged"}:
+            # The hub announces slots one step ahead, so a lead of one step is no reason to skip it.
+            joined = (
+                joined
+                if joined.step > step + 1 or self.outer.slot >= self.clock.slots
+                else replace(joined, step=step)
+            )
+        self.gateway = (ReplayGateway if options.replay else Gateway)(self, self.transport, joined.step)
+        return joined
+
+    # ---- stopping --------------------------------------------------------------------------------------------------
+
+    def pause(self) -> None:
+        """Prepare a checkpoint of the unmerged deltas, in which the weights are the anchors plus the unsent progress."""
+        step, gateway = self.setup.trace.step, self.gateway
+        if not self.group.broadcast(gateway is not None and self._saved is None):
+            return
+        self._saved = self.group.broadcast(gateway and gateway.stop(step, self._hub_keeps_deltas))
+        for delta in self._saved or ():
+            if delta.in_flight:
+                gather = self.data_path.gather(
+                    self.fragments[delta.fragment], self._in_flight.pop(delta.fragment)
+                )
+                if gateway:
+                    self._saved_tensors[delta.tensor_name] = gathered(gather)
+        for index in sorted(self._off_anchor):
+            self._rebase(index, 0.0)
+        self.taken += 1  # a periodic checkpoint of this step lacks the deltas
+
+    def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+        description, tensors = super().state()
+        if self.gateway and self._saved is not None:
+            description["own"] |= {
+                "unmerged": msgspec.to_builtins(self._saved),
+                "joins": self.token_account.joins,
+            }
+            tensors |= self._saved_tensors
+        return description, tensors
+
+    def save_and_leave(self, save: Callable[[], None], deadline: float | None = None) -> None:
+        if not self.group.broadcast(self._hub_keeps_deltas):
+            super().save_and_leave(save, deadline)
+            return
+        self.pause()
+        save()  # first, because the job may be killed during the uploads
+        self._flush(deadline)
+        self.leave("drain")
+
+    def _flush(self, deadline: float | None) -> None:
+        """Send the unsent progress, and wait until the hub has all deltas or stops receiving them."""
+        self._saved_tensors = {}
+        with self.setup.drain.during("offer"):
+            for delta in self._saved or ():
+                if delta.number is not None and not delta.in_flight:
+                    self._send(delta.fragment, self.setup.trace.step)
+                    self._in_flight.clear()
+            self.data_path.flush()
+        self.token_account.publish()
+        began = self.now()
+
+        def poll() -> bool | None:
+            assert self.gateway is not None
+            transport = self.gateway.transport
+            if not transport.await_uploads(began, POLL_S) and (
+                deadline is None or time.time() < deadline - EXIT_S
+            ):
+                return None
+            if count := len(transport.uploading()):
+                logger.warning(
+                    "%d deltas did not reach the hub; they are sent when this island resumes", count
+                )
+            return True
+
+        self._wait(poll, lambda: None, "offer")
+
+    def leave(self, reason: str) -> None:
+        super().leave(reason)
+        if self.gateway:
+            self.gateway.tape.close()
+
+
+def _progress(reference: Shards, local: Shards) -> Shards:
+    """Return reference - local. As in ``PseudoGradient``, the reference is rounded to the training dtype."""
+    return {piece: reference[piece].to(piece.spec.dtype) - values for piece, values in local.items()}

@@ -1,0 +1,63 @@
+"""Reproduce a decoupled run by taking every timing decision from its event tape."""
+
+from collections import defaultdict
+from typing import Any
+
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
+from torchtitan_diloco.exchange.hub_client.follower import HubView
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.observe.tape import read_tape
+from torchtitan_diloco.outer.amendments import Changes
+from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
+from torchtitan_diloco.semi_sync.outer_loop import POLL_S, OuterLoop
+
+
+class ReplayGateway(Gateway):
+    """Waits for each result at its recorded step and checks its digest."""
+
+    gated = True
+
+    def __init__(self, loop: OuterLoop, transport: HubTransport, step: int) -> None:
+        lines = read_tape(loop.setup.config.decoupled.replay, loop.setup.island)
+        if lines[0]["step"] != step:
+            raise UserError(
+                f"--replay: the tape begins at step {lines[0]['step']}, but this island at {step}; a replay cannot be "
+                "resumed, so add --fresh"
+            )
+        self._lines: dict[tuple[int, str], list[dict[str, Any]]] = defaultdict(list)
+        for line in lines:
+            self._lines[line["turn"], line["kind"]].append(line)
+        self._turns = lines[-1]["turn"]
+        super().__init__(loop, transport, step)
+
+    def _recorded(self, kind: str) -> list[dict[str, Any]]:
+        return self._lines.get((self.tape.turn, kind), [])
+
+    def plan(self, step: int) -> Plan | None:
+        if self.tape.turn > self._turns:
+            raise UserError("--replay: the tape has ended; use the recorded run's training.steps")
+        applied = self._recorded("apply")
+        if not applied or self.follower.allow(applied[-1]["slot"], POLL_S):
+            return super().plan(step)
+        if self.loop.setup.drain.is_set():
+            raise Resumable("stopped during a replay")
+        return None
+
+    def choose(self, view: HubView, step: int, overwrite: list[int]) -> tuple[int, list[int]]:
+        target = next((line["to"] for line in self._recorded("jump")), step)
+        return target, [line["fragment"] for line in self._recorded("send")]
+
+    def amendments_for(self, slot: int) -> dict[str, Changes]:
+        fragment = self.loop.clock.fragment_of(slot)
+        return next(dict(line["asked"]) for line in self._recorded("send") if line["fragment"] == fragment)
+
+    def record(self, replayed: Replayed, step: int) -> None:
+        slot = replayed.outcome.slot
+        digest = replayed.after.states[self.loop.clock.fragment_of(slot)].digest
+        if not any((line["slot"], line["digest"]) == (slot, digest) for line in self._recorded("apply")):
+            raise UserError(
+                f"--replay: slot {slot} differs from the tape; use the recorded run's settings, debug.seed, ranks and "
+                "hardware"
+            )
+        super().record(replayed, step)

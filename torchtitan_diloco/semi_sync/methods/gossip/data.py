@@ -1,0 +1,94 @@
+"""Fixed data shards, and a ledger that records this island's rounds only."""
+
+import hashlib
+import json
+import math
+from typing import Any
+
+from torchtitan_diloco.data.auditing.ledger import LEDGER, ranges, read_ledger
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.data_assignment import lasting_share
+from torchtitan_diloco.semi_sync.base import Setup
+
+
+class FixedShards:
+    """Shard k belongs to island k modulo ``num_islands``. Call the methods on all ranks.
+
+    Attributes:
+        lineage: Hash chain over this island's completed rounds.
+        positions: Stream positions at the end of the last one.
+    """
+
+    def __init__(self, setup: Setup) -> None:
+        """Raises UserError if the island has no shard."""
+        self._setup, self._feed, self._ledger = setup, setup.feed, setup.ledger
+        self.lineage = ""
+        self.positions: dict[str, int] = {}
+        if self._feed is None:
+            return
+        islands = setup.config.num_islands
+        self._streams = lasting_share(setup.island, self._feed.holds(), islands).streams
+        if not self._streams:
+            raise UserError(
+                f"semi_sync.num_islands: island {setup.island} has nothing to read, since gossip gives shard k to "
+                f"island k modulo {islands}; correct island.id or data.sources.present"
+            )
+        if self._ledger is not None:
+            self._ledger.begin(self._feed.describe() | {"own_history": True}, self._feed.holds())
+
+    def is_current(self) -> bool:
+        """Whether the ledger has no round beyond the restored state."""
+        return self._recorded()[0] == self.lineage
+
+    def enter(self, round_: int, restored: bool, healed: bool) -> None:
+        """Position the loader. A peer's state includes this island's earlier rounds, so those are not read again."""
+        if self._feed is None:
+            return
+        if healed or (restored and not self._feed.placed):
+            self.lineage, self.positions = self._setup.group.broadcast(self._recorded(before=round_))
+        if not (restored or self.lineage):  # a warm start may bring positions
+            self.positions = {s: at for s, at in self._feed.positions().items() if at and s in self._streams}
+            self.lineage = _hash(self.positions) if self.positions else ""
+        if healed or not (restored and self._feed.placed):
+            self._feed.assign({name: self.positions.get(name, 0) for name in self._streams})
+        if self._ledger is not None:
+            self._ledger.head(self.lineage, round_, 0, self.positions)
+        self.stepped()
+
+    def stepped(self) -> None:
+        if self._feed is not None and self._ledger is not None:
+            self._ledger.read(ranges(self.positions, self._feed.positions()))
+
+    def commit(self, round_: int, finite: bool) -> None:
+        """Record the round's samples as consumed, or as skipped if its delta was discarded."""
+        if self._feed is None:
+            return
+        island, parent, positions = self._setup.island, self.lineage, self._feed.positions()
+        read = {island: ranges(self.positions, positions)}
+        self.lineage, self.positions = _hash([parent, round_, finite, positions]), positions
+        if self._ledger is not None:
+            self._ledger.commit(
+                slot=round_,
+                parent=parent,
+                lineage=self.lineage,
+                tokens_total=0,  # ranks competing histories, of which there are none
+                consumed=read if finite else {},
+                skipped={} if finite else read,
+                members={island: self._feed.holds()},
+            )
+
+    def _recorded(self, before: float = math.inf) -> tuple[str, dict[str, int]]:
+        """Return the lineage and the positions that the ledger last recorded before the given round."""
+        lineage, positions, folder = self.lineage, dict(self.positions), self._setup.trace.folder
+        for entry in read_ledger(folder / LEDGER)[0] if self._ledger and folder else ():
+            if entry["kind"] == "head" and entry["slot"] <= before:
+                lineage, positions = entry["lineage"], entry["positions"]
+            elif entry["kind"] == "commit" and entry["slot"] < before:
+                lineage = entry["lineage"]
+                for streams in (*entry["consumed"].values(), *entry["skipped"].values()):
+                    positions |= {name: end for name, (_, end) in streams.items()}
+        return lineage, positions
+
+
+def _hash(value: Any) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()

@@ -1,0 +1,81 @@
+"""The link between an island's ranks and the gateway's network threads."""
+
+import time
+from collections.abc import Callable
+from concurrent.futures import wait
+from typing import TypeVar
+
+from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
+from torchtitan_diloco.exchange.gossip.state_transfer import serve_state
+from torchtitan_diloco.exchange.transport import Waiting
+from torchtitan_diloco.island.lifecycle.drain import Phase
+from torchtitan_diloco.net.inbox import Status
+from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.methods.gossip.membership import GossipMembership
+from torchtitan_diloco.semi_sync.methods.gossip.mixer import Mixer
+from torchtitan_diloco.semi_sync.methods.gossip.state import GossipState
+from torchtitan_diloco.semi_sync.methods.gossip.turns import turn_of
+from torchtitan_diloco.semi_sync.waiting import in_background, wait_for
+
+T = TypeVar("T")
+
+POLL_S = 0.5
+PROTOCOL = 1
+
+
+class Gateway:
+    """Exists on every rank. Its attributes are set by ``connect``, on the gateway rank only."""
+
+    mailbox: Mailbox
+    mixer: Mixer
+    membership: GossipMembership
+
+    def __init__(self, setup: Setup) -> None:
+        self._setup = setup
+        self.connected = False
+
+    def connect(self, state: GossipState, final_round: int, trained: bool) -> None:
+        """Open the mailbox and serve ``state`` to joining islands."""
+        setup = self._setup
+        assert setup.make_mailbox is not None
+        settings = setup.settings | {
+            "the model's parameters": state.layout(),
+            "the gossip protocol": PROTOCOL,
+        }
+        status = Status(
+            setup.island, setup.incarnation, turn=turn_of(state.round), trained=trained, settings=settings
+        )
+        self.mailbox = setup.make_mailbox(status, setup.run_id, setup.group.awake)
+        self.mixer = Mixer(setup.config, state, self.mailbox)
+        self.membership = GossipMembership(setup, state, self.mailbox, final_round)
+        self.connected = True
+        in_background(serve_state, self.mailbox, state.snapshot)
+
+    def run(self, work: Callable[[], T], what: str, phase: Phase = "offer") -> T:
+        """Run ``work`` on the gateway, and return its small result or raise its error on all ranks.
+
+        A drain request stops the mailbox, which ends the work early.
+        """
+        setup, since = self._setup, time.time()
+        futures = [in_background(work)] if setup.group.is_gateway else []
+
+        def waiting() -> Waiting:
+            return Waiting("other islands", since, (self.connected and self.membership.obstacle) or what)
+
+        def poll() -> tuple[T] | None:
+            return (futures[0].result(),) if wait(futures, POLL_S).done else None
+
+        with setup.drain.during(phase):
+            return wait_for(
+                setup.group, setup.trace, setup.drain, poll, waiting=waiting, on_drain=self._stop
+            )[0]
+
+    def close(self, reason: str) -> None:
+        if self.connected:
+            self.connected = False
+            self.mailbox.close("failed" if reason == "failure" else "left")
+            self._setup.trace.event("leave", reason=reason)
+
+    def _stop(self) -> None:
+        if self.connected:
+            self.mailbox.stopped.set()

@@ -1,0 +1,201 @@
+"""Joining and finishing a gossip run, on the gateway. The calls block, and raise Resumable once the mailbox stops."""
+
+import logging
+import math
+import time
+from collections.abc import Callable
+
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
+from torchtitan_diloco.exchange.gossip.state_transfer import fetch_state
+from torchtitan_diloco.exchange.transport import Heal
+from torchtitan_diloco.net.inbox import Status
+from torchtitan_diloco.outer.amendments import differences
+from torchtitan_diloco.outer.bootstrap import absent_leader, may_bootstrap
+from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.methods.gossip.state import GossipState
+from torchtitan_diloco.semi_sync.methods.gossip.turns import STAGES, round_of, turn_of
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 0.02
+RETRY_S = 0.5
+CHECK_S = 4.0  # between checks of why the run cannot start
+LINGER_S = 60.0  # how long the final average waits for an island that has just failed
+
+
+class GossipMembership:
+    """``final_round`` is the round of the final average."""
+
+    def __init__(self, setup: Setup, state: GossipState, mailbox: Mailbox, final_round: int) -> None:
+        self._config, self._state, self._mailbox, self._final_round = (
+            setup.config,
+            state,
+            mailbox,
+            final_round,
+        )
+        self._patience_s = mailbox.lighthouse.patience_s
+        self._trace, self._outage = setup.trace, ""
+        self._last_seen: dict[int, float] = {}
+        self.obstacle = ""
+        """Why the run cannot start, while the island waits for that."""
+
+    def enter(self, restored: bool, current: bool, saved_round: int = 0) -> Heal | None:
+        """Start the run together with the other islands, or join it. Raises UserError if their settings differ.
+
+        ``restored``: the island has loaded a checkpoint. ``current``: it completed no round after saving that.
+        ``saved_round``: the checkpoint's round, which exceeds the state's if a finished run has been extended.
+        """
+        mailbox, state = self._mailbox, self._state
+        if self._config.found != "wait_all":
+            mailbox.record_turn(turn_of(state.round))
+        source = self._await_source(saved_round)
+        lead = round_of(source) - state.round
+        if source.phase in ("training", "done") and lead >= -1:
+            return self.catch_up()
+        # Islands that were stopped together may be on either side of a round's end.
+        resumes = restored and lead <= int(current)
+        heal = None if resumes or source.island == mailbox.status.island else self._heal()
+        mailbox.update(phase="ready", turn=turn_of(state.round))
+        self._wait(self._all_present, min(mailbox.lighthouse.heartbeat_timeout_s, self._patience_s))
+        self._wait(lambda: not self._anyone_joining(), self._config.gossip.wait_s)
+        mailbox.update(phase="training")
+        self.observe()
+        return heal
+
+    def catch_up(self) -> Heal:
+        """Take a peer's state and skip to the next round that no island has started."""
+        self._mailbox.update(phase="joining")
+        heal, state = self._heal(), self._state
+        if state.round <= self._final_round:
+            state.round = min(max([state.round, *map(round_of, self._members())]) + 1, self._final_round)
+        turn = turn_of(state.round)
+        self._mailbox.update(phase="training", first_turn=turn, turn=turn)
+        self.observe()
+        return heal
+
+    def is_behind(self, missed: dict[int, str]) -> bool:
+        """Whether a partner missed in the last round has finished the current one too."""
+        return any(peer.island in missed and round_of(peer) > self._state.round for peer in self._members())
+
+    def observe(self) -> None:
+        """Note which islands are alive. Raises UserError if this one has been rejected."""
+        if (outage := self._mailbox.outage()) != self._outage:
+            self._outage = outage
+            self._trace.alert("alone", outage and f"this island is training alone: {outage}")
+        self._last_seen |= dict.fromkeys(self._mailbox.peers(), time.monotonic())
+
+    def await_stragglers(self) -> None:
+        """Before the final average, wait for the hub and for islands that are restarting."""
+        mailbox = self._mailbox
+
+        def restarting(island: int) -> bool:
+            status = mailbox.statuses().get(island)
+            failed = status is None or status.phase == "failed"
+            return failed and time.monotonic() - self._last_seen[island] < LINGER_S
+
+        if mailbox.outage():
+            if not self._wait(lambda: not mailbox.outage(), self._patience_s):
+                raise Resumable(f"the final average is pending: {mailbox.outage()}")
+            self._wait(self._all_present, mailbox.lighthouse.heartbeat_timeout_s)
+        wait_s = self._config.gossip.wait_s
+        self._wait(lambda: not any(map(restarting, self._last_seen)) and not self._anyone_joining(), wait_s)
+
+    def serve_final_state(self) -> None:
+        """Stay available until all islands have finished, or none has joined within ``lighthouse.patience_s``."""
+        self._mailbox.update(phase="done")
+
+        def all_finished() -> bool:
+            finished = {i for i, one in self._mailbox.statuses().items() if round_of(one) > self._final_round}
+            return len(finished | {self._mailbox.status.island}) >= self._config.num_islands
+
+        self._wait(all_finished, self._patience_s)
+        self._wait(lambda: not self._anyone_joining(), self._config.gossip.wait_s)
+
+    def _await_source(self, saved_round: int) -> Status:
+        """Return the most advanced member or, at the start of a run, the most advanced of all islands."""
+        mailbox, config = self._mailbox, self._config
+
+        def can_start(overdue: bool = False) -> bool:
+            enough = may_bootstrap(config.found, config.num_islands, len(mailbox.peers()) + 1, overdue)
+            return not mailbox.outage() and (enough or bool(self._members()))
+
+        deadline = time.monotonic() + self._patience_s
+        try:
+            while not self._wait(can_start, min(CHECK_S, deadline - time.monotonic())):
+                count = f"{len(mailbox.peers()) + 1} of {config.num_islands} islands are present"
+                enough = can_start(overdue=True)
+                self.obstacle = self._absent_leader(saved_round) if enough else mailbox.outage() or count
+                if time.monotonic() > deadline:
+                    if not self.obstacle:
+                        break
+                    raise Resumable(f"the run did not start within lighthouse.patience_s: {self.obstacle}")
+        finally:
+            self.obstacle = ""
+        candidates, mine = (
+            self._members() or [mailbox.status, *mailbox.peers().values()],
+            mailbox.status.settings,
+        )
+        for peer in candidates:
+            if keys := differences(mine, peer.settings, ()):
+                shown = (
+                    f"{k}: {mine.get(k, 'default')} here, {peer.settings.get(k, 'default')} there"
+                    for k in keys
+                )
+                raise UserError(f"this island and island {peer.island} must agree on {'; '.join(shown)}")
+        return max(candidates, key=_precedence)
+
+    def _absent_leader(self, saved_round: int) -> str:
+        """Return why the present islands must not start without the others, or ""."""
+        mailbox = self._mailbox
+        try:
+            recorded = {island: turn // STAGES for island, turn in mailbox.last_turns().items()}
+        except Resumable as error:
+            return str(error)
+        present = {island: round_of(peer) for island, peer in mailbox.peers().items()}
+        present[mailbox.status.island] = max(saved_round, self._state.round)
+        return absent_leader(recorded, present, mailbox.reset)
+
+    def _heal(self) -> Heal:
+        """Load a member's state, with no weight in the next Mix1."""
+        began, attempt, state = time.monotonic(), 0, self._state
+        while self._wait(lambda: bool(self._members()), self._patience_s):
+            members = sorted(self._members(), key=_precedence, reverse=True)
+            if not members:
+                continue
+            source = members[attempt % len(members)]
+            try:
+                description, tensors = fetch_state(self._mailbox, source)
+            except ConnectionError as error:
+                logger.warning("%s", error)
+                attempt += 1
+                if self._mailbox.stopped.wait(RETRY_S) or time.monotonic() - began > self._patience_s:
+                    raise Resumable(str(error)) from None
+            else:
+                state.load(description, tensors)
+                state.counts = state.anchor_counts = (0, 0)
+                size = sum(flat.nbytes for flat in tensors.values())
+                return Heal(source.island, size, time.monotonic() - began, state.round)
+        raise Resumable("no island offered its state within lighthouse.patience_s")
+
+    def _members(self) -> list[Status]:
+        return [peer for peer in self._mailbox.peers().values() if peer.phase != "joining"]
+
+    def _all_present(self) -> bool:
+        return len(self._mailbox.peers()) + 1 >= self._config.num_islands
+
+    def _anyone_joining(self) -> bool:
+        return any(peer.phase == "joining" for peer in self._mailbox.peers().values())
+
+    def _wait(self, condition: Callable[[], bool], timeout_s: float = math.inf) -> bool:
+        deadline = time.monotonic() + timeout_s
+        while not condition():
+            if self._mailbox.stopped.wait(POLL_S):
+                raise Resumable("asked to stop while waiting for other islands")
+            if time.monotonic() > deadline:
+                return False
+        return True
+
+
+def _precedence(status: Status) -> tuple[int, bool, int]:
+    return round_of(status), status.trained, -status.island

@@ -1,0 +1,305 @@
+"""Factored Gossip DiLoCo (arXiv 2606.22768)."""
+
+import logging
+import time
+from collections.abc import Sequence
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any
+
+import torch
+
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.transport import Heal
+from torchtitan_diloco.outer.digest import is_finite
+from torchtitan_diloco.outer.fragments import Fragment
+from torchtitan_diloco.outer.gossip import blocks_of
+from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
+from torchtitan_diloco.semi_sync.methods.gossip.data import FixedShards
+from torchtitan_diloco.semi_sync.methods.gossip.gateway import Gateway
+from torchtitan_diloco.semi_sync.methods.gossip.guidance import Guidance, initial_plan
+from torchtitan_diloco.semi_sync.methods.gossip.mixer import digest_of
+from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState
+from torchtitan_diloco.semi_sync.methods.gossip.tokens import count_merged, stretch_name
+from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
+from torchtitan_diloco.semi_sync.token_account import TokenAccount
+from torchtitan_diloco.semi_sync.waiting import in_background
+
+logger = logging.getLogger(__name__)
+
+STOP_S = 5.0  # for Mix1 to notice that the island is leaving
+
+
+@register_semi_sync("gossip")
+class Gossip(SemiSync):
+    """Every island has its own anchor and outer momentum. One round is::
+
+        mixed  = Mix1(anchors)                  in the background
+        delta  = anchor - InnerSteps(anchor)
+        anchor = OuterSGD(mixed, Mix2(deltas))  blocking
+
+    The run ends with the average of all anchors.
+    """
+
+    def __init__(self, setup: Setup) -> None:
+        config, outer = setup.config, setup.config.outer
+        self.setup, self.group = setup, setup.group
+        self.clock = SlotClock(config.sync_every, setup.steps, 1, setup.sync_every)
+        schedule = Schedule(outer.schedule, outer.min_lr_factor, self.clock)
+        self.optimizer = OuterSGD(outer.lr, outer.momentum, outer.nesterov, schedule)
+        self.blocks = blocks_of(setup.parameters.specs.values())
+        self.outer = GossipState(self.blocks, initial_plan(config.gossip, self.blocks))
+        self.gateway = Gateway(setup)
+        self.guidance = Guidance(setup, self.outer, self.gateway)
+        self.data = FixedShards(setup)
+        self.token_account = TokenAccount(setup.trace, setup.run_id, [1])
+        self._mix1: Future[Blocks] | None = None
+        self._restored = self._pretrained = False
+        self._non_finite_rounds = 0
+
+    # ---- rounds ----------------------------------------------------------------------------------------------------
+
+    def after_inner_step(self, step: int, tokens: int) -> int:
+        self.outer.counts = self.outer.counts[0] + 1, self.outer.counts[1] + tokens
+        self.data.stepped()
+        self.token_account.train(tokens)
+        self.token_account.publish()
+        if self.gateway.connected and (reason := self.gateway.mailbox.offline_too_long()):
+            self.setup.drain.request(reason)
+        return self._exchange(step)
+
+    def _exchange(self, step: int) -> int:
+        """Finish whatever is due after ``step``. Return the step to continue from."""
+        gateway = self.gateway
+        while not self.complete() and step >= self.clock.due(self.outer.round):
+            if self.group.any(self.setup.drain.is_set(exchange=True)):
+                break
+            if self.outer.round < self.clock.slots:
+                self._finish_round()
+            else:
+                self._finish_run()
+            if self.group.broadcast(
+                gateway.connected and gateway.membership.is_behind(gateway.mixer.missed())
+            ):
+                heal = gateway.run(lambda: gateway.membership.catch_up(), "a peer's state", "membership wait")
+                step = self._adopt(heal, step)
+                count_merged(self.token_account, self.setup.island, self.outer.contents, "stale")
+            self._start_round()
+        return step
+
+    def _start_round(self) -> None:
+        if self.group.is_gateway:
+            self.gateway.mixer.stretch = stretch_name(self.setup.island, self.setup.incarnation, self.taken)
+            self.gateway.mixer.begin_round()
+            if self.outer.round < self.clock.slots:
+                self._mix1 = in_background(self.gateway.mixer.mix1)
+
+    def _finish_round(self) -> None:
+        began, outer, gateway = time.monotonic(), self.outer, self.gateway
+        deltas, finite = self._deltas()
+        counts = outer.counts if finite else (0, 0)
+        mixed = self._await_mix1()
+        distance = self.guidance.probe(deltas)
+        ranking = self.guidance.ranks_blocks(distance)
+        gateway.run(lambda: gateway.mixer.mix2(deltas, counts, every_block=ranking), "Mix2")
+        if distance and ranking:
+            self.guidance.rank_blocks(distance, deltas)
+        self._stop_if_interrupted()
+        norms = {}
+        if self.group.is_gateway:
+            norms = outer.outer_step(self.optimizer.at(outer.round), mixed, deltas).metrics()
+            outer.origin = mixed if gateway.mixer.keeps_origin else {}
+        self.data.commit(outer.round, finite)
+        outer.anchor_counts, outer.counts = outer.counts, (0, 0)
+        self._advance(began, tokens=counts[1], digest=None, **norms)
+
+    def _deltas(self) -> tuple[Blocks, bool]:
+        """Return anchor - local parameters, or zeros if any value is not finite, and whether all are."""
+        deltas = {
+            name: torch.sub(self.outer.anchor[name], flat, out=flat) for name, flat in self._gather().items()
+        }
+        finite = self.group.broadcast(all(map(is_finite, deltas.values())))
+        self._non_finite_rounds = 0 if finite else self._non_finite_rounds + 1
+        if not finite:
+            if self._non_finite_rounds == self.setup.config.max_failed_slots:
+                raise UserError(
+                    f"semi_sync.max_failed_slots: the parameters were not finite in {self._non_finite_rounds} "
+                    "consecutive rounds; lower optimizer.lr or check this island's hardware"
+                )
+            logger.warning("round %d: discarding non-finite parameters and optimizer state", self.outer.round)
+            for delta in deltas.values():
+                delta.zero_()
+            if self.setup.replica is not None:
+                self.setup.replica.drop_moments()
+        return deltas, finite
+
+    def _await_mix1(self) -> Blocks:
+        mixed: Blocks = {}
+
+        def collect() -> None:
+            assert self._mix1 is not None
+            mixed.update(self._mix1.result())
+            self._mix1 = None
+            self.gateway.membership.observe()
+
+        self.gateway.run(collect, "Mix1")
+        return mixed
+
+    def _finish_run(self) -> None:
+        began, mean = time.monotonic(), Blocks()
+
+        def average() -> None:
+            self.gateway.membership.await_stragglers()
+            mean.update(self.gateway.mixer.final_average())
+
+        self.gateway.run(average, "the final average")
+        self.outer.anchor = mean
+        if self.group.is_gateway and (absent := self.gateway.mixer.absent()):
+            self.setup.trace.alert(
+                "final_average",
+                f"the final average lacks islands {absent}, and any work that they had not shared",
+            )
+        self._advance(began, tokens=0, digest=digest_of(mean))
+
+    def _stop_if_interrupted(self) -> None:
+        """Leave the round open if a drain cut it short, so that the resumed run repeats its mixes."""
+        draining = self.group.any(self.setup.drain.is_set())
+        if draining and self.group.broadcast(self.group.is_gateway and bool(self.gateway.mixer.missed())):
+            raise Resumable("asked to stop during a mix")
+
+    def _advance(self, began: float, tokens: int, digest: str | None, **norms: float) -> None:
+        """Continue from the new anchor in the next round."""
+        self._scatter()
+        if self.group.is_gateway:
+            self.outer.contents = self.gateway.mixer.contents(tokens)
+            count_merged(self.token_account, self.setup.island, self.outer.contents, "non_finite")
+            self.setup.trace.event(
+                "round",
+                round=self.outer.round,
+                fragment=0,
+                version=self.outer.round + 1,
+                method=self.setup.config.method,
+                tokens=tokens,
+                stall_s=time.monotonic() - began,
+                committed=True,
+                digest=digest,
+                **norms,
+                **self.gateway.mixer.report(),
+            )
+        self.outer.round += 1
+
+    def _gather(self) -> Blocks:
+        with self.setup.drain.during("snapshot"):
+            flats = {name: self.setup.parameters.snapshot(block) for name, block in self.blocks.items()}
+        return {name: flat for name, flat in flats.items() if flat is not None}
+
+    def _scatter(self) -> None:
+        with self.setup.drain.during("apply"):
+            for block, flat in self.global_parameters():
+                self.setup.parameters.scatter(block, flat)
+
+    def global_parameters(self) -> Sequence[tuple[Fragment, torch.Tensor | None]]:
+        """Return this island's anchor, which is global only after the final average."""
+        return [(block, self.outer.anchor.get(name)) for name, block in self.blocks.items()]
+
+    def progress(self, step: int) -> int:
+        return self.clock.progress(step)
+
+    def last_step(self) -> int:
+        return self.clock.last_step
+
+    def complete(self) -> bool:
+        return self.outer.round > self.clock.slots
+
+    # ---- joining and leaving ---------------------------------------------------------------------------------------
+
+    def begin(self, progress: int) -> int:
+        step = self.clock.own_step(progress)
+        self.outer.round, self._pretrained = self.clock.reached(step), True
+        return step
+
+    def join(self, step: int) -> int:
+        outer, gateway, restored = self.outer, self.gateway, self._restored
+        saved_round = outer.round
+        if step < self.clock.last_step:  # a finished run may have been extended
+            outer.round = min(outer.round, self.clock.reached(step))
+        if not restored:
+            outer.anchor = self._gather()
+        finished = self.complete()
+
+        def enter() -> Heal | None:
+            if not finished:
+                return gateway.membership.enter(restored, self.data.is_current(), saved_round)
+            with suppress(Resumable):
+                gateway.membership.serve_final_state()
+            return None
+
+        trained = restored or self._pretrained
+        gateway.run(
+            lambda: gateway.connect(outer, self.clock.slots, trained), "a connection", "membership wait"
+        )
+        heal = gateway.run(enter, "to join the run", "membership wait")
+        if finished:
+            return step
+        if heal is None:
+            self.data.enter(outer.round, restored, healed=False)
+        else:
+            step = self._adopt(heal, step)
+        count_merged(self.token_account, self.setup.island, outer.contents)
+        self.token_account.open([outer.counts[1]])
+        self.setup.trace.event("join", slot=outer.round)
+        self._start_round()
+        return self._exchange(step)
+
+    def _adopt(self, heal: Heal, step: int) -> int:
+        """Continue on all ranks from the state that the gateway fetched. Return the step at which its round starts."""
+        self.outer.round = self.group.broadcast(self.outer.round)
+        self._scatter()
+        self.data.enter(self.outer.round, self._restored, healed=True)
+        self.taken += 1
+        target = self.setup.trace.step = self.clock.due(self.outer.round - 1)
+        self.setup.trace.event("heal", **asdict(heal))
+        log_skipped_steps(self.setup, step, target, "the other islands are ahead")
+        return target
+
+    def leave(self, reason: str) -> None:
+        self.token_account.close(reason)
+        self.gateway.close(reason)
+        if self._mix1 is not None:
+            wait([self._mix1], STOP_S)
+            self._mix1 = None
+
+    # ---- checkpoints -----------------------------------------------------------------------------------------------
+
+    def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+        if not self.group.is_gateway:
+            return {}, {}
+        description, tensors = self.outer.snapshot()
+        data = [self.data.lineage, self.data.positions]
+        own = {"data": data, "settings": self._fixed_settings(), "account": self.token_account.state()}
+        return {"gossip": description, **own}, tensors
+
+    def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
+        if "gossip" not in description:
+            raise ValueError("it belongs to another semi_sync.method")
+        for key, value in self._fixed_settings().items():
+            if description["settings"][key] != value:
+                raise ValueError(f"gossip cannot change {key}; set it back to {description['settings'][key]}")
+        self.outer.load(description["gossip"], tensors)
+        self.data.lineage, self.data.positions = description["data"]
+        self.token_account.restore(description.get("account"), [self.outer.counts[1]])
+        self._restored = True
+
+    def _fixed_settings(self) -> dict[str, Any]:
+        config = self.setup.config
+        return {
+            "semi_sync.num_islands": config.num_islands,
+            "semi_sync.sync_every": config.sync_every,
+            "island.own_sync_every": self.setup.sync_every or config.sync_every,
+            "semi_sync.gossip.mix2": config.gossip.mix2,
+            "semi_sync.gossip.mix2_subset": config.gossip.mix2_subset,
+        }

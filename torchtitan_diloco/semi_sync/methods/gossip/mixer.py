@@ -1,0 +1,154 @@
+"""The gateway's exchanges: Mix1, Mix2 and the final average. The calls block."""
+
+import hashlib
+import logging
+from collections import Counter
+from functools import partial
+from typing import Any
+
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.exchange.gossip.average import Average
+from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
+from torchtitan_diloco.exchange.gossip.session import Session
+from torchtitan_diloco.outer.codec import make_codec
+from torchtitan_diloco.outer.digest import digest
+from torchtitan_diloco.outer.gossip import pair_of
+from torchtitan_diloco.outer.merge.weighted_mean import weights
+from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState, Mix2Plan
+from torchtitan_diloco.semi_sync.methods.gossip.tokens import Contents, union
+from torchtitan_diloco.semi_sync.methods.gossip.turns import MIX1, MIX2, turn_of
+
+logger = logging.getLogger(__name__)
+
+FINAL_ATTEMPTS = 5
+
+Headers = dict[int, dict[str, Any]]
+
+
+def digest_of(blocks: Blocks) -> str:
+    return hashlib.sha256("".join(digest(blocks[name]) for name in sorted(blocks)).encode()).hexdigest()
+
+
+class Mixer:
+    """``sessions`` holds the exchanges of the current round."""
+
+    def __init__(self, config: SemiSyncConfig, state: GossipState, mailbox: Mailbox) -> None:
+        self.config, self.state, self.mailbox = config, state, mailbox
+        self.sessions: list[Session] = []
+        self._codec = make_codec(config.codec.wire, block=config.codec.block, rounding=config.codec.rounding)
+        self._weights: dict[int, float] = {}  # of the round's last mix
+        self.stretch = ""
+        """The name under which this island's tokens are counted."""
+        self._anchor_contents: list[Contents] = []
+        self._delta_contents: Contents = {}
+
+    def begin_round(self) -> None:
+        self.sessions, self._weights = [], {self.mailbox.status.island: 1.0}
+        self._anchor_contents, self._delta_contents = [], {}
+        self.mailbox.update(turn=turn_of(self.state.round))
+        if self.config.found != "wait_all":
+            self.mailbox.record_turn(turn_of(self.state.round))
+
+    def session(self, stage: int, pairs: bool = False) -> Session:
+        """Open a stage of this round, with one partner or with all live islands."""
+        round_, mix = self.state.round, 1 if stage == MIX1 else 2
+        choose = partial(pair_of, self.mailbox.status.island, round_=round_, mix=mix) if pairs else sorted
+        self.sessions.append(Session(self.mailbox, turn_of(round_, stage), self.config.gossip.wait_s, choose))
+        return self.sessions[-1]
+
+    @property
+    def keeps_origin(self) -> bool:
+        """Whether Mix1 is compressed. Changing pairs have no point in common to encode against."""
+        return self.config.gossip.mix1 == "global" and not self._codec.is_plain
+
+    def mix1(self) -> Blocks:
+        """Return the mixed anchors."""
+        state, kind = self.state, self.config.gossip.mix1
+        if kind == "none" or state.round == 0:  # all islands start with the same anchor
+            return dict(state.anchor)
+        with self.session(MIX1, pairs=kind == "pair") as session:
+            origin = digest_of(state.origin) if state.origin else None
+            headers = session.greet(counts=state.anchor_counts, origin=origin, contents=state.contents)
+            shared = origin is not None and all(header["origin"] == origin for header in headers.values())
+            mixed = self._copy_anchor()
+            self._average(session, headers, mixed, shared, state.origin)
+        return mixed
+
+    def mix2(self, deltas: Blocks, counts: tuple[int, int], every_block: bool) -> None:
+        """Mix the deltas of the planned blocks in place."""
+        plan, kind = self.state.plan, self.config.gossip.mix2
+        if kind == "none":
+            return
+        names = [name for name in deltas if plan.enabled and (every_block or name in plan.blocks)]
+        with self.session(MIX2, pairs=kind != "global") as session:
+            headers = session.greet(names, counts=counts, plan=plan, stretch=self.stretch)
+            # An island that missed a probe learns its outcome here.
+            self.state.plan = max(Mix2Plan(*header["plan"]) for header in headers.values())
+            if names:
+                self._average(
+                    session, headers, {name: deltas[name] for name in names}, not self._codec.is_plain, {}
+                )
+
+    def final_average(self) -> Blocks:
+        """Return the uncompressed mean of all live islands' anchors. Raises Resumable if they cannot agree on it."""
+        mean = (
+            self._copy_anchor()
+        )  # a retry continues from the last result, which a peer may have finished with
+        for attempt in range(FINAL_ATTEMPTS):
+            with self.session(attempt) as session:
+                headers = session.greet(counts=self.state.anchor_counts, contents=self.state.contents)
+                self._average(session, headers, mean, False, {})
+                digests = session.all_gather("digest", digest_of(mean).encode())
+            if not session.missed and len(set(digests.values())) == 1:
+                return mean
+            if self.mailbox.stopped.is_set() or self.mailbox.outage():
+                break
+        raise Resumable(f"the final average failed: {self.missed() or 'the results differ'}")
+
+    def absent(self) -> list[int]:
+        """Return the islands that had no part in the last mix."""
+        return sorted(set(range(self.config.num_islands)) - self._weights.keys())
+
+    def contents(self, tokens: int) -> Contents:
+        """Return the contents of the anchor after this round's mixes and an own delta of ``tokens``."""
+        mixed = union([self.state.contents, *self._anchor_contents])
+        return dict(Counter(mixed) + Counter(self._delta_contents | {self.stretch: tokens}))
+
+    def missed(self) -> dict[int, str]:
+        """Return the partners lost in this round, with the reasons."""
+        return {peer: reason for session in self.sessions for peer, reason in session.missed.items()}
+
+    def report(self) -> dict[str, Any]:
+        """Log the lost partners, and return the exchange's fields of the `round` event."""
+        for peer, reason in self.missed().items():
+            logger.warning("round %d continued without island %d: %s", self.state.round, peer, reason)
+        return {
+            "participants": list(self._weights),
+            "weights": list(self._weights.values()),
+            "missed": sorted(self.missed()),
+            "bytes_sent": sum(session.bytes_sent for session in self.sessions),
+            "bytes_received": sum(session.bytes_received for session in self.sessions),
+            "exchange_s": sum(session.seconds for session in self.sessions),
+        }
+
+    def _copy_anchor(self) -> Blocks:
+        return {name: flat.clone() for name, flat in self.state.anchor.items()}
+
+    def _average(
+        self, session: Session, headers: Headers, values: Blocks, compress: bool, origin: Blocks
+    ) -> None:
+        Average(session, values, self._weigh(headers), self._codec, compress, origin).run()
+        arrived = {i: header for i, header in headers.items() if i not in session.missed}
+        self._weights = self._weigh(arrived)
+        share = sum(map(len, values.values())) / sum(block.numel for block in self.state.blocks.values())
+        for header in arrived.values():  # islands of 0.1.0 send neither field
+            self._anchor_contents.append(header.get("contents", {}))
+            if "stretch" in header:
+                self._delta_contents[header["stretch"]] = int(share * header["counts"][1])
+
+    def _weigh(self, headers: Headers) -> dict[int, float]:
+        counts = {island: headers[island]["counts"] for island in sorted(headers)}
+        if not any(steps for steps, _ in counts.values()):
+            return dict.fromkeys(counts, 1 / len(counts))
+        return dict(zip(counts, weights(list(counts.values()), self.config.merge.weight), strict=True))

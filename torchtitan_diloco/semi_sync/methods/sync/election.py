@@ -1,0 +1,101 @@
+"""Elect the island that holds the run's state, and find the islands that must heal or are incompatible.
+
+The election is a pure function of records that all islands share, so they reach the same result.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+from torchtitan_diloco.outer.lineage import begins_with_others
+from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """An island's self-description when a group forms.
+
+    Attributes:
+        started: Start of this incarnation, in epoch seconds.
+        member: Whether it has trained with the others, or is about to.
+        settings: Values that must match on all islands.
+        holds: Readable shards, by source.
+        moments: Whether it has optimizer state.
+    """
+
+    island: int
+    incarnation: str
+    started: float
+    run_id: str
+    member: bool
+    settings: Mapping[str, Any]
+    holds: Mapping[str, str]
+    moments: bool
+    account: ProgressState
+
+    def rank(self) -> tuple[bool, int, int, int, float, str]:
+        """Sort key: members before newcomers, then most progress, then lowest id, then earliest incarnation."""
+        progress = self.account.step, self.account.tokens_total
+        return self.member, *progress, -self.island, -self.started, self.incarnation
+
+    def to_json(self) -> dict[str, Any]:
+        return {**{f.name: getattr(self, f.name) for f in fields(self)}, "account": self.account.to_json()}
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any]) -> "Record":
+        """Parse the result of ``to_json``. Raises ValueError, KeyError or TypeError if malformed."""
+        return cls(**{**data, "account": ProgressState.from_json(data["account"])})
+
+
+@dataclass(frozen=True, slots=True)
+class Election:
+    """The result of an election.
+
+    Attributes:
+        records: All records, in group order.
+        source: Index of the island that holds the run's state.
+        behind: Indices of the islands that must heal.
+        refused: Rejection reasons, by index.
+        complete: Whether the run exists or has enough islands to bootstrap.
+    """
+
+    records: Sequence[Record]
+    source: int
+    behind: tuple[int, ...] = ()
+    refused: Mapping[int, str] = field(default_factory=dict)
+    complete: bool = True
+
+
+def elect(records: Sequence[Record], num_islands: int) -> Election:
+    """Run the election on the records of all islands, in group order."""
+    source = max(range(len(records)), key=lambda i: records[i].rank())
+    reference = records[source]
+    refused = {}
+    for i, record in enumerate(records):
+        if i != source and (why := _misfit(record, reference, records)):
+            refused[i] = why
+    behind = tuple(
+        i
+        for i, r in enumerate(records)
+        if i not in refused and r.account.identity != reference.account.identity
+    )
+    complete = any(r.member for r in records) or len(records) - len(refused) >= num_islands
+    return Election(records, source, behind, refused, complete)
+
+
+def _misfit(record: Record, reference: Record, records: Sequence[Record]) -> str | None:
+    if record.run_id != reference.run_id:
+        return (
+            f"lighthouse.address: the islands of another run ({reference.run_id}) ask this Lighthouse; with semi_sync.method "
+            '= "sync" a run needs one of its own'
+        )
+    if any(r.island == record.island and r.rank() > record.rank() for r in records):
+        return f"island.id: another process says that it is island {record.island} as well; give each island its own id"
+    if record.account.began_apart(reference.account):
+        return begins_with_others(record.account.origin, reference.account.origin)
+    mine, theirs = record.settings, reference.settings
+    keys = sorted(k for k in mine.keys() | theirs.keys() if mine.get(k) != theirs.get(k))
+    if not keys:
+        return None
+    shown = "; ".join(f"{k}: {mine.get(k)!r} here, {theirs.get(k)!r} there" for k in keys)
+    return f"island {record.island} and island {reference.island} must agree on {shown}"

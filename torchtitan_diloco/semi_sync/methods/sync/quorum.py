@@ -1,0 +1,231 @@
+"""Membership and healing for the ``sync`` method.
+
+Joining islands load parameters, optimizer state and progress from the most advanced island. The state is broadcast rank by
+rank over the gradient connections: layouts match and all islands wait for the joiner anyway, so nothing has to be served,
+unpickled or staged.
+"""
+
+import json
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.collectives import Lockstep
+from torchtitan_diloco.exchange.transport import Waiting
+from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.methods.sync.election import Election, Record, elect
+from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
+from torchtitan_diloco.semi_sync.waiting import REPORT_S, report
+
+logger = logging.getLogger(__name__)
+
+PAUSE_S = 0.2
+LINGER_S = 60.0  # how long a finished island waits for a lost island to return
+
+
+class Quorum:
+    """One rank's view of the quorum. All ranks of the island make each call together.
+
+    Args:
+        settings: Values that must match on all islands.
+        account: This island's progress state, overwritten by a heal.
+        settle: Called when a group's islands reach the same state, with whether this island healed.
+    """
+
+    def __init__(
+        self,
+        setup: Setup,
+        link: Lockstep,
+        replica: Replica,
+        account: ProgressState,
+        settings: Mapping[str, Any],
+        settle: Callable[[bool], None],
+    ) -> None:
+        self.link = link
+        self.members: dict[int, Mapping[str, str]] = {}
+        """The present islands and their shards."""
+        self._setup, self._group, self._replica = setup, setup.group, replica
+        self._account, self._settings, self._settle = account, settings, settle
+        self._member = False  # has been a member of a training group
+        self._settled = False  # the current group holds identical state
+        self._known: set[int] = set()
+
+    def align(self) -> None:
+        """Wait for a quorum whose islands hold identical state.
+
+        Raises UserError if this island is incompatible, and Resumable on a drain or timeout.
+        """
+        began, reported, since = time.monotonic(), time.monotonic(), time.time()
+        while True:
+            asked = self.link.ask(self._account.step)
+            if not self._group.any(not asked or self.link.is_new or not self._settled):
+                return
+            awaited = "a quorum" if self._group.any(not asked) else self._rendezvous()
+            if self._group.any(self._setup.drain.is_set()):
+                raise Resumable(f"stopped while waiting for {awaited or 'the other islands'}")
+            if awaited is None:
+                continue
+            if cause := self.link.cause:
+                awaited += f" ({cause})"
+            if self._group.any(time.monotonic() - began > self.link.patience_s):
+                raise Resumable(f"waited {self.link.patience_s:g} s (lighthouse.patience_s) for {awaited}")
+            if time.monotonic() - reported >= REPORT_S:
+                reported = time.monotonic()
+                self._report(awaited, since)
+            time.sleep(PAUSE_S)
+
+    def break_up(self, reason: str) -> None:
+        """Force a rendezvous before a discarded step is retried."""
+        logger.warning("retrying step %d: %s", self._account.step + 1, reason)
+        self._settled = False
+
+    def linger(self) -> None:
+        """At the end of the run, wait for lost islands, which need the final state."""
+        if lost := self._known - self.members.keys():
+            logger.info(
+                "this island has finished; it waits, at most %g s, for islands %s, which have not and can take the final "
+                "state only from one that has",
+                LINGER_S,
+                sorted(lost),
+            )
+        self._stay(self._known, LINGER_S)
+
+    def help_others_finish(self) -> None:
+        """Rejoin after finishing, to serve the final state to unfinished islands."""
+        logger.info(
+            "this island has finished; it waits, at most %g s (lighthouse.patience_s), for islands that have not",
+            self.link.patience_s,
+        )
+        self._member = True  # serving the final state needs no bootstrap quorum
+        self._stay(set(range(self._setup.config.num_islands)), self.link.patience_s)
+
+    def _stay(self, expected: set[int], limit_s: float) -> None:
+        deadline, reported, since = time.monotonic() + limit_s, time.monotonic(), time.time()
+        try:
+            while self._group.any(bool(lost := expected - self.members.keys())):
+                if self._group.any(self._setup.drain.is_set() or time.monotonic() > deadline):
+                    raise Resumable(f"islands {sorted(lost)} have not come within {limit_s:g} s")
+                if time.monotonic() - reported >= REPORT_S:
+                    reported = time.monotonic()
+                    self._report(tuple(sorted(lost)), since)
+                time.sleep(PAUSE_S)
+                self.align()
+        except (Resumable, UserError) as stopped:
+            logger.warning("not waiting any longer for islands that have not finished: %s", stopped)
+
+    def _report(self, awaited: str | tuple[int, ...], since: float) -> None:
+        present = ", ".join(map(str, sorted(self.members))) or "none"
+        why = f"step {self._account.step + 1}; islands present: {present}"
+        if self._group.is_gateway:
+            report(self._setup.trace, Waiting(awaited, since, why))
+
+    # ---- meeting ---------------------------------------------------------------------------------------------------
+
+    def _rendezvous(self) -> str | None:
+        """Bring the group's islands to the same state. Return None on success, else a description of what is awaited."""
+        self._settled = False
+        verdict = self._group.broadcast(self._gather_records() if self._group.is_gateway else None)
+        if isinstance(verdict, str):
+            return self._abort_group(verdict)
+        me = [record.incarnation for record in verdict.records].index(self._setup.incarnation)
+        self.members = {r.island: r.holds for i, r in enumerate(verdict.records) if i not in verdict.refused}
+        if me in verdict.refused:
+            raise UserError(verdict.refused[me])
+        if verdict.refused:
+            return f"island {verdict.records[min(verdict.refused)].island}, which does not fit, to leave"
+        if not verdict.complete:
+            return f"{self._setup.config.num_islands} islands"
+        problem = ""
+        try:
+            self.link.connect()
+            self.link.connect_devices()
+        except RuntimeError as error:
+            problem = str(error)
+        problem = next(filter(None, self._group.all_gather(problem)), "")
+        if problem or (verdict.behind and not self._heal(verdict, me)):
+            return self._abort_group(problem or "a connection was lost")
+        if not self.link.commit():  # also stops the quorum renewal that a failure started
+            return "the other islands"
+        self._member = self._settled = True
+        self._known |= self.members.keys()
+        self._settle(me in verdict.behind)
+        logger.info("islands %s train synchronously from step %d", sorted(self.members), self._account.step)
+        return None
+
+    def _gather_records(self) -> Election | str:
+        """Gather the records on the gateway. Return the election, or the reason why gathering failed."""
+        try:
+            self.link.connect()  # other ranks connect once each is known to have a peer
+            records = self.link.gather(json.dumps(self._record().to_json()).encode())
+            return elect([Record.from_json(json.loads(r)) for r in records], self._setup.config.num_islands)
+        except (RuntimeError, ValueError, KeyError, TypeError) as error:
+            return str(error).partition("\n")[0]
+
+    def _record(self) -> Record:
+        setup = self._setup
+        return Record(
+            island=setup.island,
+            incarnation=setup.incarnation,
+            started=setup.started,
+            run_id=setup.run_id,
+            member=self._member,
+            settings=self._settings,
+            holds=setup.feed.holds() if setup.feed else {},
+            moments=self._replica.has_moments,
+            account=self._account,
+        )
+
+    def _abort_group(self, reason: str) -> str:
+        """Disconnect from a broken group and force a new quorum."""
+        logger.warning("the group for step %d broke: %s", self._account.step + 1, reason)
+        self.link.fail(reason)
+        self.link.commit()
+        return "the other islands"
+
+    @torch.no_grad()
+    def _heal(self, verdict: Election, me: int) -> bool:
+        """Copy the source's state atomically to the lagging islands. Return False if the transfer failed."""
+        source = verdict.records[verdict.source]
+        behind, had_moments = me in verdict.behind, self._replica.has_moments
+        began, taken, broken = time.monotonic(), [], False
+        for tensor in self._replica.tensors(moments=source.moments):
+            # Receive everything before overwriting anything. Up-to-date islands receive the state too, and drop it.
+            buffer = tensor.to("cpu", copy=me != verdict.source).contiguous()
+            try:
+                self.link.broadcast(buffer.reshape(-1).view(torch.uint8), verdict.source)
+            except RuntimeError as error:
+                logger.warning("the state of island %d was not sent: %s", source.island, error)
+                broken = True
+                break
+            if behind:
+                taken.append((tensor, buffer))
+        if self._group.any(broken):
+            if not had_moments:
+                self._replica.drop_moments()
+            return False
+        if behind:
+            self._take(source, taken, began)
+        return True
+
+    def _take(self, source: Record, taken: Sequence[tuple[torch.Tensor, torch.Tensor]], began: float) -> None:
+        for tensor, buffer in taken:
+            tensor.copy_(buffer)
+        if not source.moments:
+            self._replica.drop_moments()
+        self._replica.reshard()
+        if self._account.step > source.account.step:
+            lost = f"its steps {source.account.step + 1} to {self._account.step} are lost"
+            self._setup.trace.alert(
+                "discarded_steps", f"{lost}: island {source.island} continued from an earlier state"
+            )
+        self._account.take(source.account)
+        size = sum(self._group.all_gather(sum(buffer.nbytes for _, buffer in taken)))
+        self._setup.trace.step = step = self._account.step
+        self._setup.trace.event(
+            "heal", source=source.island, bytes=size, seconds=time.monotonic() - began, version=step
+        )
