@@ -1,6 +1,6 @@
 """Measure the cost of asynchronous checkpoints: inner-step time with frequent saves relative to none.
 
-    python benchmarks/async_saves.py            # about 2 minutes, 1 rank
+    python -m benchmarks.async_saves            # about 2 minutes, 1 rank
 
 One island trains the debug model, with steps paced to a realistic duration (``debug.pace_step_seconds``). Blocks of steps
 with and without saves alternate. Each pair of blocks gives two ratios: inner-step time from the ``inner`` events, and
@@ -20,7 +20,8 @@ from contextlib import chdir
 from pathlib import Path
 
 import psutil
-from paired import interval, machine, require_counts
+
+from benchmarks.paired import interval, machine, require_counts
 
 CONFIG = Path(__file__).parents[1] / "benchmarks" / "debugmodel.toml"
 TARGET = 1.05
@@ -105,7 +106,7 @@ def main(argv: Sequence[str]) -> int:
     os.environ.update(RANK, MASTER_PORT="0", OMP_NUM_THREADS="1")
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         without, saving, resident, files = measure(arguments, folder)
-    print(f"command: {shlex.join(['python', 'benchmarks/async_saves.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.async_saves', *argv])}")
     print(f"machine: {machine()}")
     for which, name in enumerate(("inner step", "wall time of a step")):
         ratios = [b[which] / a[which] for a, b in zip(without, saving, strict=True)]

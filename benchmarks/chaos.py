@@ -1,7 +1,7 @@
 """Inject faults into a three-island run, measure the avoidable loss of goodput, and check correctness.
 
-    python benchmarks/chaos.py                              # all arms, about 100 minutes
-    python benchmarks/chaos.py --arms hub:10 --minutes 3    # one of them, shorter
+    python -m benchmarks.chaos                              # all arms, about 100 minutes
+    python -m benchmarks.chaos --arms hub:10 --minutes 3    # one of them, shorter
 
 Islands train a two-layer debug model with inner steps of 1 s and H = 10. An arm is a training method and a fault count.
 The seed determines the time, kind and target of each fault: an island is killed, frozen or drained at its walltime limit;
@@ -40,9 +40,9 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from heal import verdict
-from paired import machine
 
+from benchmarks.heal import verdict
+from benchmarks.paired import machine
 from torchtitan_diloco.cli.chaos import WITHOUT_END
 from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.launcher.chaos.injector import FaultInjector, run_folder
@@ -93,13 +93,17 @@ def run(arm: str, count: int, minutes: float, seed: int, folder: Path) -> dict[s
     plan, log = folder / f"{name}.toml", folder / f"{name}.log"
     kinds = ["kill", "freeze", "walltime", "meeting", *(["cut"] if "hub" in ARMS[arm] else [])]
     plan.write_text(PLAN.format(seconds=60 * minutes, seed=seed, count=count, kinds=json.dumps(kinds)))
-    program = [__file__, "torchft"] if arm == "torchft" else ["-m", "torchtitan_diloco", "chaos"]
+    program = ["benchmarks.chaos", "torchft"] if arm == "torchft" else ["torchtitan_diloco", "chaos"]
     words = [str(CONFIG), "--plan", str(plan), "--job.name", name, *SETTINGS, *ARMS[arm]]
     environment = {**os.environ, "PYTHONPATH": str(REPO), "OMP_NUM_THREADS": "1"}
     before = psutil.cpu_times()
     with log.open("w") as output:
         process = subprocess.Popen(
-            [sys.executable, *program, *words], cwd=folder, env=environment, stdout=output, stderr=output
+            [sys.executable, "-m", *program, *words],
+            cwd=folder,
+            env=environment,
+            stdout=output,
+            stderr=output,
         )
         try:
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -140,9 +144,9 @@ def torchft(file: str, plan_file: str, overrides: Sequence[str]) -> None:
 
 
 def upstream_command(start: Launch) -> list[str]:
-    words = torchrun_command(start)
-    trainer = words.index("torchtitan_diloco.train")
-    return [*words[: trainer - 1], str(Path(__file__).with_name("torchft_island.py")), *words[trainer + 1 :]]
+    words = list(torchrun_command(start))
+    words[words.index("torchtitan_diloco.train")] = "benchmarks.torchft_island"
+    return words
 
 
 def count_shares(events: Mapping[int, Sequence[Event]]) -> float:
@@ -218,7 +222,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--seed", type=int, default=1, help="seed of the fault schedule")
     parser.add_argument("--folder", type=Path, help="keep the runs in this folder (default: delete them)")
     options = parser.parse_args(argv)
-    print(f"command: {shlex.join(['python', 'benchmarks/chaos.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.chaos', *argv])}")
     print(f"machine: {machine()}; {options.minutes:g} minutes, seed {options.seed}", flush=True)
     rows = []
     with tempfile.TemporaryDirectory() as temporary:

@@ -1,7 +1,7 @@
 """Measure the wire codecs on one core: encode and decode time, payload size and error.
 
-    python benchmarks/codecs.py                        # 50 million values, best of 7; about 2 minutes, 1.2 GB
-    python benchmarks/codecs.py --values 5000000 --repeats 3
+    python -m benchmarks.codecs                        # 50 million values, best of 7; about 2 minutes, 1.2 GB
+    python -m benchmarks.codecs --values 5000000 --repeats 3
 
 All buffers are preallocated. "pass" is one float32 copy of the values; "cast" is a torch conversion to bfloat16 and back.
 Times are the best wall time of the repeats, which are interleaved so that a load spike does not affect only one codec.
@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Literal
 
 import torch
-from paired import require_counts
 
+from benchmarks.paired import require_counts
 from torchtitan_diloco.outer.codec import Plan, make_codec, noise_seed
 from torchtitan_diloco.outer.kernels.jit import warm_up
 
@@ -123,7 +123,7 @@ def report(arguments: argparse.Namespace, argv: Sequence[str]) -> bool:
     names = [w for w in Path("/proc/cpuinfo").read_text().splitlines() if w.startswith("model name")]
     model = names[0].split(":")[1].strip() if names else "CPU"
     load = ", ".join(f"{x:.1f}" for x in os.getloadavg())
-    print(f"command: {shlex.join(['python', 'benchmarks/codecs.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.codecs', *argv])}")
     print(f"machine: {platform.machine()} {model}, {os.cpu_count()} cores, one used; load average {load}")
     print(
         f"torch {torch.__version__} ({torch.backends.cpu.get_cpu_capability()}), Python {platform.python_version()}"

@@ -1,6 +1,6 @@
 """Compare the throughput of ``data prepare`` with the tokenizers library, and measure memory at two input sizes.
 
-    python benchmarks/data_prepare.py --megabytes 1000
+    python -m benchmarks.data_prepare --megabytes 1000
 
 The input repeats the bundled text, with different numbers in each chapter to defeat caching. A quarter of it is prepared
 ``--rounds`` times and all of it once, timed from the command's start to the finished corpus. As the baseline, the library

@@ -24,6 +24,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 DEVICE = "wan0"
@@ -73,7 +74,15 @@ class Wan:
     ) -> None:
         self._loss = loss
         self._process = subprocess.Popen(
-            [sys.executable, __file__, str(sites), congestion or "", "shared" if shared_uplink else ""],
+            [
+                sys.executable,
+                "-m",
+                "benchmarks.emulated_wan",
+                str(sites),
+                congestion or "",
+                "shared" if shared_uplink else "",
+            ],
+            cwd=Path(__file__).parents[1],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

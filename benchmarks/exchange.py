@@ -1,7 +1,7 @@
 """Compare the duration of one slot with TorchFT's stock ``DiLoCo``: two islands on loopback, identical tensors.
 
-    python benchmarks/exchange.py                       # fp32 and int8 against stock: about 3 minutes, 10 GB
-    python benchmarks/exchange.py --cost                # CPU seconds per exchanged MB of every codec: about 2 minutes
+    python -m benchmarks.exchange                       # fp32 and int8 against stock: about 3 minutes, 10 GB
+    python -m benchmarks.exchange --cost                # CPU seconds per exchanged MB of every codec: about 2 minutes
 
 The model is Llama-like, with 50 million parameters in 199 tensors. There is one fragment and no overlap, so training
 blocks during the slot. Our side is the production path (method, gloo transport and Lighthouse, from snapshot to scatter,
@@ -28,8 +28,8 @@ from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from typing import Any, NamedTuple
 
-from exchange_sides import ISLANDS, Job, Shape, serve
-from paired import interval, machine, order_of_turns, require_counts
+from benchmarks.exchange_sides import ISLANDS, Job, Shape, serve
+from benchmarks.paired import interval, machine, order_of_turns, require_counts
 
 TARGETS = {"fp32": 0.7, "int8": 0.5}
 """Target ratio of our slot time to stock's, by wire format."""
@@ -213,7 +213,7 @@ def main(argv: Sequence[str]) -> int:
     import torch
 
     shape = Shape(layers=arguments.layers)
-    print(f"command: {shlex.join(['python', 'benchmarks/exchange.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.exchange', *argv])}")
     print(f"machine: {machine()}")
     print(f"torch {torch.__version__}, Python {platform.python_version()}, torchft {version('torchft')}")
     if arguments.cost:

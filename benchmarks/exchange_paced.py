@@ -1,14 +1,14 @@
 """Measure the slowdown from synchronization: wall time of a window of paced inner steps, with and without exchange.
 
-    python benchmarks/exchange_paced.py                                   # int8, no overlap: about 8 minutes, 10 GB
-    python benchmarks/exchange_paced.py --fragments 4 --overlap 2
+    python -m benchmarks.exchange_paced                                   # int8, no overlap: about 8 minutes, 10 GB
+    python -m benchmarks.exchange_paced --fragments 4 --overlap 2
 
 Two single-rank islands train a 50-million-parameter Llama 3 with our trainer, using the gloo transport on loopback. Two
 more train the same model independently (``semi_sync.method = "none"``). Inner steps are padded to ``--pace`` seconds
 (``debug.pace_step_seconds``) so that the islands do not compete for cores; the remaining difference is the time for which
 training blocks. The two pairs alternate windows of H inner steps (A B B A ...).
 
-Pacing hides the CPU cost of the exchange. Measure it with ``python benchmarks/exchange.py --cost``.
+Pacing hides the CPU cost of the exchange. Measure it with ``python -m benchmarks.exchange --cost``.
 """
 
 import argparse
@@ -29,11 +29,10 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-from exchange_sides import ISLANDS, Shape
-from inner_overhead import lighthouse
-from paired import interval, machine, order_of_turns, require_counts
-
+from benchmarks.exchange_sides import ISLANDS, Shape
 from benchmarks.harness.ports import free_port
+from benchmarks.inner_overhead import lighthouse
+from benchmarks.paired import interval, machine, order_of_turns, require_counts
 
 REPO = Path(__file__).parents[1]
 HEAD = 32  # attention head dimension
@@ -240,7 +239,7 @@ def main(argv: Sequence[str]) -> int:
                 cpus[number].append(cpu)
         committed = max(sides[1].ask(0))
     slots = (arguments.pairs + 1) * arguments.fragments
-    print(f"command: {shlex.join(['python', 'benchmarks/exchange_paced.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.exchange_paced', *argv])}")
     print(f"machine: {machine()}, Python {platform.python_version()}")
     print(
         f"{sides[1].parameters / 1e6:.1f}M parameters, {arguments.wire}, {arguments.fragments} fragment(s), overlap "

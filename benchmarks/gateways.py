@@ -1,6 +1,6 @@
 """Measure blocked training time and outer-loop memory for one and four gateways, beside an earlier checkout.
 
-    python benchmarks/gateways.py --baseline CHECKOUT_OF_3be8548 --results benchmarks/results/gateways.json
+    python -m benchmarks.gateways --baseline CHECKOUT_OF_3be8548 --results benchmarks/results/gateways.json
 
 Each arm is one island of four FSDP ranks with a real hub on loopback: four fragments, fp4, and one slot per step. An inner
 step is a sleep that is long enough to hide the exchange. The island then restarts from an old checkpoint and downloads the
@@ -38,6 +38,7 @@ def measure(checkout: Path, millions: int, gateways: int) -> dict[str, Any]:
     thread = hub.in_thread()
     try:
         with tempfile.TemporaryDirectory() as folder:
+            # By path, so that these ranks import the package of `checkout`.
             command = [sys.executable, "-P", HERE / "gateway_ranks.py", hub.url, str(millions), str(gateways)]
             environment = os.environ | {"PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
             subprocess.run(command, cwd=folder, env=environment, check=True)

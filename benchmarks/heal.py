@@ -1,6 +1,6 @@
 """Measure how soon a killed island contributes again, and whether healing slows its donor.
 
-    python benchmarks/heal.py                 # gloo and hub, 7 minutes
+    python -m benchmarks.heal                 # gloo and hub, 7 minutes
 
 Two islands train the debug model with 12.5 million parameters (100 MB of anchor and momentum), H = 10 and overlap 3.
 Inner steps take 1 s, of which a third is computation, since all processes share two cores. Island 1's trainer is killed
@@ -27,13 +27,10 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from paired import machine
 
-REPO = Path(__file__).parents[1]
-sys.path.insert(0, str(REPO))
-
-from benchmarks.harness.real_run import LocalRun, local_run, write_config  # noqa: E402
-from torchtitan_diloco.data.preparing.prepare import prepare  # noqa: E402
+from benchmarks.harness.real_run import LocalRun, local_run, write_config
+from benchmarks.paired import machine
+from torchtitan_diloco.data.preparing.prepare import prepare
 
 PACE_S, SYNC_EVERY, SLACK_S = 1.0, 10, 2.0
 BUILT = "Applied FSDP to the model"
@@ -175,7 +172,7 @@ def main(argv: Sequence[str]) -> int:
         help="steps into the donor's window at which startup resumes, 0.4 s before the start event",
     )  # fmt: skip
     arguments = parser.parse_args(argv)
-    print(f"command: {shlex.join(['python', 'benchmarks/heal.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.heal', *argv])}")
     print(f"machine: {machine()}")
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     with tempfile.TemporaryDirectory() as folder:

@@ -1,7 +1,7 @@
 """Measure the hub's overhead over a plain transfer: two islands upload a fragment and download the merged result.
 
-    python benchmarks/hub.py                      # about 2 minutes, 3 GB
-    python benchmarks/hub.py --workers 2          # the same with its parts spread over two worker processes
+    python -m benchmarks.hub                      # about 2 minutes, 3 GB
+    python -m benchmarks.hub --workers 2          # the same with its parts spread over two worker processes
 
 The model has 50 million float32 values in 4 fragments. The hub is a separate process with one torch thread and durable
 state, as started by `torchtitan-diloco syncer`. The plain baseline transfers the same bytes over the same number of
@@ -24,19 +24,18 @@ from pathlib import Path
 
 import psutil
 import torch
-from paired import interval, machine, order_of_turns, require_counts
+
+from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from benchmarks.paired import interval, machine, order_of_turns, require_counts
+from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.exchange.hub_client.http import HubLink
+from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.net.rate_limit import TokenBucket
+from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.digest import link as link_of
+from torchtitan_diloco.outer.quorum import Header, Member
 
 REPO = Path(__file__).parents[1]
-sys.path.insert(0, str(REPO))
-
-from benchmarks.harness.hub_islands import RUN, HubIsland, together  # noqa: E402
-from torchtitan_diloco.config.schema.diloco import TransportConfig  # noqa: E402
-from torchtitan_diloco.exchange.hub_client.http import HubLink  # noqa: E402
-from torchtitan_diloco.net.hub_messages import SlotRecord  # noqa: E402
-from torchtitan_diloco.net.rate_limit import TokenBucket  # noqa: E402
-from torchtitan_diloco.net.receive_buffer import Upload  # noqa: E402
-from torchtitan_diloco.outer.digest import link as link_of  # noqa: E402
-from torchtitan_diloco.outer.quorum import Header, Member  # noqa: E402
 
 VALUES, FRAGMENTS, ISLANDS, STREAMS = 50_000_000, 4, 2, 8
 TARGET = 0.6
@@ -44,12 +43,11 @@ MB = 1e6
 
 PLAIN = """
 import sys, torch
-sys.path.insert(0, sys.argv[1])
 import uvicorn, xxhash
 from starlette.applications import Starlette
 from starlette.responses import Response, JSONResponse
 from starlette.routing import Route
-held = torch.zeros(int(sys.argv[2]), dtype=torch.uint8)
+held = torch.zeros(int(sys.argv[1]), dtype=torch.uint8)
 async def put(request):
     chunk = await request.body()
     offset = int(request.query_params["offset"])
@@ -70,13 +68,12 @@ server.run(sockets=[sock])
 
 HUB = """
 import sys
-sys.path.insert(0, sys.argv[1])
 from pathlib import Path
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.hub.workers.process import PoolConfig
 server = HubServer(
-    "127.0.0.1", 0, sys.argv[2], Timeouts(lease_s=60), Path(sys.argv[3]), crewed=PoolConfig(int(sys.argv[4]))
+    "127.0.0.1", 0, sys.argv[1], Timeouts(lease_s=60), Path(sys.argv[2]), crewed=PoolConfig(int(sys.argv[3]))
 )
 print(server.port, flush=True)
 server.run()
@@ -96,7 +93,8 @@ def started(code: str, *arguments: str) -> tuple[subprocess.Popen[str], str]:
     """Start a server and provide it together with its address."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     process = subprocess.Popen(
-        [sys.executable, "-c", code, str(REPO), *arguments],
+        [sys.executable, "-c", code, *arguments],
+        cwd=REPO,
         stdout=subprocess.PIPE,
         text=True,
         env=environment,
@@ -198,7 +196,7 @@ class Peak(threading.Thread):
 def main(argv: Sequence[str]) -> int:
     arguments = parse(argv)
     torch.set_num_threads(1)
-    print(f"command: {shlex.join(['python', 'benchmarks/hub.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.hub', *argv])}")
     print(f"machine: {machine()}")
     nbytes = 4 * (VALUES // FRAGMENTS)
     with tempfile.TemporaryDirectory() as folder:

@@ -1,6 +1,6 @@
 """Measure the time from a joining island's first request to its admission by a hub on loopback.
 
-    python benchmarks/hub_heal.py --mb 100        # 20 seconds
+    python -m benchmarks.hub_heal --mb 100        # 20 seconds
 
 No island trains during the measurement. ``benchmarks/heal.py`` measures joining during a run.
 """
@@ -10,17 +10,12 @@ import shlex
 import sys
 import time
 from collections.abc import Sequence
-from pathlib import Path
 
-from paired import machine, require_counts
-
-REPO = Path(__file__).parents[1]
-sys.path.insert(0, str(REPO))
-
-from benchmarks.harness.hub_islands import RUN, HubIsland, together  # noqa: E402
-from torchtitan_diloco.config.schema.diloco import TransportConfig  # noqa: E402
-from torchtitan_diloco.hub.core.timeouts import Timeouts  # noqa: E402
-from torchtitan_diloco.hub.http.server import HubServer  # noqa: E402
+from benchmarks.harness.hub_islands import RUN, HubIsland, together
+from benchmarks.paired import machine, require_counts
+from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.http.server import HubServer
 
 
 def main(argv: Sequence[str]) -> int:
@@ -29,7 +24,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--times", type=int, default=3)
     options = parser.parse_args(argv)
     require_counts(parser, options, "mb", "times")
-    print(f"command: {shlex.join(['python', 'benchmarks/hub_heal.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.hub_heal', *argv])}")
     print(f"machine: {machine()}")
     sizes = (options.mb * 1_000_000 // 8,)
     server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=60.0))

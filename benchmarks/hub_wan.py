@@ -1,6 +1,6 @@
 """Measure the hub over a high-latency link: heartbeats during transfers, and scaling with parallel connections.
 
-    python benchmarks/hub_wan.py              # as root, about 2 minutes; needs no hardware but two cores
+    python -m benchmarks.hub_wan              # as root, about 2 minutes; needs no hardware but two cores
 
 The hub (with TLS and a token) and the island run in network namespaces with a one-way delay of 25 ms. The first part
 measures heartbeats at 20 Mbit/s while payloads are uploaded and downloaded over 8 connections. The second compares 8
@@ -19,8 +19,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from emulated_wan import Wan, address
-from paired import machine
+from benchmarks.emulated_wan import Wan, address
+from benchmarks.paired import machine
 
 REPO = Path(__file__).parents[1]
 WINDOW = 700 << 10  # bytes; 14 MB/s at a round-trip time of 50 ms
@@ -30,24 +30,22 @@ TOKEN = "a-token-of-island-0"
 
 HUB = """
 import sys
-sys.path.insert(0, sys.argv[1])
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
-cert, key, token = (sys.argv[3] + name for name in ("/cert.pem", "/key.pem", "/token"))
+cert, key, token = (sys.argv[2] + name for name in ("/cert.pem", "/key.pem", "/token"))
 access = Access({"island-0": digest(open(token).read())})
-server = HubServer(sys.argv[2], 29520, "run", Timeouts(), access=access, cert=cert, key=key)
+server = HubServer(sys.argv[1], 29520, "run", Timeouts(), access=access, cert=cert, key=key)
 print("ready", flush=True)
 server.run()
 """
 
 ISLAND = """
 import json, sys, time
-sys.path.insert(0, sys.argv[1])
 from benchmarks.harness.hub_islands import HubIsland
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-url, files, size, slots = f"https://{sys.argv[2]}:29520", sys.argv[3], int(sys.argv[4]), int(sys.argv[5])
+url, files, size, slots = f"https://{sys.argv[1]}:29520", sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
 transport = TransportConfig(
     kind="hub", urls=[url], streams=8, ca_file=files + "/cert.pem", token_file=files + "/token"
 )
@@ -71,12 +69,11 @@ print(json.dumps({"beats": beats, "seconds": seconds}))
 
 COPY = """
 import json, sys, time
-sys.path.insert(0, sys.argv[1])
 from benchmarks.harness.hub_islands import HubIsland
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-url, files, size = f"https://{sys.argv[2]}:29520", sys.argv[3], int(sys.argv[4])
+url, files, size = f"https://{sys.argv[1]}:29520", sys.argv[2], int(sys.argv[3])
 transport = TransportConfig(
-    kind="hub", urls=[url], streams=int(sys.argv[5]), ca_file=files + "/cert.pem", token_file=files + "/token"
+    kind="hub", urls=[url], streams=int(sys.argv[4]), ca_file=files + "/cert.pem", token_file=files + "/token"
 )
 island = HubIsland(0, [url], islands=1, sizes=(size,), transport_config=transport)
 island.join()
@@ -99,8 +96,10 @@ print(json.dumps({"seconds": sum(moving), "bytes": outcome.bytes_sent + outcome.
 
 def child(wan: Wan, site: int, code: str, *arguments: str) -> subprocess.Popen[str]:
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    words = [sys.executable, "-c", code, str(REPO), *arguments]
-    return subprocess.Popen(wan.command(site, words), stdout=subprocess.PIPE, text=True, env=environment)
+    words = [sys.executable, "-c", code, *arguments]
+    return subprocess.Popen(
+        wan.command(site, words), cwd=REPO, stdout=subprocess.PIPE, text=True, env=environment
+    )
 
 
 def answer(process: subprocess.Popen[str]) -> dict[str, float | list[float]]:
@@ -146,7 +145,7 @@ def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--repeats", type=int, default=3)
     arguments = parser.parse_args(argv)
-    print(f"command: {shlex.join(['python', 'benchmarks/hub_wan.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.hub_wan', *argv])}")
     print(f"machine: {machine()}")
     with tempfile.TemporaryDirectory() as files:
         credentials(Path(files), address(0))

@@ -1,7 +1,7 @@
 """Compare our trainer's tokens/s between exchanges with plain TorchTitan's, on the same model, data and ranks.
 
-    python benchmarks/inner_overhead.py                        # about 2.5 minutes, 1 rank, memory transport
-    python benchmarks/inner_overhead.py --transport gloo --ranks 2
+    python -m benchmarks.inner_overhead                        # about 2.5 minutes, 1 rank, memory transport
+    python -m benchmarks.inner_overhead --transport gloo --ranks 2
 
 Machine speed drifts by more than the difference, so measurements are paired. Both trainers are built once, in separate
 processes, and alternate blocks of a few steps (A B B A B A A B ...). The idle side is suspended with SIGSTOP. The result
@@ -28,12 +28,10 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-from paired import interval, machine, order_of_turns, require_counts, verdict
+from benchmarks.harness.ports import free_port
+from benchmarks.paired import interval, machine, order_of_turns, require_counts, verdict
 
 REPO = Path(__file__).parents[1]
-sys.path.insert(0, str(REPO))
-
-from benchmarks.harness.ports import free_port  # noqa: E402
 
 WARM_UP_STEPS = 10
 TARGET = 0.98
@@ -260,7 +258,7 @@ def report(arguments: argparse.Namespace, argv: Sequence[str], result: dict[str,
     low, high = interval(ratios)
     used_low, used_high = interval(used)
     step_ms = 1000 * statistics.median(theirs) / arguments.block_steps
-    print(f"command: {shlex.join(['python', 'benchmarks/inner_overhead.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.inner_overhead', *argv])}")
     print(f"machine: {machine()}")
     print(
         f"torch {torch.__version__}, torchtitan {torchtitan.__version__}, Python {platform.python_version()}"

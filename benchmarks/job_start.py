@@ -1,6 +1,6 @@
 """Measure the bytes that a job reads from disk to open a corpus and to load samples.
 
-    python benchmarks/job_start.py --megabytes 400
+    python -m benchmarks.job_start --megabytes 400
 
 Prepares a corpus of synthetic tokens, writes and verifies a Megatron corpus of the same size, and opens each twice with its
 files and stamps evicted from the page cache. To measure another version, put it on PYTHONPATH. TMPDIR must be on a local

@@ -1,6 +1,6 @@
 """Compare the time of a slot under a merge rule with that of the mean.
 
-    python benchmarks/merge_rules.py --rule rda
+    python -m benchmarks.merge_rules --rule rda
 
 The setup is that of exchange.py: two islands over gloo on loopback, 50M parameters in fp32, and alternating slots.
 """
@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from exchange import Slot, sides
-from exchange_sides import Shape
-from paired import interval, machine, require_counts
+from benchmarks.exchange import Slot, sides
+from benchmarks.exchange_sides import Shape
+from benchmarks.paired import interval, machine, require_counts
 
 
 def main(argv: Sequence[str]) -> int:
@@ -31,7 +31,7 @@ def main(argv: Sequence[str]) -> int:
     with ExitStack() as stack:
         start = lambda kind: stack.enter_context(sides([kind], Shape()))[0]
         running = {"mean": start("fp32"), arguments.rule: start(f"fp32+{arguments.rule}")}
-        if arguments.baseline:  # spawned processes inherit sys.path
+        if arguments.baseline:  # spawned processes inherit sys.path, and so import the other checkout
             sys.path[:0] = [str(arguments.baseline), str(arguments.baseline / "benchmarks")]
             running["baseline"] = start("fp32")
         slots: dict[str, list[Slot]] = {name: [] for name in running}

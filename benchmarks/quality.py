@@ -1,7 +1,7 @@
 """Measure the effect of wire codecs on the loss: the debug model on two islands, with identical seeds and batches.
 
-    python benchmarks/quality.py                              # about 15 minutes on two quiet cores
-    python benchmarks/quality.py --arms fp32 int4 --seeds 1
+    python -m benchmarks.quality                              # about 15 minutes on two quiet cores
+    python -m benchmarks.quality --arms fp32 int4 --seeds 1
 
 Runs use `torchtitan-diloco run` and are sequential. A run's result is the mean loss of both islands over the last steps.
 Each arm trains on the same batches as fp32 with the same seed, so their ratio has little noise.
@@ -18,8 +18,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from paired import machine, require_counts
-
+from benchmarks.paired import machine, require_counts
 from torchtitan_diloco.observe.reading import EventTail
 
 REPO = Path(__file__).parents[1]
@@ -149,7 +148,7 @@ def table(results: dict[str, list[float]]) -> str:
 
 def main(argv: Sequence[str]) -> int:
     arguments = parse(argv)
-    print(f"command: {shlex.join(['python', 'benchmarks/quality.py', *argv])}")
+    print(f"command: {shlex.join(['python', '-m', 'benchmarks.quality', *argv])}")
     print(f"machine: {machine()}")
     results: dict[str, list[float]] = {}
     with tempfile.TemporaryDirectory() as folder:

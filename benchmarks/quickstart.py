@@ -1,6 +1,6 @@
 """Compare the quickstart's two islands with one island alone and with data parallelism, at equal steps.
 
-    python benchmarks/quickstart.py --output quickstart.json
+    python -m benchmarks.quickstart --output quickstart.json
 
 Every measurement is a real ``torchtitan-diloco run``. Its score is the mean training loss of all islands over the last
 quarter of the steps. The quickstart reads less than one epoch, so every batch is unseen when its loss is computed.
@@ -24,8 +24,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from paired import machine, require_counts
-
+from benchmarks.paired import machine, require_counts
 from torchtitan_diloco.observe.reading import EventTail, curve
 
 CONFIG = Path(__file__).resolve().parents[1] / "train_configs" / "quickstart.toml"

@@ -1,6 +1,6 @@
 """Draw the README's comparison of methods from the committed benchmark results.
 
-python benchmarks/readme_figure.py
+python -m benchmarks.readme_figure
 """
 
 import json

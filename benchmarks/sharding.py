@@ -1,4 +1,4 @@
-"""Time the check of an island's sharding at 1,024 ranks and 400 tensors: python benchmarks/sharding.py"""
+"""Time the check of an island's sharding at 1,024 ranks and 400 tensors: python -m benchmarks.sharding"""
 
 import sys
 import time

@@ -1,7 +1,7 @@
 """Run one spool island with two HTTP islands; measure its merged contributions and the stall of the other two.
 
-    python benchmarks/spool.py                                    # some 8 minutes
-    python benchmarks/spool.py --slots 4 --latency 2 --step 0.3   # half a minute
+    python -m benchmarks.spool                                    # some 8 minutes
+    python -m benchmarks.spool --slots 4 --latency 2 --step 0.3   # half a minute
 
 The islands exchange with a real hub through the production transports, and sleep in place of inner steps. A built-in
 mirror propagates every file and deletion after a fixed latency. A slot is sent every H steps and applied tau steps later,
@@ -20,12 +20,9 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-
-from paired import machine
-
 from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from benchmarks.harness.spool_mirror import Mirror, files
+from benchmarks.paired import machine
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts

@@ -1,6 +1,6 @@
 """Run one island of TorchTitan's DiLoCo (torchtitan.experiments.torchft), the baseline for wan.py and chaos.py.
 
-    python benchmarks/torchft_island.py --job.config_file FILE.toml --island.id N [--section.key value ...]
+    python -m benchmarks.torchft_island --job.config_file FILE.toml --island.id N [--section.key value ...]
 
 The script reads our TOML, so that model, data, batch, inner optimizer, H and step time match. The trainer, exchange and
 outer optimizer (SGD, lr 0.7, Nesterov momentum 0.9) are upstream's, unchanged, with these additions:

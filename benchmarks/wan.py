@@ -1,7 +1,7 @@
 """Measure exchange time, utilization and slowdown for two islands on an emulated wide-area link.
 
-    python benchmarks/wan.py                                           # as root, Linux; about an hour
-    python benchmarks/wan.py --arms plain --rates 100 --repeats 1      # two minutes
+    python -m benchmarks.wan                                           # as root, Linux; about an hour
+    python -m benchmarks.wan --arms plain --rates 100 --repeats 1      # two minutes
 
 The islands train TorchTitan's llama3 debug model (6.16 M parameters) on the bundled text in float32, with 4 x 128 tokens
 per step and H = 20. Each is one process in its own network namespace, and a Lighthouse runs in the first. The arms are:
@@ -35,9 +35,9 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from emulated_wan import DEVICE, QUEUE_S, Wan
-from paired import machine
 
+from benchmarks.emulated_wan import DEVICE, QUEUE_S, Wan
+from benchmarks.paired import machine
 from torchtitan_diloco.observe.reading import EventTail, read_state
 
 REPO = Path(__file__).parents[1]
@@ -301,17 +301,13 @@ def execute(run: Run, folder: Path) -> Result:
                 )
             ),
         ]
-        trainer = (
-            [str(REPO / "benchmarks" / "torchft_island.py")]
-            if run.arm == "torchft"
-            else ["-m", "torchtitan_diloco.train"]
-        )
+        trainer = "benchmarks.torchft_island" if run.arm == "torchft" else "torchtitan_diloco.train"
         islands = [
             stack.enter_context(
                 started(
                     folder,
                     f"island-{i}",
-                    wan.command(i, [sys.executable, *trainer, *words_of(run, i, lighthouse)]),
+                    wan.command(i, [sys.executable, "-m", trainer, *words_of(run, i, lighthouse)]),
                     island_environment(wan.address(i)),
                 )
             )
@@ -426,7 +422,7 @@ def line(run: Run, result: Result) -> str:
 
 def report(arguments: argparse.Namespace, argv: Sequence[str], results: dict[Run, Result]) -> None:
     versions = ", ".join(f"{name} {version(name)}" for name in ("torch", "torchtitan", "torchft"))
-    print(f"\ncommand: {shlex.join(['python', 'benchmarks/wan.py', *argv])}")
+    print(f"\ncommand: {shlex.join(['python', '-m', 'benchmarks.wan', *argv])}")
     print(f"machine: {machine()}; {versions}")
     print(
         f"link: {arguments.delay_ms:g} ms each way, queue {1000 * QUEUE_S:g} ms, TCP {congestion_control(arguments)}; "
@@ -483,7 +479,7 @@ def write_summary(arguments: argparse.Namespace, argv: Sequence[str], results: d
         for run, result in results.items()
     ]
     content = {
-        "command": shlex.join(["python", "benchmarks/wan.py", *argv]),
+        "command": shlex.join(["python", "-m", "benchmarks.wan", *argv]),
         "machine": machine(),
         "config": str(CONFIG.relative_to(REPO)),
         "parameters": PARAMETERS,

@@ -1,6 +1,5 @@
 """Test support for the benchmarks' emulated network: prerequisites and process cleanup."""
 
-import importlib.util
 import os
 import signal
 import subprocess
@@ -8,7 +7,6 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
@@ -18,16 +16,6 @@ needs_root = pytest.mark.skipif(
     sys.platform != "linux" or os.geteuid() != 0, reason="network namespaces need root on Linux"
 )
 """Skips the test if namespaces are unavailable. As root, failure to create one fails the test."""
-
-
-def emulated_wan() -> ModuleType:
-    """``benchmarks/emulated_wan.py``, which belongs to no package."""
-    spec = importlib.util.spec_from_file_location("emulated_wan", REPO / "benchmarks" / "emulated_wan.py")
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module  # its dataclasses look themselves up
-    spec.loader.exec_module(module)
-    return module
 
 
 @contextmanager

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.helpers.wan import emulated_wan, needs_root, running
+from benchmarks.emulated_wan import Wan
+from tests.helpers.wan import needs_root, running
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +27,7 @@ def counted(tmp_path_factory: pytest.TempPathFactory) -> Rounds:
     """Run the same three slots with each codec between two namespaces, with the Lighthouse in a third."""
     folder = tmp_path_factory.mktemp("counted")
     with contextlib.ExitStack() as stack:
-        wan = stack.enter_context(emulated_wan().Wan(sites=3))
+        wan = stack.enter_context(Wan(sites=3))
         lighthouse = f"{wan.address(2)}:29510"
         serve = [sys.executable, "-m", "torchtitan_diloco", "lighthouse", "--bind", lighthouse]
         stack.enter_context(running(wan.command(2, serve), folder / "lighthouse.log"))

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import subprocess
 import sys
 import time
@@ -10,7 +9,8 @@ import time
 import psutil
 import pytest
 
-from tests.helpers.wan import REPO, emulated_wan, needs_root, running
+from benchmarks.emulated_wan import Link, Wan
+from tests.helpers.wan import REPO, needs_root, running
 
 pytestmark = needs_root
 
@@ -43,7 +43,7 @@ print(json.dumps({"ping": min(pings), "seconds": time.monotonic() - began}))
 
 @pytest.fixture
 def wan():
-    with emulated_wan().Wan(sites=2) as network:
+    with Wan(sites=2) as network:
         yield network
 
 
@@ -104,7 +104,7 @@ def test_the_host_is_unreachable(wan):
 
 def test_nothing_is_left_when_its_owner_is_killed(tmp_path):
     code = (
-        "from emulated_wan import Wan; import subprocess, time\n"
+        "from benchmarks.emulated_wan import Wan; import subprocess, time\n"
         "wan = Wan(sites=2)\n"
         "print(wan.pid, flush=True)\n"
         "time.sleep(60)\n"
@@ -113,7 +113,7 @@ def test_nothing_is_left_when_its_owner_is_killed(tmp_path):
         [sys.executable, "-c", code],
         stdout=subprocess.PIPE,
         text=True,
-        env={**os.environ, "PYTHONPATH": str(REPO / "benchmarks")},
+        cwd=REPO,
     )
     try:
         assert owner.stdout is not None
@@ -128,14 +128,14 @@ def test_nothing_is_left_when_its_owner_is_killed(tmp_path):
 
 def test_a_congestion_control_that_the_kernel_lacks_is_refused():
     with pytest.raises(RuntimeError, match="tcp_congestion_control"):
-        emulated_wan().Wan(sites=2, congestion="pigeon")
+        Wan(sites=2, congestion="pigeon")
 
 
 def test_random_loss_drops_a_reproducible_fraction_of_data_packets():
     data, acknowledgement = bytes(10 + 1500), bytes(10 + 52)
     lost = []
     for _ in range(2):
-        link = emulated_wan().Link(loss=0.1)
+        link = Link(loss=0.1)
         for packet in (data, acknowledgement) * 1000:
             link.put(packet, 0.0)
         assert len(list(link.arrived(1.0))) + link.dropped == 2000

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.emulated_wan import Wan
 from benchmarks.harness.hub_islands import RUN
 from benchmarks.harness.real_run import write_config
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
-from tests.helpers.wan import emulated_wan
 from tests.slurm.cluster import FAKETIME, Cluster
 from tests.slurm.login_node import LoginNode, SlurmRun
 
@@ -24,7 +24,7 @@ SETTINGS = (
 @pytest.fixture(scope="module")
 def wan() -> Iterator[object]:
     """Two clusters and a machine that both can dial; nothing else can be reached."""
-    with emulated_wan().Wan(sites=3, rate=1e9, delay_s=0.02) as wan:
+    with Wan(sites=3, rate=1e9, delay_s=0.02) as wan:
         yield wan
 
 

@@ -1,19 +1,10 @@
 """The benchmark of runs under faults: its command line, how upstream's commits are counted, and its verdicts."""
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-FOLDER = Path(__file__).parents[2] / "benchmarks"
-
-
-@pytest.fixture
-def benchmark(monkeypatch):
-    monkeypatch.syspath_prepend(str(FOLDER))
-    import chaos
-
-    return chaos
+from benchmarks import chaos as benchmark
 
 
 def figures(**other: Any) -> dict[str, Any]:
@@ -21,7 +12,7 @@ def figures(**other: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("wrong", ["pigeon:3", "hub", "hub:0", "hub:many"])
-def test_an_arm_is_a_way_to_train_and_a_number_of_faults(benchmark, wrong, capsys):
+def test_an_arm_is_a_way_to_train_and_a_number_of_faults(wrong, capsys):
     assert benchmark.parse_arm("gloo:30") == ("gloo", 30)
     with pytest.raises(SystemExit) as stopped:
         benchmark.main(["--arms", wrong])
@@ -41,11 +32,11 @@ def test_an_arm_is_a_way_to_train_and_a_number_of_faults(benchmark, wrong, capsy
         ("torchft", {"problems": ["2 digests"]}, ""),
     ],
 )
-def test_a_busy_machine_excuses_what_took_long_but_nothing_that_is_wrong(benchmark, arm, other, verdict):
+def test_a_busy_machine_excuses_what_took_long_but_nothing_that_is_wrong(arm, other, verdict):
     assert benchmark.judge(arm, figures(**other)) == verdict
 
 
-def test_what_upstream_had_committed_before_all_islands_were_gone_does_not_count(benchmark):
+def test_what_upstream_had_committed_before_all_islands_were_gone_does_not_count():
     def share(island: int, slot: int, t: float) -> dict[str, Any]:
         return {"event": "round", "island": island, "round": slot, "t": t, "committed": True}
 

@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
+from benchmarks.emulated_wan import Wan
 from tests.helpers.gateway_process import GatewayProcess, Order, gateways, until
 from tests.helpers.lighthouse_process import HEARTBEAT_S, LighthouseProcess
-from tests.helpers.wan import emulated_wan, needs_root
+from tests.helpers.wan import needs_root
 
 EXCHANGE_TIMEOUT_S = 30.0
 SLACK_S = 3.0  # what noticing costs beyond it: quorums, a busy machine
@@ -123,7 +124,7 @@ def test_a_frozen_peer_costs_a_heartbeat_window_sends_nothing_more_and_comes_bac
 @needs_root
 def test_a_peer_behind_a_cut_link_costs_a_heartbeat_window_and_comes_back(tmp_path: Path) -> None:
     """Of two islands at sites of their own, with the Lighthouse at the first one's; a cut link is silent."""
-    with emulated_wan().Wan(sites=2) as wan:
+    with Wan(sites=2) as wan:
         place = wan.command(0, [])
         with LighthouseProcess(tmp_path, wan.address(0), place) as lighthouse:
             orders = [order(tmp_path, i, 2, lighthouse, advertise=wan.address(i)) for i in range(2)]

@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.emulated_wan import Wan
 from benchmarks.harness.real_run import offline
 from tests.helpers.firewalled_ports import closed, dropping, silent
-from tests.helpers.wan import emulated_wan, needs_root
+from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight import network
 from torchtitan_diloco.preflight.pair import ProbeListener
@@ -243,7 +244,7 @@ def test_a_port_that_is_taken_and_a_peer_that_is_not_there_yet_are_distinguished
 
 @needs_root
 def test_between_two_machines_whose_link_drops_everything(tmp_path: Path) -> None:
-    with emulated_wan().Wan(sites=2, delay_s=0.05) as wan:
+    with Wan(sites=2, delay_s=0.05) as wan:
         hosts = (wan.address(0), wan.address(1))
         inside = [tuple(wan.command(site, [])) for site in (0, 1)]
         with lighthouse(tmp_path, f"{hosts[0]}:0", inside[0]) as port:
