@@ -70,10 +70,10 @@ HUB = """
 import sys
 from pathlib import Path
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.workers.process import PoolConfig
 server = HubServer(
-    "127.0.0.1", 0, sys.argv[1], Timeouts(lease_s=60), Path(sys.argv[2]), crewed=PoolConfig(int(sys.argv[3]))
+    "127.0.0.1", 0, sys.argv[1], Timeouts(lease_s=60), Path(sys.argv[2]), pool=PoolConfig(int(sys.argv[3]))
 )
 print(server.port, flush=True)
 server.run()

@@ -15,7 +15,7 @@ from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from benchmarks.paired import machine, require_counts
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 
 
 def main(argv: Sequence[str]) -> int:

@@ -32,7 +32,7 @@ HUB = """
 import sys
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
 cert, key, token = (sys.argv[2] + name for name in ("/cert.pem", "/key.pem", "/token"))
 access = Access({"island-0": digest(open(token).read())})

@@ -5,10 +5,11 @@ package.
 """
 
 import importlib
+import inspect
 import sys
 from collections import defaultdict
 from collections.abc import Sequence
-from functools import reduce
+from functools import reduce, wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import CodeType, ModuleType
 from typing import Any
@@ -147,7 +148,8 @@ MOVED: dict[str, tuple[str, ...]] = {
     "hub.crew": ("hub.workers.pool",),
     "hub.dial": ("net.http_client",),
     "hub.direct": ("net.urllib3_transport",),
-    "hub.far": ("hub.workers.remote_tensor",),
+    "hub.far": ("hub.remote_tensor",),
+    "hub.http.server": ("hub.server",),
     "hub.hub": ("hub.core.coordinator", "hub.core.run"),
     "hub.limits": ("hub.http.limits",),
     "hub.parts": ("hub.storage.tensor_files",),
@@ -155,7 +157,6 @@ MOVED: dict[str, tuple[str, ...]] = {
     "hub.refusal": ("net.errors",),
     "hub.rules": ("hub.core.timeouts",),
     "hub.seats": ("hub.core.membership",),
-    "hub.server": ("hub.http.server",),
     "hub.service": ("hub.http.routes",),
     "hub.serving": ("hub.http.listener",),
     "hub.shelf": ("hub.core.state_transfer",),
@@ -171,6 +172,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "hub.wellformed": ("net.validation",),
     "hub.worker": ("hub.workers.service",),
     "hub.worker_process": ("hub.workers.process",),
+    "hub.workers.remote_tensor": ("hub.remote_tensor",),
     "hub.workshop": ("hub.core.backend",),
     "island.curves": ("titan.curves",),
     "island.drain": ("island.lifecycle.drain",),
@@ -267,7 +269,11 @@ RENAMED: dict[str, dict[str, str]] = {
     "exchange.peer.transfer_plan": {"first_bulk": "first_transfer", "second_bulk": "second_transfer"},
     "exchange.traffic": {"Moving": "TransferProgress"},
     "exchange.transport": {"Outranked": "LineageSuperseded"},
-    "hub.core.backend": {"Workshop": "MergeBackend"},
+    "hub.core.backend": {
+        "Workshop": "MergeBackend",
+        "MergeBackend.far": "remote",
+        "MergeBackend.merger(terms)": "spec",
+    },
     "hub.core.coordinator": {
         "Hub.seats": "membership",
         "Hub.shelf": "handshake.snapshots",
@@ -285,26 +291,88 @@ RENAMED: dict[str, dict[str, str]] = {
         "Hub.store": "run.store",
         "Hub.clock": "run.clock",
         "Hub.slots": "",
+        "Hub(rules)": "timeouts",
+        "Hub(workshop)": "backend",
     },
-    "hub.core.membership": {"Seat": "MemberEntry", "Seats": "Membership"},
-    "hub.core.slot": {"Open": "OpenSlot", "Job": "MergeJob"},
-    "hub.core.state_transfer": {"Shelf": "PinnedSnapshots", "Arrivals": "StateUploads"},
-    "hub.core.timeouts": {"Rules": "Timeouts", "Awake": "ActiveClock"},
+    "hub.core.membership": {
+        "Seat": "MemberEntry",
+        "Seats": "Membership",
+        "MemberEntry(founder)": "initial",
+        "MemberEntry(excused)": "straggling",
+        "MemberEntry.founder": "initial",
+        "MemberEntry.excused": "straggling",
+        "Membership(succession)": "incarnations",
+        "Membership.succession": "incarnations",
+        "Membership.excuse": "skip_stragglers",
+        "Membership.founder": "bootstrap_source",
+        "Membership.hear": "heartbeat",
+    },
+    "hub.core.slot": {
+        "Open": "OpenSlot",
+        "Job": "MergeJob",
+        "OpenSlot(roll)": "participants",
+        "OpenSlot.roll": "participants",
+        "OpenSlot.call": "select",
+        "OpenSlot.hear": "add_header",
+        "OpenSlot.standing(unheard)": "awaited",
+    },
+    "hub.core.state_transfer": {
+        "Shelf": "PinnedSnapshots",
+        "Arrivals": "StateUploads",
+        "SHELVED": "PINNED",
+        "StateUploads(workshop)": "backend",
+        "StateUploads.adopt(founding)": "bootstrap",
+        "StateUploads.stuck(seats)": "membership",
+    },
+    "hub.core.timeouts": {
+        "Rules": "Timeouts",
+        "Awake": "ActiveClock",
+        "Timeouts.patience_s": "header_timeout_s",
+    },
     "hub.http.limits": {"PatientProtocol": "TimeoutProtocol", "Bounds": "RequestLimits"},
     "hub.http.listener": {"Door": "ListeningSocket"},
     "hub.http.routes": {"require_room": "require_memory"},
+    "hub.remote_tensor": {
+        "Far": "RemoteTensor",
+        "FarUpload": "RemoteUpload",
+        "far": "remote_tensor",
+        "RemoteUpload.update(told)": "report",
+        "RemoteUpload.hear": "update",
+    },
+    "hub.server": {"HubServer(rules)": "timeouts", "HubServer(crewed)": "pool"},
+    "hub.spool": {
+        "Sender(said)": "last_note",
+        "Sender(said_at)": "last_note_at",
+        "Sender.said": "last_note",
+        "Sender.said_at": "last_note_at",
+    },
     "hub.storage.incarnations": {"Succession": "IncarnationLog"},
-    "hub.storage.store": {"Found": "StoredState"},
-    "hub.storage.tensor_files": {"Parts": "TensorFiles"},
+    "hub.storage.store": {
+        "Found": "StoredState",
+        "Store.succession": "incarnations",
+        "Snapshot(terms)": "spec",
+        "Snapshot.terms": "spec",
+        "StoredState(terms)": "spec",
+    },
+    "hub.storage.tensor_files": {"Parts": "TensorFiles", "TensorFiles.of(terms)": "spec"},
     "hub.workers.pool": {
         "Crew": "WorkerPool",
         "Lost": "WorkerLost",
         "FarJob": "RemoteMergeJob",
         "FarParts": "RemoteTensorFiles",
         "deal": "assign_fragments",
+        "WorkerPool.merger(terms)": "spec",
+        "RemoteMergeJob(terms)": "spec",
+        "RemoteMergeJob.terms": "spec",
+        "RemoteTensorFiles(crew)": "pool",
+        "RemoteTensorFiles.of(terms)": "spec",
     },
-    "hub.workers.process": {"Crewed": "PoolConfig", "Place": "WorkerEndpoint", "crew_of": "start_pool"},
-    "hub.workers.remote_tensor": {"Far": "RemoteTensor", "FarUpload": "RemoteUpload", "far": "remote_tensor"},
+    "hub.workers.process": {
+        "Crewed": "PoolConfig",
+        "Place": "WorkerEndpoint",
+        "crew_of": "start_pool",
+        "start_pool(crewed)": "pool",
+    },
     "hub.workers.service": {"Held": "WorkerState"},
     "island.fault_injection": {"Trial": "StepInjector"},
     "island.group": {"IslandGroup.tell": "broadcast", "IslandGroup.collect": "all_gather"},
@@ -319,8 +387,14 @@ RENAMED: dict[str, dict[str, str]] = {
     "launcher.rendezvous": {"Meeting": "Rendezvous", "meeting_place": "rendezvous_of"},
     "net.errors": {"Refusal": "RequestError"},
     "net.http_client": {"way_to": "route_to"},
-    "net.hub_messages": {"Terms": "RunSpec", "Record": "SlotRecord"},
+    "net.hub_messages": {
+        "Terms": "RunSpec",
+        "Record": "SlotRecord",
+        "Hello(terms)": "spec",
+        "Hello.terms": "spec",
+    },
     "net.reachability": {"nowhere_to_meet": "missing_rendezvous"},
+    "net.spool_files": {"said": "signed_data"},
     "observe.goodput": {"Happened": "InjectedFault"},
     "outer.bootstrap": {"may_found": "may_bootstrap"},
     "outer.kernels.buffer_pool": {"Buffers": "BufferPool"},
@@ -331,7 +405,13 @@ RENAMED: dict[str, dict[str, str]] = {
         "is_outranked": "is_superseded",
     },
     "outer.outcome": {"Settlement": "SlotResult"},
-    "outer.quorum": {"Roll": "ParticipantSet", "call_roll": "select_participants"},
+    "outer.quorum": {
+        "Roll": "ParticipantSet",
+        "call_roll": "select_participants",
+        "ParticipantSet(listeners)": "non_contributors",
+        "ParticipantSet.listeners": "non_contributors",
+        "settled(roll)": "participants",
+    },
     "outer.state": {"Advance": "OuterStepResult"},
     "preflight.disk_space": {"room_probe": "disk_space_probe"},
     "preflight.pair": {"Strange": "UnexpectedPeer", "Post": "ProbeListener"},
@@ -346,7 +426,10 @@ RENAMED: dict[str, dict[str, str]] = {
     "semi_sync.methods.sync.quorum": {"Assembly": "Quorum"},
     "titan.method_setup": {"take_up": "restore_method", "setup_of": "build_setup"},
 }
-"""Current module -> released name -> current name. ``Class.attribute`` maps to a dotted path from the instance."""
+"""Current module -> released name -> current name.
+
+``Class.attribute`` maps to a dotted path from the instance, and ``callable(argument)`` to the argument's current name.
+"""
 
 _OVERWRITTEN: dict[tuple[ModuleType, str], list[tuple[ModuleType, str, Any]]] = defaultdict(list)
 
@@ -419,6 +502,26 @@ def _alias(owner: type, path: str) -> Any:
     )
 
 
+def _alias_argument(module: ModuleType, path: str, old: str, new: str) -> None:
+    """Let the function, method or class at ``path`` accept the keyword ``old`` for its argument ``new``."""
+    *owners, name = path.split(".")
+    owner: Any = reduce(getattr, owners, module)
+    if isinstance(function := getattr(owner, name), type):
+        owner, name, function = function, "__init__", vars(function)["__init__"]
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if old in kwargs:
+            kwargs[new] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    # Callers that bind arguments through the signature, such as mocks with autospec, use the released name.
+    signature = inspect.signature(function)
+    released = [p.replace(name=old) if p.name == new else p for p in signature.parameters.values()]
+    vars(call)["__signature__"] = signature.replace(parameters=released)
+    setattr(owner, name, call)
+
+
 class _Loader(SourceFileLoader):
     """Load a module that still exists, then add its released names."""
 
@@ -426,8 +529,11 @@ class _Loader(SourceFileLoader):
         super().exec_module(module)
         module.__class__ = _ForwardingModule
         for old, new in _renamed(module).items():
-            owner, _, name = old.rpartition(".")
-            if owner:
+            path, _, argument = old.removesuffix(")").partition("(")
+            owner, _, name = path.rpartition(".")
+            if argument:
+                _alias_argument(module, path, argument, new)
+            elif owner:
                 setattr(vars(module)[owner], name, _alias(vars(module)[owner], new))
         if any(old.startswith(f"{self.name.removeprefix(PREFIX)}.") for old in MOVED):
             vars(module).setdefault("__path__", [])  # it was a package

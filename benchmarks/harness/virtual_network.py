@@ -63,7 +63,7 @@ class MemoryStore(NoStore):
         if (run := self.saved) is None:
             return None
         records = [*run.records, *(record for record in self.journal if record.slot >= run.state.slot)]
-        return StoredState(run.terms, run.state.copy(), records, run.residuals, tuple(self._members))
+        return StoredState(run.spec, run.state.copy(), records, run.residuals, tuple(self._members))
 
 
 class VirtualNetwork:
@@ -138,9 +138,9 @@ class VirtualLink:
             case ["leave"]:
                 return hub.leave(member, body["reason"])
             case ["state"]:
-                return hub.shelve(member)
+                return hub.offer_state(member)
             case ["rounds"]:
-                return hub.seats[member] and hub.rounds.announcement()
+                return hub.membership[member] and hub.rounds.announcement()
             case ["log"]:
                 found = hub.results(member, body["from"], body.get("to", ""))
                 return {
@@ -173,7 +173,7 @@ class VirtualLink:
     def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None:
         kind, *names = path.split("/")[1:]
         if kind == "state":
-            data = self._hub.shelf.tensor(*names)
+            data = self._hub.handshake.snapshots.tensor(*names)
         elif self._transfer(path, self._client.route.download_s) < 1:
             raise WouldBlock
         else:

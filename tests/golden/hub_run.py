@@ -13,7 +13,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Merge
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.workers.process import PoolConfig
 
 
@@ -40,7 +40,7 @@ class HubRun:
         count = len(self.plans)
         settings = settings_of(self.case, self.plans[0], count)
         server = HubServer(
-            "127.0.0.1", 0, "golden", Timeouts(), folder / "syncer", crewed=PoolConfig(self.workers)
+            "127.0.0.1", 0, "golden", Timeouts(), folder / "syncer", pool=PoolConfig(self.workers)
         )
         serving = server.in_thread()
 

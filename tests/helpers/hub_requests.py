@@ -34,7 +34,7 @@ def write(upload: Upload, offset: int, chunk: bytes | memoryview) -> None:
         upload.add(offset, offset + len(chunk))
 
 
-def terms_of(islands: int = 2, sizes: tuple[int, ...] = SIZES, **changed: Any) -> RunSpec:
+def spec_of(islands: int = 2, sizes: tuple[int, ...] = SIZES, **changed: Any) -> RunSpec:
     settings = settings_of(islands, CodecConfig(), 4000) | changed
     return RunSpec(RUN, settings, sizes, False)
 
@@ -52,14 +52,14 @@ class Talker:
         self.state = fresh_state()
 
     def hello(
-        self, terms: RunSpec | None = None, overdue: bool = False, amend: bool = False
+        self, spec: RunSpec | None = None, overdue: bool = False, amend: bool = False
     ) -> dict[str, Any]:
         state = self.state.describe()
-        return self.hub.join(Hello(self.member, terms or terms_of(), 0, state, overdue, amend))
+        return self.hub.join(Hello(self.member, spec or spec_of(), 0, state, overdue, amend))
 
     def join(self, amend: bool = False, **changed: Any) -> dict[str, Any]:
         """Join, uploading any requested state, until instructed to wait or fetch. ``changed`` overrides settings."""
-        while (reply := self.hello(terms_of(**changed), amend=amend))["status"] == "upload":
+        while (reply := self.hello(spec_of(**changed), amend=amend))["status"] == "upload":
             for name, ranges in reply["missing"].items():
                 values = self.state.tensors()[name].view(torch.uint8).numpy().data
                 for start, stop in ranges:
@@ -73,8 +73,10 @@ class Talker:
         self.hub.admit(self.member, self.state.slot)
 
     def take(self) -> None:
-        offered = self.hub.shelve(self.member)
-        tensors = {name: self.hub.shelf.tensor(offered["key"], name) for name in offered["tensors"]}
+        offered = self.hub.offer_state(self.member)
+        tensors = {
+            name: self.hub.handshake.snapshots.tensor(offered["key"], name) for name in offered["tensors"]
+        }
         self.state.restore(offered["state"], tensors)
 
     def header(self, slot: int, steps: int = 4, tokens: int = 40, finite: bool = True) -> Header:

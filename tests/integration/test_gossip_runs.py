@@ -13,7 +13,7 @@ from tests.helpers.event_schema import problems
 from tests.helpers.lighthouse_process import LighthouseProcess
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.inbox import Inbox
 
 

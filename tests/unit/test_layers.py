@@ -196,6 +196,14 @@ def test_benchmarks_do_not_import_tests():
     assert [p.name for p in (ROOT.parent / "benchmarks").rglob("*.py") if "from tests" in p.read_text()] == []
 
 
+def test_the_parts_of_the_hub_import_downwards():
+    order = ["__init__", "remote_tensor", "storage", "core", "http", "workers", "reports", "spool", "server"]
+    rank = lambda name: order.index(name.split(".")[2])
+    inside = lambda name: name.startswith(f"{PACKAGE}.hub.")
+    edges = [(m, i.name) for m in filter(inside, MODULES) for i in IMPORTS[m] if inside(i.name)]
+    assert [(importer, name) for importer, name in edges if rank(name) > rank(importer)] == []
+
+
 def test_side_layers_have_no_import_cycle_at_start():
     edges = {
         layer: {

@@ -97,7 +97,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
     with quick_imports():
         from torchtitan_diloco.hub.core.timeouts import HOUR_S, WINDOWS, Timeouts
         from torchtitan_diloco.hub.http.auth import Access
-        from torchtitan_diloco.hub.http.server import HubServer
+        from torchtitan_diloco.hub.server import HubServer
         from torchtitan_diloco.hub.storage.policy import DiskPolicy
         from torchtitan_diloco.hub.storage.store import Fenced
         from torchtitan_diloco.hub.workers.process import PoolConfig
@@ -130,7 +130,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
         key=config.syncer.key,
         spools=[Path(folder) for folder in config.syncer.spools],
         spool_timeout_s=config.syncer.spool_timeout_s,
-        crewed=PoolConfig(
+        pool=PoolConfig(
             config.syncer.workers,
             config.syncer.worker_port,
             config.syncer.worker_urls,

@@ -60,7 +60,7 @@ class Sender:
         why: Reason its join is waiting.
         stranger: Reason it is not a member.
         noted: Sequence number of its newest note.
-        said: Content of the hub's last note to it.
+        last_note: Content of the hub's last note to it.
     """
 
     member: Member
@@ -73,8 +73,8 @@ class Sender:
     why: str = ""
     stranger: str = ""
     noted: int = -1
-    said: dict[str, Any] = field(default_factory=dict)
-    said_at: float = 0.0
+    last_note: dict[str, Any] = field(default_factory=dict)
+    last_note_at: float = 0.0
 
 
 class SpoolReader:
@@ -152,7 +152,7 @@ class SpoolReader:
         """Return whether ``member`` is a later incarnation. Neither file order nor node clocks are reliable."""
         if member == sender.member or member in sender.former:
             return False
-        rank = self._hub.membership.succession.rank
+        rank = self._hub.membership.incarnations.rank
         return rank(member) > rank(sender.member) or rank(member) == 2
 
     async def _reject(self, message: Message) -> None:
@@ -178,9 +178,9 @@ class SpoolReader:
         try:
             await self._request(sender.member, "POST", "/beat", note.body.get("beat"))
             sender.stranger = ""
-        except RequestError as refusal:
-            if refusal.kind == "stranger":
-                sender.stranger = str(refusal)
+        except RequestError as error:
+            if error.kind == "stranger":
+                sender.stranger = str(error)
         except Unanswered as error:
             logger.warning("%s: %s", note.name, error)
 
@@ -204,9 +204,9 @@ class SpoolReader:
             return True
         try:
             return await handle(sender, message, int(number or 0))
-        except RequestError as refusal:
+        except RequestError as error:
             await self._cancel_contribution(message)
-            await self._answer(message, {"refusal": {"kind": refusal.kind, "error": str(refusal)}})
+            await self._answer(message, {"refusal": {"kind": error.kind, "error": str(error)}})
             return True
         except Unanswered as error:
             if str(message.name) not in self._complained:
@@ -231,7 +231,7 @@ class SpoolReader:
     async def _join(self, sender: Sender, message: Message, _: int) -> bool:
         holder, over = (
             self._hub.membership.holder(message.member.island),
-            self._hub.membership.succession.is_over,
+            self._hub.membership.incarnations.is_over,
         )
         if (
             holder
@@ -244,8 +244,8 @@ class SpoolReader:
         for label, path in message.parts.items():
             try:
                 await self._put(message.member, f"/state/{label}", path, [(0, path.stat().st_size)])
-            except RequestError as refusal:
-                logger.info("%s: %s", message.name, refusal)  # the hub will request the tensors again
+            except RequestError as error:
+                logger.info("%s: %s", message.name, error)  # the hub will request the tensors again
         reply = await self._request(message.member, "POST", "/join", message.body)
         self._hub.membership[message.member].lease_s = self._lease_s
         sender.stranger = ""
@@ -264,8 +264,8 @@ class SpoolReader:
         sender.done.add(str(message.name))
         try:
             await self._request(message.member, "POST", "/admit", message.body)
-        except RequestError as refusal:
-            logger.info("%s: %s", message.name, refusal)
+        except RequestError as error:
+            logger.info("%s: %s", message.name, error)
         return True
 
     async def _state(self, sender: Sender, message: Message, _: int) -> bool:
@@ -303,8 +303,8 @@ class SpoolReader:
         if reply["status"] == "unknown":
             try:
                 reply = await self._request(member, "POST", f"/slots/{slot}/header", body.get("header"))
-            except RequestError as refusal:
-                if refusal.kind != "stranger" or not body.get("admit"):
+            except RequestError as error:
+                if error.kind != "stranger" or not body.get("admit"):
                     raise
                 await self._request(
                     member, "POST", "/admit", body["admit"]
@@ -323,8 +323,8 @@ class SpoolReader:
         if reply["status"] == "committed":
             try:
                 parts = {"result": Pin(self._hub.payload(member, slot))}
-            except RequestError as refusal:
-                reply = {"status": "behind", "reason": str(refusal)}
+            except RequestError as error:
+                reply = {"status": "behind", "reason": str(error)}
         content: dict[str, Any] = {"reply": reply}
         if reply["status"] == "behind":
             offer = content["offer"] = await self._request(member, "GET", "/state")
@@ -344,10 +344,10 @@ class SpoolReader:
         sender.pending.clear()
         try:
             await self._request(message.member, "POST", "/leave", message.body)
-        except RequestError as refusal:
-            logger.info("%s: %s", message.name, refusal)
+        except RequestError as error:
+            logger.info("%s: %s", message.name, error)
         # A backup or mirror may replay this incarnation's files.
-        self._hub.membership.succession.end(message.member)
+        self._hub.membership.incarnations.end(message.member)
         await self._hub.run.store.writes.flushed()
         self._outbox.remove(lambda n: n.member == message.member and n.kind != NOTE)
         return True
@@ -405,7 +405,7 @@ class SpoolReader:
             holder is None
             or holder.member != sender.member
             or self._hub.run.state is None
-            or self._hub.rounds
+            or self._hub.policy.schedules
         ):
             return
         slots = [int(m.name.kind[5:]) for m in sender.pending.values() if m.name.kind.startswith("slot-")]
@@ -442,7 +442,7 @@ class SpoolReader:
             "stranger": sender.stranger,
             "noted": sender.noted if sender.stranger else -1,
         }
-        if note == sender.said or time.monotonic() - sender.said_at < NOTES_S:
+        if note == sender.last_note or time.monotonic() - sender.last_note_at < NOTES_S:
             return
         self._sequence = max(
             self._sequence + 1, int(time.time() * 1000)
@@ -456,7 +456,7 @@ class SpoolReader:
             )
 
         await asyncio.to_thread(write)
-        sender.said, sender.said_at = note, time.monotonic()
+        sender.last_note, sender.last_note_at = note, time.monotonic()
 
     # ---- the service -----------------------------------------------------------------------------------------------
 

@@ -174,33 +174,33 @@ class RunSpec:
                 for fragment in data.get("tensors", ())
             )
             sizes = [sum(prod(shape) for _, shape in fragment) for fragment in tensors] or data["sizes"]
-            terms = cls(
+            spec = cls(
                 str(data["run_id"]),
                 dict(data["settings"]),
                 tuple(int(size) for size in sizes),
                 bool(data["hand_over"]),
                 tensors,
             )
-            if not 1 <= len(terms.sizes) <= MOST_FRAGMENTS or min(terms.sizes) < 1 or terms.islands < 1:
-                raise ValueError(f"{len(terms.sizes)} fragments, {terms.islands} islands")
-            if sum(terms.sizes) > MOST_VALUES:
-                raise ValueError(f"a model of {sum(terms.sizes)} values")
+            if not 1 <= len(spec.sizes) <= MOST_FRAGMENTS or min(spec.sizes) < 1 or spec.islands < 1:
+                raise ValueError(f"{len(spec.sizes)} fragments, {spec.islands} islands")
+            if sum(spec.sizes) > MOST_VALUES:
+                raise ValueError(f"a model of {sum(spec.sizes)} values")
             for name in ("semi_sync.num_islands", "semi_sync.sync_every", "training.steps"):
-                if type(terms.settings[name]) is not int or not 1 <= terms.settings[name] < 1 << 53:
-                    raise ValueError(f"{name} is {terms.settings[name]!r}")
+                if type(spec.settings[name]) is not int or not 1 <= spec.settings[name] < 1 << 53:
+                    raise ValueError(f"{name} is {spec.settings[name]!r}")
             for name in ("lr", "momentum", "min_lr_factor"):
-                value = terms.settings[f"semi_sync.outer.{name}"]
+                value = spec.settings[f"semi_sync.outer.{name}"]
                 if type(value) not in (int, float) or not abs(value) < 1e9:
                     raise ValueError(f"semi_sync.outer.{name} is {value!r}")
-            if terms.settings["semi_sync.outer.schedule"] not in get_args(Shape):
-                raise ValueError(f"schedule {terms.settings['semi_sync.outer.schedule']!r}")
-            if terms.settings["semi_sync.merge.weight"] not in get_args(Weight):
-                raise ValueError(f"weight {terms.settings['semi_sync.merge.weight']!r}")
-            terms._check_merging()
-            terms.overlap, terms.clock(), build_codec(terms._section("codec", CodecConfig)), terms.optimizer()
+            if spec.settings["semi_sync.outer.schedule"] not in get_args(Shape):
+                raise ValueError(f"schedule {spec.settings['semi_sync.outer.schedule']!r}")
+            if spec.settings["semi_sync.merge.weight"] not in get_args(Weight):
+                raise ValueError(f"weight {spec.settings['semi_sync.merge.weight']!r}")
+            spec._check_merging()
+            spec.overlap, spec.clock(), build_codec(spec._section("codec", CodecConfig)), spec.optimizer()
         except (KeyError, TypeError, AttributeError, ArithmeticError) as error:
             raise ValueError(f"the run's settings are malformed: {error!r}") from error
-        return terms
+        return spec
 
     def _check_merging(self) -> None:
         """Raise ValueError or TypeError for settings that would otherwise fail during a slot."""
@@ -244,7 +244,7 @@ class Hello:
     """
 
     member: Member
-    terms: RunSpec
+    spec: RunSpec
     step: int
     state: Mapping[str, Any]
     overdue: bool = False
@@ -259,7 +259,7 @@ class Hello:
             returning: Islands that may still be in the run.
             why: How the specs differ.
         """
-        if not self.terms.prolong(old):
+        if not self.spec.prolong(old):
             if others := sorted({*returning} - {self.member.island}):
                 why = f"{why}; only a stopped run can be changed, and islands {others} were in it when the hub went down"
                 # They may be gone in a moment.
@@ -267,7 +267,7 @@ class Hello:
             if not self.amend:
                 how = "to continue with other settings, start an island with island.amend = true"
                 raise RequestError("refused", f"{why}; {how}")
-        carried = self.terms.carry(state)
+        carried = self.spec.carry(state)
         if carried is None:
             raise RequestError("refused", f"{why}; this cannot be changed in a run")
         return carried

@@ -116,7 +116,7 @@ class Outbox:
         """Complete the message by writing its manifest, and return the file name. Raises OSError."""
         content = {"format": FORMAT, "started": started, "body": body, "parts": dict(parts or {})}
         if self._key:
-            content[PROOF] = proof_of(self._key, said(self._folder, kind, member, sequence, content))
+            content[PROOF] = proof_of(self._key, signed_data(self._folder, kind, member, sequence, content))
         data = json.dumps(content).encode()
         name = str(Name(kind, member, sequence, hashlib.sha256(data).hexdigest(), "json"))
         self._write(name, memoryview(data))
@@ -160,9 +160,9 @@ class Outbox:
             base = Name.parse(path.name[1:].rpartition(".")[0]) if path.name.startswith(".") else None
             if base is not None and chosen(base):
                 path.unlink(missing_ok=True)
-        said = {(n.member, n.sequence) for n in self.names(lambda n: n.suffix == "json")}
+        complete = {(n.member, n.sequence) for n in self.names(lambda n: n.suffix == "json")}
         self.remove(
-            lambda n: n.suffix == "bin" and (n.member, n.sequence) not in said and chosen(n),
+            lambda n: n.suffix == "bin" and (n.member, n.sequence) not in complete and chosen(n),
         )
 
 
@@ -174,7 +174,7 @@ class Inbox:
 
     def __init__(
         self, folder: Path, refused: Path, mine: Callable[[Name], bool] = lambda name: True,
-        proves: Callable[[int, bytes, str], bool] = lambda island, said, proof: True,
+        proves: Callable[[int, bytes, str], bool] = lambda island, data, proof: True,
     ) -> None:  # fmt: skip
         """``mine`` selects this reader's messages; for ``proves`` see ``hub.http.auth``. Raises OSError."""
         self._folder, self._refused, self._mine, self._proves = folder, refused, mine, proves
@@ -223,7 +223,7 @@ class Inbox:
         try:
             content = json.loads(data)
             proof = str(content.pop(PROOF, ""))
-            words = said(self._folder, name.kind, name.member, name.sequence, content)
+            words = signed_data(self._folder, name.kind, name.member, name.sequence, content)
             proven = self._proves(name.member.island, words, proof)
             if content["format"] != FORMAT:
                 raise ValueError(f"it has format {content['format']!r}, this version reads {FORMAT}")
@@ -289,7 +289,7 @@ class Inbox:
                 (self._refused / f"{text[:200]}.why").write_text(why + "\n")
 
 
-def said(folder: Path, kind: str, member: Member, sequence: int, content: Mapping[str, Any]) -> bytes:
+def signed_data(folder: Path, kind: str, member: Member, sequence: int, content: Mapping[str, Any]) -> bytes:
     """Return the data that a proof covers: the manifest's content, its name and the run."""
     return json.dumps([folder.name, kind, member.island, member.incarnation, sequence, content]).encode()
 

@@ -94,7 +94,7 @@ class ParticipantSet:
     """
 
     contributors: tuple[int, ...]
-    listeners: tuple[int, ...]
+    non_contributors: tuple[int, ...]
     behind: tuple[int, ...]
     skipped: tuple[int, ...] = ()
     contested: tuple[int, ...] = ()
@@ -103,7 +103,7 @@ class ParticipantSet:
     @property
     def members(self) -> tuple[int, ...]:
         """The islands whose confirmation the slot needs, in order."""
-        return tuple(sorted(self.contributors + self.listeners))
+        return tuple(sorted(self.contributors + self.non_contributors))
 
 
 def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
@@ -133,7 +133,7 @@ def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
         (contributors if header.finite else skipped).append(island)
     return ParticipantSet(
         contributors=tuple(sorted(contributors)),
-        listeners=tuple(sorted(current.keys() - set(contributors))),
+        non_contributors=tuple(sorted(current.keys() - set(contributors))),
         behind=tuple(sorted(headers.keys() - current.keys())),
         skipped=tuple(sorted(skipped)),
         contested=tuple(sorted(contested)),
@@ -144,16 +144,16 @@ def select_participants(headers: Mapping[int, Header]) -> ParticipantSet:
     )
 
 
-def settled(roll: ParticipantSet, headers: Mapping[int, Header]) -> dict[str, Any]:
+def settled(participants: ParticipantSet, headers: Mapping[int, Header]) -> dict[str, Any]:
     """Return the ``outcome.SlotResult`` fields of a slot merged with this participant set."""
-    contributors = roll.contributors
+    contributors = participants.contributors
     return {
         "participants": contributors,
         "tokens": sum(headers[i].tokens for i in contributors),
-        "positions": {i: headers[i].positions for i in (*contributors, *roll.skipped)},
+        "positions": {i: headers[i].positions for i in (*contributors, *participants.skipped)},
         "skipped": {i: headers[i].skipped for i in contributors}
-        | {i: headers[i].positions for i in roll.skipped},
-        "members": {i: headers[i].holds for i in roll.members},
-        "contested": roll.contested,
-        "asked": roll.asked,
+        | {i: headers[i].positions for i in participants.skipped},
+        "members": {i: headers[i].holds for i in participants.members},
+        "contested": participants.contested,
+        "asked": participants.asked,
     }

@@ -22,7 +22,7 @@ from tests.helpers.hub_requests import (
     commit,
     delta_of,
     fresh_state,
-    terms_of,
+    spec_of,
     write,
 )
 from torchtitan_diloco.hub.core.coordinator import Hub
@@ -63,15 +63,15 @@ HUBS = {"empty": a_hub, "founding": a_founding_hub, "busy": a_busy_hub}
 
 def facts(hub: Hub) -> Any:
     """All that a refused message must leave alone."""
-    seats = {
-        i: (s.member, s.phase, s.heard, s.idle_s, s.step, s.slot, s.first, s.founder, s.offered, dict(s.state))
+    membership = {
+        i: (s.member, s.phase, s.heard, s.idle_s, s.step, s.slot, s.first, s.initial, s.offered, dict(s.state))
         for i, s in hub.membership._entries.items()
         if s.phase in PRESENT
     }  # fmt: skip
     slots = {
         number: (
             dict(s.headers),
-            s.roll,
+            s.participants,
             s.merging,
             {m: u.missing() for m, u in s.uploads.items() if u.missing() != [(0, u.nbytes)]},
         )
@@ -82,14 +82,14 @@ def facts(hub: Hub) -> Any:
     }
     state = hub.state.describe() if hub.state else None
     return (
-        seats,
+        membership,
         slots,
         coming,
         state,
         dict(hub.records),
         sorted(hub.payloads),
-        sorted(hub._policy._withdrawn),
-        hub.terms if seats else None,
+        sorted(hub.policy._withdrawn),
+        hub.run.spec if membership else None,
     )
 
 
@@ -111,7 +111,7 @@ class Harness:
             assert said["error"] and said["kind"] in ("malformed", "refused", "stranger", "gone")
             assert facts(hub) == before
         hub.tick()
-        hub.shelf.tidy()
+        hub.handshake.snapshots.tidy()
         if hub.state is not None:
             json.dumps(hub.state.describe(), allow_nan=False, ensure_ascii=False).encode()
         assert not self.stopped
@@ -154,7 +154,7 @@ JUNK = st.one_of(
 def right_messages() -> dict[tuple[str, str], Any]:
     """Messages that the busy hub takes, by request."""
     header = Talker(a_hub(), 1).header(1).to_json()
-    hello = {"terms": terms_of().to_json(), "step": 0, "state": fresh_state().describe()}
+    hello = {"terms": spec_of().to_json(), "step": 0, "state": fresh_state().describe()}
     return {
         ("POST", "/join"): hello,
         ("POST", "/admit"): {"slot": 1},
@@ -368,6 +368,6 @@ def test_who_brings_more_than_the_memory_holds_leaves_no_trace(
         raise OSError(12, "Cannot allocate memory")
 
     monkeypatch.setattr("torchtitan_diloco.net.receive_buffer.buffer_pool.empty", exhausted)
-    body = json.dumps(HELLO | {"terms": terms_of(1).to_json()}).encode()
+    body = json.dumps(HELLO | {"terms": spec_of(1).to_json()}).encode()
     answer = harness.check(a_hub(), "POST", "/join", headers=RIGHT.of(1, body), pieces=[body])
     assert answer.status == 409 and "no memory for 20 bytes" in json.loads(answer.body)["error"]

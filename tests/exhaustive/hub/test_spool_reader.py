@@ -194,14 +194,14 @@ def test_silence_within_the_lease_costs_one_wait_and_keeps_membership(tmp_path):
     async def scenario() -> None:
         async with side(tmp_path, rules=Timeouts(lease_s=5.0, wait_s=100.0)) as one:
             await one.join()
-            while not one.hub.seats.members:
+            while not one.hub.membership.members:
                 await one.turn()
             one.now = 900.0
             assert one.hub.tick() == []
-            one.hub.seats.excuse([0])
-            assert one.hub.seats.awaited(0) == []
+            one.hub.membership.skip_stragglers([0])
+            assert one.hub.membership.awaited(0) == []
             assert (await one.slot())["status"] == "committed"
-            assert one.hub.seats.awaited(1) == [0]
+            assert one.hub.membership.awaited(1) == [0]
             one.now = 2000.0
             (lost,) = one.hub.tick()
             assert "syncer.spool_timeout_s" in lost.why
@@ -242,7 +242,7 @@ def test_well_formed_files_with_nonsense_in_them_change_nothing(tmp_path_factory
     async def scenario() -> None:
         async with side(spool) as one:
             await one.join()
-            while not one.hub.seats.members:
+            while not one.hub.membership.members:
                 await one.turn()
             before = (one.hub.state.describe(), dict(one.hub.records), dict(one.hub.open))
             out, stranger = Outbox(folders(spool, RUN)[0]), Member(7, "b")
@@ -263,7 +263,7 @@ def test_doubled_damaged_and_reordered_copies_of_a_contribution_count_once(tmp_p
         chance = random.Random(seed)
         async with side(tmp_path) as one:
             await one.join()
-            while not one.hub.seats.members:
+            while not one.hub.membership.members:
                 await one.turn()
             one.link.ask("POST", "/slots/0/header", one.header().to_json())
             one.link.put(
@@ -290,7 +290,7 @@ def test_a_contribution_without_its_payload_is_refused_and_holds_up_nobody(tmp_p
     async def scenario() -> None:
         async with side(tmp_path) as one:
             await one.join()
-            while not one.hub.seats.members:
+            while not one.hub.membership.members:
                 await one.turn()
             body = {"header": one.header().to_json(), "admit": None, "holds": None}
             Outbox(folders(tmp_path, RUN)[0]).send("slot-0", ME, 99, 1.0, body)
@@ -314,7 +314,7 @@ def test_stopping_island_withdraws_once_the_hub_confirms(tmp_path):
     async def scenario() -> None:
         async with side(tmp_path, rules=Timeouts(wait_s=100.0)) as one:
             await one.join()
-            while not one.hub.seats.members:
+            while not one.hub.membership.members:
                 await one.turn()
             await other_member(one)
             one.link.ask("POST", "/slots/0/header", one.header().to_json())
@@ -337,7 +337,7 @@ async def other_member(one: Side) -> None:
         await one.turn()
     assert question.result()["status"] == "take"
     link.ask("POST", "/admit", {"slot": 0})
-    while len(one.hub.seats.members) < 2:
+    while len(one.hub.membership.members) < 2:
         await one.turn()
 
 

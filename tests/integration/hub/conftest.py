@@ -9,7 +9,7 @@ import pytest
 from benchmarks.harness.hub_islands import RUN
 from tests.helpers.certificates import make_certificates
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 
 MakeHub = Callable[..., HubServer]
 PROXIES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")

@@ -11,7 +11,7 @@ from tests.integration.hub.test_spool import Quick
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 

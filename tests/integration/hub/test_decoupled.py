@@ -127,7 +127,7 @@ def test_an_island_beyond_the_log_loads_the_state_while_training(start: Start, t
 
 def test_workers_merge_and_a_new_incarnation_rewarms(start: Start, tmp_path: Path) -> None:
     config = config_of(2, merge=MergeConfig(method="rda"))
-    with serving(tmp_path / "hub", crewed=PoolConfig(1)) as hub:
+    with serving(tmp_path / "hub", pool=PoolConfig(1)) as hub:
         islands = first, second = start(config, ENDLESS, hub.url, hub.url)
         train(islands, lambda: second.merges_with(0) >= 2)
         first.close()

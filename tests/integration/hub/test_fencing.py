@@ -6,7 +6,7 @@ from benchmarks.harness.hub_islands import HubIsland, together
 from tests.helpers.link_failures import Proxy
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 
 
 def test_an_incarnation_that_was_replaced_ends_when_it_comes_back(make_hub) -> None:

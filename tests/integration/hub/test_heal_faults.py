@@ -14,7 +14,7 @@ from tests.helpers.hub_proxy import HubProxy, Request
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net import chunks
 
 SIZES = (200_000, 150_000)

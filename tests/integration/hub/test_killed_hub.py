@@ -13,7 +13,7 @@ from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 
 ISLANDS, SIZES = 3, (1000, 300)
 PACE_S = 0.05

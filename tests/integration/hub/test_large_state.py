@@ -21,7 +21,7 @@ from benchmarks.harness.hub_islands import RUN, HubIsland
 from benchmarks.harness.threaded_run import serving
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.hub.core.slot import MergeJob
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage import tensor_files
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.result_files import ResultFiles
@@ -57,7 +57,7 @@ def serve(request: pytest.FixtureRequest, tmp_path: Path) -> Serve:
                 stack.callback(worker.stop)
                 urls.append(worker.url)
             pool = PoolConfig(urls=urls, secret=str(secret))
-            yield stack.enter_context(serving(tmp_path / name / "hub", crewed=pool, **options))
+            yield stack.enter_context(serving(tmp_path / name / "hub", pool=pool, **options))
 
     return start
 

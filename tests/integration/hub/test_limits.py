@@ -12,7 +12,7 @@ from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.limits import HEADERS_LIMIT, TimeoutProtocol
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.http_body import CHUNK_LIMIT
 

@@ -12,7 +12,7 @@ from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import FAILURES, Access
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND
 from torchtitan_diloco.net.http_client import RUN as RUN_HEADER

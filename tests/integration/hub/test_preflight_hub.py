@@ -14,7 +14,7 @@ from torchtitan_diloco.cli import preflight
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.preflight.network import network_rows
 from torchtitan_diloco.preflight.rows import Row

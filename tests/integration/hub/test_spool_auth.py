@@ -18,7 +18,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
 
 TOKENS = [f"the-token-of-island-{i}" for i in range(2)]
@@ -81,7 +81,7 @@ def test_a_restart_behind_a_spool_is_let_in_though_its_node_has_an_earlier_time(
     kill(killed.transport)
     again = behind(spool, started=700.0, incarnation="b")
     again.join()
-    while 1 not in hub._hub.seats.members:  # its admission is on its way
+    while 1 not in hub._hub.membership.members:  # its admission is on its way
         time.sleep(0.05)
     together([lambda i=i: i.run(6) for i in (near, again)], 60)  # type: ignore[misc]
     assert near.outcomes[-1].participants == (0, 1)

@@ -20,7 +20,7 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.hub_client.http import HubLink
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import Worker
@@ -188,7 +188,7 @@ def test_workers_on_other_hosts_over_https_with_tokens(
             access=access,
             cert=cert,
             key=key,
-            crewed=crewed,
+            pool=crewed,
         )
 
     def islands(url: str, incarnation: str) -> list[HubIsland]:
@@ -246,7 +246,7 @@ def test_faults_of_the_network_to_a_worker_change_no_bit(make_worker, make_hub, 
     reference = run_all(quiet)[0]
     with HubProxy(worker.port, at_random(3, 0.01)).running() as bad:
         crewed = PoolConfig(urls=[bad.url], secret=secret)
-        hub = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=30.0), tmp_path / "hub", crewed=crewed)
+        hub = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=30.0), tmp_path / "hub", pool=crewed)
         serving = hub.in_thread()
         try:
             islands = run_all(hub)
@@ -266,7 +266,7 @@ def test_a_worker_holds_what_the_hub_needs_and_no_more(make_worker, make_hub, tm
     """Anchor, momentum and residual of each fragment, however many slots there were; on the disk too."""
     worker = make_worker()
     secret = private(tmp_path / "secret", SECRET)
-    hub: HubServer = make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=[worker.url], secret=secret))
+    hub: HubServer = make_hub(folder=tmp_path / "hub", pool=PoolConfig(urls=[worker.url], secret=secret))
     islands = [HubIsland(i, [hub.url], 2, SIZES, INT8) for i in range(2)]
     together([lambda i=i: (i.join(), i.run(20), i.transport.leave("done")) for i in islands])
     held, folder = worker.service._held, tmp_path / "worker" / "parts"
@@ -286,7 +286,7 @@ def test_processes_of_its_own_over_https_with_tokens(
     ca, cert, key = certificates("localhost")
     access = Access(read_tokens(tokens))
     hub = make_hub(
-        access=access, cert=cert, key=key, crewed=PoolConfig(2), tokens=tokens, folder=tmp_path / "hub"
+        access=access, cert=cert, key=key, pool=PoolConfig(2), tokens=tokens, folder=tmp_path / "hub"
     )
     files = [private(tmp_path / f"token-{i}", TOKENS[f"island-{i}"]) for i in range(2)]
     url = f"https://localhost:{hub.port}"
@@ -305,19 +305,19 @@ def test_a_hub_and_workers_that_do_not_fit_are_distinguished(make_worker, make_h
     with pytest.raises(
         UserError, match=r"^syncer.worker_urls: the worker .* refuses this hub .*syncer.worker_secret$"
     ):
-        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=[worker.url], secret=wrong))
+        make_hub(folder=tmp_path / "hub", pool=PoolConfig(urls=[worker.url], secret=wrong))
     open_to_all = tmp_path / "open"
     open_to_all.write_text(SECRET)
     open_to_all.chmod(0o644)
     with pytest.raises(UserError, match=r"^syncer.worker_secret: users other than its owner .*chmod 600"):
-        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=[worker.url], secret=str(open_to_all)))
+        make_hub(folder=tmp_path / "hub", pool=PoolConfig(urls=[worker.url], secret=str(open_to_all)))
     short = private(tmp_path / "short", "short")
     with pytest.raises(UserError, match=r"^syncer.worker_secret: .* must hold a token of at least 16"):
-        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=[worker.url], secret=short))
+        make_hub(folder=tmp_path / "hub", pool=PoolConfig(urls=[worker.url], secret=short))
     with pytest.raises(UserError, match=r"^syncer.worker_port = .*cannot listen on .*choose another"):
-        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(1, worker.port))
+        make_hub(folder=tmp_path / "hub", pool=PoolConfig(1, worker.port))
     with pytest.raises(UserError, match=r"^syncer.spools cannot be combined with"):
-        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(1), spools=[tmp_path])
+        make_hub(folder=tmp_path / "hub", pool=PoolConfig(1), spools=[tmp_path])
 
 
 def test_a_worker_that_is_not_there_ends_the_hub_so_that_it_can_be_started_again(
@@ -326,7 +326,7 @@ def test_a_worker_that_is_not_there_ends_the_hub_so_that_it_can_be_started_again
     monkeypatch.setattr("torchtitan_diloco.hub.workers.pool.LOST_S", 0.5)
     secret = private(tmp_path / "secret", SECRET)
     with pytest.raises(Resumable, match=r"worker http://127.0.0.1:\d+ is lost \(not reached for 0.5 s"):
-        make_hub(folder=tmp_path / "hub", crewed=PoolConfig(urls=["http://127.0.0.1:1"], secret=secret))
+        make_hub(folder=tmp_path / "hub", pool=PoolConfig(urls=["http://127.0.0.1:1"], secret=secret))
 
 
 def test_an_island_does_not_send_its_token_where_it_could_be_read(certificates) -> None:

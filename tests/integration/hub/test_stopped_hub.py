@@ -13,7 +13,7 @@ import pytest
 
 from benchmarks.harness.hub_islands import HubIsland, together
 from tests.helpers.hub_process import HubProcess
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 
 SIZES, SLOTS = (1000, 300), 5
 

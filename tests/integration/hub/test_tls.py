@@ -13,7 +13,7 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.tls import check_certificate, client_context
 
 

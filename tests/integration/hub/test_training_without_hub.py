@@ -21,7 +21,7 @@ from torchtitan_diloco.config.schema.diloco import (
 from torchtitan_diloco.exchange.hub_client import transport
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.hub.core import coordinator as hub_itself
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 STEPS, STEP_S = 60, 0.05

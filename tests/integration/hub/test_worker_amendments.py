@@ -35,4 +35,4 @@ def test_digests_are_the_same_with_and_without_workers(make_hub: MakeHub, tmp_pa
     asked, rules = {"1": {LR: [0.7, 0.2], MOMENTUM: [0.9, 0.5]}}, Timeouts(lease_s=60.0)
     original, amended = digests(make_hub(rules=rules).url, {}), digests(make_hub(rules=rules).url, asked)
     assert [a == b for a, b in zip(original, amended, strict=True)] == [True, True, False, False]
-    assert digests(make_hub(rules=rules, folder=tmp_path, crewed=PoolConfig(1)).url, asked) == amended
+    assert digests(make_hub(rules=rules, folder=tmp_path, pool=PoolConfig(1)).url, asked) == amended

@@ -15,7 +15,7 @@ from tests.golden.island import Case, Plan
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.config.schema.diloco import CodecConfig
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.workers.process import PoolConfig
 
 SIZES = (1000, 300, 700, 50)
@@ -137,7 +137,7 @@ def test_a_run_continues_with_another_number_of_workers_and_without_any(tmp_path
     islands = [HubIsland(i, ["http://none"], 2, SIZES, INT8) for i in range(2)]
     for number, workers in enumerate((2, 3, 0, 2)):
         crewed = PoolConfig(workers)
-        server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=20.0), tmp_path / "hub", crewed=crewed)
+        server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=20.0), tmp_path / "hub", pool=crewed)
         thread = server.in_thread()
         try:
             fresh = [
@@ -163,7 +163,7 @@ def test_a_run_continues_with_another_number_of_workers_and_without_any(tmp_path
 
 
 def test_a_joiner_takes_the_state_from_the_workers(make_hub, tmp_path: Path) -> None:
-    hub: HubServer = make_hub(folder=tmp_path, crewed=PoolConfig(2))
+    hub: HubServer = make_hub(folder=tmp_path, pool=PoolConfig(2))
     founders = [HubIsland(i, [hub.url], 2, SIZES, INT8) for i in range(2)]
     together([lambda i=i: (i.join(), i.run(6)) for i in founders])
     workers = httpx.get(f"{hub.url}/status", trust_env=False).json()["workers"]
@@ -187,10 +187,10 @@ def test_islands_that_are_further_than_the_hub_bring_their_state_to_the_workers(
     make_hub, tmp_path: Path
 ) -> None:
     """The hub's folder is lost: the islands, started again, found it anew with what they hold."""
-    first: HubServer = make_hub(folder=tmp_path / "first", crewed=PoolConfig(2))
+    first: HubServer = make_hub(folder=tmp_path / "first", pool=PoolConfig(2))
     before = [HubIsland(i, [first.url], 2, SIZES) for i in range(2)]
     together([lambda i=i: (i.join(), i.run(6), i.transport.leave("done")) for i in before])
-    second: HubServer = make_hub(folder=tmp_path / "second", crewed=PoolConfig(2))
+    second: HubServer = make_hub(folder=tmp_path / "second", pool=PoolConfig(2))
     after = [HubIsland(i, [second.url], 2, SIZES, incarnation="b", started=1.0) for i in range(2)]
     after[1].state = before[1].state
     together([lambda i=i: (i.join(), i.run(9), i.transport.leave("done")) for i in after])

@@ -1,6 +1,7 @@
 """Released import paths behave like the modules they stand for."""
 
 import pickle
+from dataclasses import replace
 from unittest import mock
 
 from torchtitan_diloco.net import errors
@@ -15,6 +16,14 @@ def test_patching_an_old_name_reaches_the_new_one_and_is_undone(monkeypatch):
         patch.setattr(old, 2)
         assert errors.RequestError == 2
     assert errors.RequestError is original
+
+
+def test_a_renamed_field_is_accepted_under_both_names():
+    from torchtitan_diloco.hub.store import Snapshot
+
+    old = Snapshot(terms="a", state=None)
+    assert old == Snapshot(spec="a", state=None) == Snapshot("a", None)
+    assert (old.terms, replace(old, terms="b").spec, replace(old, spec="c").terms) == ("a", "b", "c")
 
 
 def test_a_class_pickled_under_its_old_name_loads():

@@ -100,7 +100,12 @@ def test_of_two_islands_that_read_a_stream_the_member_counts() -> None:
         1: header(1, {"a/1": 5, "a/2": 2}),
         2: header(2, {"a/3": 1}, finite=False),
     })  # fmt: skip
-    assert (roll.contributors, roll.listeners, roll.contested, roll.skipped) == ((1,), (0, 2), (0,), (2,))
+    assert (roll.contributors, roll.non_contributors, roll.contested, roll.skipped) == (
+        (1,),
+        (0, 2),
+        (0,),
+        (2,),
+    )
 
 
 @pytest.mark.parametrize(

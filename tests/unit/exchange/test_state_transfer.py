@@ -25,7 +25,7 @@ from torchtitan_diloco.exchange.gloo import control_plane, rendezvous
 from torchtitan_diloco.exchange.hub_client import http
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http import routes
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net import chunks
 from torchtitan_diloco.net.http_body import chunk_of
 from torchtitan_diloco.net.http_client import AcyclicClient

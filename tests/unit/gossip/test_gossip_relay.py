@@ -9,7 +9,7 @@ from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportCo
 from torchtitan_diloco.exchange.gossip.relay import RelayMailbox
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.errors import Busy, RequestError
 from torchtitan_diloco.net.inbox import Address, Inbox, Status

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.hub_requests import Talker, a_hub, a_run, commit, merge, terms_of
+from tests.helpers.hub_requests import Talker, a_hub, a_run, commit, merge, spec_of
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.net.errors import RequestError
@@ -36,7 +36,7 @@ def test_the_hub_adopts_what_an_island_asks_for_and_counts_slots_by_it(tmp_path:
     assert hub.state is not None and hub.state.amendments == (AGREED,)
     assert [talker.state.amendments for talker in talkers] == [(AGREED,), (AGREED,)]
     # Slots 0 and 1 after 2 steps each, then one every 1000 of 4000 steps, and two at the end.
-    slots = terms_of().clock().amended([AGREED]).slots
+    slots = spec_of().clock().amended([AGREED]).slots
     assert slots == 2 + 3 + 2
     with pytest.raises(RequestError, match=f"the run has {slots} slots; slot {slots} is out of range"):
         talkers[0].say(slots)
@@ -46,7 +46,7 @@ def test_the_hub_adopts_what_an_island_asks_for_and_counts_slots_by_it(tmp_path:
 
     again = a_hub(store=FileStore(tmp_path))
     assert again.state is not None and again.state.amendments == (AGREED,)
-    assert again.step == terms_of().clock().amended([AGREED]).due(3) == 2004
+    assert again.step == spec_of().clock().amended([AGREED]).due(3) == 2004
     again.store.close()
 
 

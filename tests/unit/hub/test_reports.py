@@ -17,7 +17,7 @@ from torchtitan_diloco.exchange.hub_client import reporter
 from torchtitan_diloco.hub import reports
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
-from torchtitan_diloco.hub.http.server import HubServer
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, RUN
 from torchtitan_diloco.net.inbox import Inbox, Status

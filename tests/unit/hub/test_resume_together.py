@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.hub_requests import Clock, Talker, a_hub, a_run, commit, terms_of, write
+from tests.helpers.hub_requests import Clock, Talker, a_hub, a_run, commit, spec_of, write
 from torchtitan_diloco.hub.storage.store import FileStore
 
 Restart = Callable[..., list[Talker]]
@@ -42,7 +42,7 @@ def test_the_second_island_loses_no_step(restart: Restart) -> None:
     first, second = restart(True)
     assert second.join()["status"] == "wait"
     first.enter()
-    assert first.hub.shelve(first.member)["present"] == [0, 1]
+    assert first.hub.offer_state(first.member)["present"] == [0, 1]
     assert first.beat(step=6) == {"member": True, "settling": False}
     assert first.say(2)["islands"] == [1]
     assert second.join()["step"] == 4
@@ -60,7 +60,7 @@ def test_the_bootstrap_rule_ends_the_wait(restart: Restart) -> None:
     settings = {"semi_sync.found": "any"}
     first, _ = restart(True, **settings)
     assert first.join(**settings)["status"] == "wait"
-    assert first.hello(terms_of(**settings), overdue=True)["status"] == "take"
+    assert first.hello(spec_of(**settings), overdue=True)["status"] == "take"
 
 
 def test_a_finished_run_waits_for_nobody(restart: Restart) -> None:

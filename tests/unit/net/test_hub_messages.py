@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from tests.helpers.hub_requests import terms_of
+from tests.helpers.hub_requests import spec_of
 from torchtitan_diloco.net.hub_messages import RunSpec
 
 
 def test_run_specs_survive_json() -> None:
-    terms = terms_of()
+    terms = spec_of()
     assert RunSpec.from_json(json.loads(json.dumps(terms.to_json()))) == terms
 
 
@@ -32,7 +32,7 @@ def test_run_specs_survive_json() -> None:
 )
 def test_run_specs_that_no_hub_could_merge_by_are_refused(key: str, value: Any) -> None:
     with pytest.raises(ValueError, match=r"\w"):
-        RunSpec.from_json(terms_of(**{key: value}).to_json())
+        RunSpec.from_json(spec_of(**{key: value}).to_json())
 
 
 @pytest.mark.parametrize(
@@ -49,11 +49,11 @@ def test_run_specs_that_no_hub_could_merge_by_are_refused(key: str, value: Any) 
 )
 def test_malformed_run_specs_are_refused(changed: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"\w"):
-        RunSpec.from_json(terms_of().to_json() | changed)
+        RunSpec.from_json(spec_of().to_json() | changed)
 
 
 def test_differences_name_the_settings() -> None:
-    other = terms_of(**{"semi_sync.outer.lr": math.pi, "new": 1})
-    assert terms_of().differences(other) == ["new", "semi_sync.outer.lr"]
-    assert terms_of().differences(terms_of(sizes=(5, 9))) == ["fragments"]
-    assert terms_of().differences(terms_of()) == []
+    other = spec_of(**{"semi_sync.outer.lr": math.pi, "new": 1})
+    assert spec_of().differences(other) == ["new", "semi_sync.outer.lr"]
+    assert spec_of().differences(spec_of(sizes=(5, 9))) == ["fragments"]
+    assert spec_of().differences(spec_of()) == []

@@ -18,12 +18,12 @@ from torchtitan_diloco.outer.state import OuterState, OuterStep, OuterStepResult
 class MergeBackend:
     """The in-process backend."""
 
-    far = False
+    remote = False
     """Whether islands transfer payloads to and from remote workers."""
 
-    def merger(self, terms: RunSpec) -> Merger:
+    def merger(self, spec: RunSpec) -> Merger:
         """Build the run's merger. Raises ValueError, TypeError or ArithmeticError for invalid settings."""
-        return terms.merger()
+        return spec.merger()
 
     def upload(self, kind: str, fragment: int, nbytes: int, member: Member) -> Upload:
         """Allocate a buffer for a fragment's "payload", "anchor" or "momentum". Raises RequestError."""

@@ -26,11 +26,11 @@ class BarrierRounds(RoundPolicy):
         entry, is_current = self._membership[member], header.slot >= self._state.slot
         self._withdrawn.discard((header.slot, member))
         if is_current or not entry.warming:  # otherwise it catches up first
-            entry.warming = entry.excused = False
+            entry.warming = entry.straggling = False
         if is_current and header.slot not in self._run.records:
             slot = self._run.open_slot(header.slot)
-            if slot.roll is None:
-                slot.hear(member, header)
+            if slot.participants is None:
+                slot.add_header(member, header)
         return self.outcome(member, header.slot)
 
     def upload(self, member: Member, number: int, nbytes: int | None = None) -> Upload:
@@ -85,18 +85,18 @@ class BarrierRounds(RoundPolicy):
     def advance(self) -> SlotFailure | None:
         run, membership = self._run, self._membership
         slot = run.open.get(min(run.open, default=-1))
-        if slot is None or slot.roll is not None:
+        if slot is None or slot.participants is not None:
             return None
         waited_s = self._hub.now() - slot.began
-        membership.excuse(membership.compiling(self._missing_headers(slot), waited_s))
+        membership.skip_stragglers(membership.compiling(self._missing_headers(slot), waited_s))
         if missing := self._missing_headers(slot):
-            if waited_s < self._hub.timeouts.patience_s(
+            if waited_s < self._hub.timeouts.header_timeout_s(
                 membership.window_s(missing, run.clock.every(slot.slot))
             ):
                 return None
-            membership.excuse(missing)
+            membership.skip_stragglers(missing)
         assert run.spec is not None
-        current, reason = slot.call(
+        current, reason = slot.select(
             self._state.states[slot.fragment], run.spec.settings["semi_sync.merge.weight"]
         )
         return SlotFailure(slot, current, reason) if reason else None

@@ -35,28 +35,28 @@ class Hub:
     """Coordinator of one run. Not thread-safe. All calls are fast except ``MergeJob.run``, which needs no lock."""
 
     def __init__(
-        self, rules: Timeouts, store: Store | None = None, now: Callable[[], float] = time.monotonic,
-        workshop: MergeBackend | None = None, log: ResultLog | None = None, script: Script | None = None,
+        self, timeouts: Timeouts, store: Store | None = None, now: Callable[[], float] = time.monotonic,
+        backend: MergeBackend | None = None, log: ResultLog | None = None, script: Script | None = None,
         disk: DiskPolicy | None = None,
     ) -> None:  # fmt: skip
         self.now, self._script = now, script
         self.run = HubRun(
-            store or NoStore(), workshop or MergeBackend(), log or ResultLog(), disk or DiskPolicy(), now
+            store or NoStore(), backend or MergeBackend(), log or ResultLog(), disk or DiskPolicy(), now
         )
-        self.membership = Membership(rules.lease_s, rules.hang_s, now, self.run.store.succession)
+        self.membership = Membership(timeouts.lease_s, timeouts.hang_s, now, self.run.store.incarnations)
         stored = self.run.load()
-        self._recovery = Recovery(
-            now, rules.wait_s, rules.lease_s + RETURN_S
-        )  # its timeouts start after loading
-        self.context = HubContext(self.run, self.membership, self._recovery, rules, now)
-        self.handshake = Handshake(self.context, gathering=stored is not None and rules.resume_together)
-        self._policy = self._policy_for(self.run.spec)
+        # Its timeouts start after loading.
+        self._recovery = Recovery(now, timeouts.wait_s, timeouts.lease_s + RETURN_S)
+        self.context = HubContext(self.run, self.membership, self._recovery, timeouts, now)
+        self.handshake = Handshake(self.context, gathering=stored is not None and timeouts.resume_together)
+        self.policy = self._policy_for(self.run.spec)
         if stored is not None:
             self._recovery.begin(stored)
-            if self.rounds:
+            if self.policy.schedules:
                 self._recovery.hurry()
-            for island in stored.members if rules.resume_together else ():  # none of them is still training
-                self._recovery.back(island)
+            if timeouts.resume_together:  # none of the members is still training
+                for island in stored.members:
+                    self._recovery.back(island)
 
     def _policy_for(self, spec: RunSpec | None) -> RoundPolicy:
         if spec is not None and method_traits(spec.settings["semi_sync.method"]).hub_clock:
@@ -66,7 +66,7 @@ class Hub:
     @property
     def rounds(self) -> QuorumRounds | None:
         """The policy, if the hub schedules the slots."""
-        return self._policy if isinstance(self._policy, QuorumRounds) else None
+        return self.policy if isinstance(self.policy, QuorumRounds) else None
 
     @property
     def is_recovering(self) -> bool:
@@ -86,13 +86,13 @@ class Hub:
         if isinstance(entry, str):
             return {"status": "wait", "why": entry}
         try:
-            return self.handshake.join(entry, hello, self._policy)
+            return self.handshake.join(entry, hello, self.policy)
         except RequestError as error:
             self.leave(hello.member, str(error))
             raise
 
     def _check_settings(self, hello: Hello) -> None:
-        run, spec, alone = self.run, hello.terms, self.membership.only(hello.member)
+        run, spec, alone = self.run, hello.spec, self.membership.only(hello.member)
         if run.spec is None or (run.state is None and alone):
             # Before bootstrap, a sole island may restart with different settings.
             if spec != run.spec:
@@ -101,13 +101,13 @@ class Hub:
                     run.configure(spec)
                 except (ValueError, TypeError, ArithmeticError) as error:
                     raise RequestError("malformed", f"invalid merge settings: {error}") from None
-                self._policy = policy
+                self.policy = policy
         elif why := run.spec.disagreement(spec, amended(run.state.amendments) if run.state else ()):
             if run.state is None or not alone:
                 raise RequestError("refused", why)
             state = hello.taken_over(run.spec, run.state, self._recovery.returning, why)
             if not spec.prolong(run.spec):  # otherwise the deltas that stopped islands have left stay valid
-                self._policy = self._policy_for(spec)
+                self.policy = self._policy_for(spec)
             run.amend(spec, state)
 
     def bring(self, member: Member, name: str) -> Upload:
@@ -134,7 +134,7 @@ class Hub:
         Returns "member" (whether the island is admitted) and "settling" (whether slots wait for islands to reconnect after
         a hub restart).
         """
-        entry = self.membership.hear(member, idle_s)
+        entry = self.membership.heartbeat(member, idle_s)
         entry.moved(step, self.now())
         entry.step_s, entry.has_work = step_s, entry.has_work or step_s > 0
         entry.slot = max(entry.slot, slot)
@@ -171,9 +171,9 @@ class Hub:
     def _drop(self, entry: MemberEntry) -> None:
         self.handshake.uploads.drop(entry.member)
         self._recovery.back(entry.member.island)
-        self._policy.drop(entry.member)
-        if self.rounds and entry.phase is Phase.EVICTED:
-            self.rounds.discard(entry.member.island)
+        self.policy.drop(entry.member)
+        if entry.phase is Phase.EVICTED:
+            self.policy.discard(entry.member.island)
         self._prune()
         self._advance()
 
@@ -192,18 +192,18 @@ class Hub:
 
     def announce(self, member: Member, header: Header) -> dict[str, Any]:
         self.check_header(member, header)
-        self._policy.announce(member, header)
+        self.policy.announce(member, header)
         self._advance()
-        return self._policy.outcome(member, header.slot)
+        return self.policy.outcome(member, header.slot)
 
     def upload(self, member: Member, number: int, nbytes: int | None = None) -> Upload:
-        return self._policy.upload(self.admitted(member).member, number, nbytes)
+        return self.policy.upload(self.admitted(member).member, number, nbytes)
 
     def outcome(self, member: Member, number: int) -> dict[str, Any]:
-        return self._policy.outcome(self.admitted(member).member, number)
+        return self.policy.outcome(self.admitted(member).member, number)
 
     def withdraw(self, member: Member, number: int) -> dict[str, Any]:
-        reply = self._policy.withdraw(self.admitted(member).member, number)
+        reply = self.policy.withdraw(self.admitted(member).member, number)
         self._advance()
         return reply
 
@@ -248,17 +248,15 @@ class Hub:
         self.run.save(at_once=True)
 
     def _advance(self) -> None:
-        while self.run.state is not None and (failure := self._policy.advance()):
+        while self.run.state is not None and (failure := self.policy.advance()):
             self.fail(*failure)
 
     def _finalized(self, record: SlotRecord) -> None:
         self.membership.lift_limits(record.participants, record.slot, self.run.clock.fragments)
-        self._policy.finalized(record)
+        self.policy.finalized(record)
         self._prune()
 
     def _prune(self) -> None:
         at = {island: entry.slot for island, entry in self.membership.members.items()}
         joiners = [entry.slot for entry in self.membership.of(Phase.JOINING)]
-        self.run.release_results(
-            {} if self.rounds else at, [*at.values(), *joiners]
-        )  # decoupled islands read the log
+        self.run.release_results({} if self.policy.schedules else at, [*at.values(), *joiners])

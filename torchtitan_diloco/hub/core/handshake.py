@@ -32,7 +32,7 @@ class Handshake:
         entry.limit, entry.overdue = 0 if ran_ahead else None, entry.overdue or hello.overdue
         if not policy.release(hello.member):
             return {"status": "wait", "why": "the merge of a delta that this island sent before it restarted"}
-        if owed := self.uploads.owed(hello.member, hello.terms.sizes):
+        if owed := self.uploads.owed(hello.member, hello.spec.sizes):
             return {"status": "upload", "missing": owed}
         if mine is None:
             reply = self._bootstrap(entry)
@@ -55,21 +55,21 @@ class Handshake:
             entry.phase = Phase.MEMBER
             if self._hub.recovery.back(member.island):
                 entry.first = slot
-            elif not entry.founder:
+            elif not entry.initial:
                 entry.first = max([slot, *(s + 1 for s in self._run.open)])
                 entry.warming = warming
                 entry.late = any(other.stepped is not None for other in self._membership.members.values())
         elif entry.warming and not warming and slot > entry.first:
-            entry.warming = entry.excused = False  # it has compiled and caught up
+            entry.warming = entry.straggling = False  # it has compiled and caught up
         entry.slot = max(entry.slot, slot)
         self.uploads.drop(member)
-        self._membership.hear(member, 0.0)
-        return {"step": self._step_for(entry), "present": self.expected_islands(), "late": not entry.founder}
+        self._membership.heartbeat(member, 0.0)
+        return {"step": self._step_for(entry), "present": self.expected_islands(), "late": not entry.initial}
 
     def _bootstrap(self, entry: MemberEntry) -> dict[str, Any]:
         """Bootstrap the run from the island with the longest history, once enough islands have joined."""
         assert self._run.spec is not None
-        first = self._membership.founder(self._run.spec.islands, self._run.spec.found)
+        first = self._membership.bootstrap_source(self._run.spec.islands, self._run.spec.found)
         if first is None:
             return self._wait_for_islands()
         if first is not entry:
@@ -91,14 +91,14 @@ class Handshake:
         assert self._run.state is not None
         entries = self._membership.of(Phase.JOINING)
         for entry in entries:
-            entry.founder, entry.first = True, self._run.state.slot
+            entry.initial, entry.first = True, self._run.state.slot
         current = [entry.step for entry in entries if entry.state["slot"] == self._run.state.slot]
         self._start_step = max(current, default=0) or self.step
         self._gathering = False
 
     def _is_starting(self, entry: MemberEntry) -> bool:
         """Whether the island is an initial member whose first slot has not ended."""
-        return entry.founder and self._run.state is not None and self._run.state.slot <= entry.first
+        return entry.initial and self._run.state is not None and self._run.state.slot <= entry.first
 
     def _resume(self, entry: MemberEntry) -> dict[str, Any]:
         """Handle a join while no island is training. An island may hold newer state than the hub."""
@@ -113,7 +113,7 @@ class Handshake:
         if (
             self._gathering
             and joining
-            and self._membership.founder(self._run.spec.islands, self._run.spec.found) is None
+            and self._membership.bootstrap_source(self._run.spec.islands, self._run.spec.found) is None
         ):
             return self._wait_for_islands()
         if awaited := self._hub.recovery.awaits(self._run.state, entry.member.island):
@@ -178,7 +178,7 @@ class Handshake:
 
     def _step_for(self, entry: MemberEntry) -> int:
         """Choose a joiner's start step: level with the others, so that they do not wait, but before its first slot."""
-        if entry.founder:
+        if entry.initial:
             return self._start_step if self._is_starting(entry) else self.step
         now = max((each.expected(self._hub.now()) for each in self._membership.members.values()), default=0)
         return max(self.step, min(now, self._run.clock.due(entry.first) - 1))

@@ -35,12 +35,12 @@ class MemberEntry:
         pace_s: Seconds per step, or 0 if unknown.
         slot: Next slot of the island's published state.
         first: First slot that waits for the island.
-        founder: Whether it is an initial member, which slots await even before admission.
+        initial: Whether it is an initial member, which slots await even before admission.
         overdue: Whether its wait for the initial members has timed out.
         offered: Whether it was offered the run's state.
         state: Description of the state it joined with.
         lease_s: Lease override for heartbeats sent through a spool.
-        excused: Whether it is skipped as a straggler until its next header.
+        straggling: Whether it is skipped as a straggler until its next header.
         step_s: Seconds per inner step as a decoupled island reports them; 0 until it has compiled.
         warming: Whether it joined a running run and may still be compiling.
         late: Whether other islands were already taking steps when it was admitted.
@@ -58,12 +58,12 @@ class MemberEntry:
     pace_s: float = 0.0
     slot: int = 0
     first: int = 0
-    founder: bool = False
+    initial: bool = False
     overdue: bool = False
     offered: bool = False
     state: Mapping[str, Any] = field(default_factory=dict)
     lease_s: float | None = None
-    excused: bool = False
+    straggling: bool = False
     why: str = ""
     step_s: float = 0.0
     warming: bool = False
@@ -107,10 +107,10 @@ class Membership:
         lease_s: float,
         hang_s: float,
         now: Callable[[], float],
-        succession: IncarnationLog | None = None,
+        incarnations: IncarnationLog | None = None,
     ) -> None:
         self._lease_s, self._hang_s, self._now = lease_s, hang_s, now
-        self.succession = succession or IncarnationLog()
+        self.incarnations = incarnations or IncarnationLog()
         self._entries: dict[int, MemberEntry] = {}
         self._rivals: dict[
             Member, float
@@ -146,8 +146,8 @@ class Membership:
         entry, now = self._entries.get(member.island), self._now()
         if entry is not None and entry.member == member:
             self._require_not_evicted(entry)
-        if self.succession.is_over(member):
-            raise RequestError("unseated", self.succession.why(member))
+        if self.incarnations.is_over(member):
+            raise RequestError("unseated", self.incarnations.why(member))
         if entry is not None and entry.member != member and entry.phase in PRESENT:
             who = f"incarnation {entry.member.incarnation} of island {member.island}"
             since = self._rivals.setdefault(member, now)
@@ -158,12 +158,12 @@ class Membership:
             return f"{who} to leave (last heartbeat {now - entry.heard:.1f} s ago)"
         if entry is None or entry.member != member or entry.phase not in PRESENT:
             self._rivals.pop(member, None)
-            self.succession.begin(member)
+            self.incarnations.begin(member)
             entry = self._entries[member.island] = MemberEntry(member, now)
         entry.heard = now
         return entry
 
-    def hear(self, member: Member, idle_s: float) -> MemberEntry:
+    def heartbeat(self, member: Member, idle_s: float) -> MemberEntry:
         """Record a heartbeat. Raises RequestError."""
         entry = self[member]
         entry.heard, entry.idle_s = self._now(), idle_s
@@ -213,7 +213,7 @@ class Membership:
         """Return whether no other island is present."""
         return all(s.phase not in PRESENT or s.member.island == member.island for s in self._entries.values())
 
-    def founder(self, islands: int, rule: str) -> MemberEntry | None:
+    def bootstrap_source(self, islands: int, rule: str) -> MemberEntry | None:
         """Choose the member whose state bootstraps the run; None while too few have joined (see ``outer.quorum``)."""
         here = self.of(Phase.JOINING)
         if not may_bootstrap(rule, islands, len(here), any(entry.overdue for entry in here)):
@@ -230,8 +230,10 @@ class Membership:
 
     def awaited(self, slot: int) -> list[int]:
         """Islands that take part in a slot."""
-        entries = [*self.of(Phase.MEMBER), *(s for s in self.of(Phase.JOINING) if s.founder)]
-        return sorted(entry.member.island for entry in entries if entry.first <= slot and not entry.excused)
+        entries = [*self.of(Phase.MEMBER), *(s for s in self.of(Phase.JOINING) if s.initial)]
+        return sorted(
+            entry.member.island for entry in entries if entry.first <= slot and not entry.straggling
+        )
 
     def window_s(self, islands: list[int], sync_every: int) -> float:
         """Return the time the slowest of ``islands`` needs for ``sync_every`` run steps, or 0 if unknown.
@@ -250,11 +252,11 @@ class Membership:
             if i in joiners and waited_s >= (FIRST_STEP_S if joiners[i].late else self._lease_s)
         ]
 
-    def excuse(self, islands: list[int]) -> None:
+    def skip_stragglers(self, islands: list[int]) -> None:
         """Mark islands as stragglers that later slots do not wait for."""
         for island in islands:
             if island in self._entries:
-                self._entries[island].excused = True
+                self._entries[island].straggling = True
 
     def lift_limits(self, islands: Iterable[int], slot: int, fragments: int) -> None:
         """Record that a slot has all the work of these islands. Once every fragment has, their steps advance the run."""

@@ -38,6 +38,9 @@ class SlotFailure(NamedTuple):
 class RoundPolicy(ABC):
     """Collects deltas and selects each slot's participants. Requests come from admitted members and are idempotent."""
 
+    schedules = False
+    """Whether the hub opens the slots. Islands then keep training while it is away, and read results from its log."""
+
     def __init__(self, hub: HubContext) -> None:
         self._hub, self._run, self._membership = hub, hub.run, hub.membership
 
@@ -77,6 +80,13 @@ class RoundPolicy(ABC):
     @abstractmethod
     def last_valid_step(self) -> int:
         """Return the highest step that a joiner with an outdated anchor may bring to the run."""
+
+    def deadline(self) -> float | None:
+        """Return when ``advance`` must be called even if no request arrives."""
+        return None
+
+    def discard(self, island: int) -> None:  # noqa: B027 - only a policy that keeps deltas between slots needs it
+        """Discard the deltas of an evicted island."""
 
     def release(self, joiner: Member) -> bool:
         """Return whether the outcomes of the joiner's earlier incarnations allow it to join."""

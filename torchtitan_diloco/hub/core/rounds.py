@@ -41,6 +41,8 @@ class Round:
 class QuorumRounds(RoundPolicy):
     """The hub opens the slots, and merges whichever deltas have arrived."""
 
+    schedules = True
+
     def __init__(self, hub: HubContext, settings: Mapping[str, Any], script: Script | None = None) -> None:
         """Raises ValueError or TypeError for invalid settings."""
         super().__init__(getattr(hub, "context", hub))  # released callers pass the coordinator
@@ -286,7 +288,7 @@ class QuorumRounds(RoundPolicy):
         headers = slot.by_island()
         asked = {name: changes for header in headers.values() for name, changes in header.asked.items()}
         dropped = tuple(island for island in headers if island not in slot.factors)
-        slot.roll = ParticipantSet(tuple(slot.factors), dropped, behind=(), asked=asked)
+        slot.participants = ParticipantSet(tuple(slot.factors), dropped, behind=(), asked=asked)
         idle = [island for island, header in headers.items() if not header.steps]
         self._membership.lift_limits(idle, number, len(self._state.states))
         if slot.factors:

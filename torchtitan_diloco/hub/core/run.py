@@ -65,7 +65,7 @@ class HubRun:
         stored = self.store.load()
         self.log.open(self.backend.result_files())
         if stored is not None:
-            self.configure(stored.terms)
+            self.configure(stored.spec)
             self._merger.restore(dict(stored.residuals))
             self._saved_key = state_key(stored.state.describe())
             replay_log(stored, self.log, self.backend, self._merger)
@@ -154,7 +154,7 @@ class HubRun:
         if self.state is None or not self.open or self.is_merging:
             return None
         slot = self.open[min(self.open)]
-        if slot.roll is None or slot.uploading():
+        if slot.participants is None or slot.uploading():
             return None
         slot.merging = True
         return self.backend.job(slot.slot, slot.fragment, slot.take(), self._merger, self.state)
@@ -162,10 +162,10 @@ class HubRun:
     def commit(self, job: MergeJob, present: tuple[int, ...], expected: Sequence[int]) -> SlotRecord:
         """Finalize a merged slot. ``present`` are the members, and ``expected`` the islands that a restart waits for."""
         slot = self.open[job.slot]
-        assert slot.roll is not None and job.advance is not None and job.payload is not None
+        assert slot.participants is not None and job.advance is not None and job.payload is not None
         self._merger.settle(job.fragment, job.slot, committed=job.advance.finite)
         if not job.advance.finite:
-            return self.fail(slot, slot.roll.members, NOT_FINITE, expected)
+            return self.fail(slot, slot.participants.members, NOT_FINITE, expected)
         self.payloads[job.slot] = job.payload
         return self._finalize(slot.committed(job, present), expected, job.advance)
 

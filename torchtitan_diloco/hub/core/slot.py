@@ -32,7 +32,7 @@ class OpenSlot:
     began: float
     headers: dict[Member, Header] = field(default_factory=dict)
     uploads: dict[Member, Upload] = field(default_factory=dict)
-    roll: ParticipantSet | None = None
+    participants: ParticipantSet | None = None
     behind: tuple[int, ...] = ()
     merging: bool = False
     moved: tuple[float, Any] = (0.0, None)
@@ -41,14 +41,14 @@ class OpenSlot:
 
     def stuck(self, now: float, wait_s: float) -> list[int]:
         """List the awaited contributors if no upload has progressed for ``wait_s``. Must be polled regularly."""
-        if self.roll is None or self.merging:
+        if self.participants is None or self.merging:
             return []
         missing = {member: upload.missing() for member, upload in self.uploads.items()}
         if missing != self.moved[1]:
             self.moved = now, missing
         return self.uploading() if now - self.moved[0] >= wait_s else []
 
-    def hear(self, member: Member, header: Header) -> None:
+    def add_header(self, member: Member, header: Header) -> None:
         """Record a header, replacing any from an earlier incarnation of the island."""
         for earlier in [m for m in self.headers if m.island == member.island and m != member]:
             del self.headers[earlier]
@@ -60,7 +60,7 @@ class OpenSlot:
         if self.merging or member not in self.headers:
             return False
         upload = self.uploads.get(member)
-        counted = self.roll is not None and member.island in self.roll.contributors
+        counted = self.participants is not None and member.island in self.participants.contributors
         if counted and upload is not None and upload.complete:
             return False
         self.remove(member)
@@ -70,9 +70,9 @@ class OpenSlot:
         """Remove a member's contribution, so that the participants are selected again."""
         self.headers.pop(member, None)
         self.uploads.pop(member, None)
-        self.roll = None
+        self.participants = None
 
-    def call(self, held: FragmentState, weight: Weight) -> tuple[tuple[int, ...], str]:
+    def select(self, held: FragmentState, weight: Weight) -> tuple[tuple[int, ...], str]:
         """Select participants among the islands whose delta is based on ``held``.
 
         Returns those islands and a failure reason, which is empty if the slot can proceed.
@@ -82,25 +82,29 @@ class OpenSlot:
         base = (held.version, held.digest, held.lineage)
         current = {i: h for i, h in headers.items() if (h.version, h.digest, h.lineage) == base}
         self.behind = tuple(sorted(headers.keys() - current.keys()))
-        self.roll = select_participants(current) if current else None
-        contributors = self.roll.contributors if self.roll else ()
+        self.participants = select_participants(current) if current else None
+        contributors = self.participants.contributors if self.participants else ()
         reason = ""
         if not can_be_weighed([current[i] for i in contributors], weight):
             if contributors:
                 reason = "the contributors have no tokens to be weighed by"
-            elif self.roll and not self.roll.skipped and any(h.finite for h in current.values()):
+            elif (
+                self.participants
+                and not self.participants.skipped
+                and any(h.finite for h in current.values())
+            ):
                 reason = IDLE
             else:
                 reason = "no delta is finite" if current else "no island holds the run's anchor"
         return tuple(sorted(current)), reason
 
-    def standing(self, member: Member, unheard: list[int], nbytes: int) -> dict[str, Any]:
-        """Report progress to a member. ``unheard`` lists the islands without a header; ``nbytes`` is the payload size."""
+    def standing(self, member: Member, awaited: list[int], nbytes: int) -> dict[str, Any]:
+        """Report progress to a member. ``awaited`` lists the islands without a header; ``nbytes`` is the payload size."""
         header = self.headers.get(member)
-        if self.roll is None and header is None:
+        if self.participants is None and header is None:
             return {"status": "unknown"}
-        if self.roll is None:
-            phase, islands = "headers", unheard
+        if self.participants is None:
+            phase, islands = "headers", awaited
         else:
             phase, islands = ("merge", []) if self.merging else ("payloads", self.uploading())
         missing: list[tuple[int, int]] = []
@@ -111,10 +115,10 @@ class OpenSlot:
 
     def take(self) -> list[Contribution]:
         """Return the contributions to merge and stop accepting chunks."""
-        assert self.roll is not None
+        assert self.participants is not None
         of = {member.island: member for member in self.headers}
         found = []
-        for member in (of[island] for island in self.roll.contributors):
+        for member in (of[island] for island in self.participants.contributors):
             header, payload = self.headers[member], self.uploads[member].data
             counts, factor = (header.steps, header.tokens), self.factors.get(member.island, 1.0)
             found.append(Contribution(member.island, *counts, payload, spare=True, factor=factor))
@@ -123,17 +127,17 @@ class OpenSlot:
 
     def committed(self, job: "MergeJob", present: tuple[int, ...]) -> SlotRecord:
         """Build the record of a finished job. ``present`` lists the run's current members."""
-        assert self.roll is not None and job.advance is not None and job.payload is not None
+        assert self.participants is not None and job.advance is not None and job.payload is not None
         return SlotRecord(
             self.slot,
             "committed",
-            takers=self.roll.members,
+            takers=self.participants.members,
             digest=f"{job.advance.digest} {job.advance.merged}",
             nbytes=job.payload.nbytes,
             weights=job.weights,
             present=present,
             numbers=self.numbers,
-            **settled(self.roll, self.by_island()),
+            **settled(self.participants, self.by_island()),
         )
 
     def by_island(self) -> dict[int, Header]:
@@ -141,9 +145,9 @@ class OpenSlot:
 
     def uploading(self) -> list[int]:
         """List the contributors whose payload is incomplete."""
-        assert self.roll is not None
+        assert self.participants is not None
         done = {m.island for m, upload in self.uploads.items() if upload.complete and m in self.headers}
-        return [i for i in self.roll.contributors if i not in done]
+        return [i for i in self.participants.contributors if i not in done]
 
 
 def can_be_weighed(headers: Sequence[Header], kind: Weight) -> bool:

@@ -14,8 +14,8 @@ import torch
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.membership import MemberEntry, Membership
 from torchtitan_diloco.hub.core.slot import OpenSlot
+from torchtitan_diloco.hub.remote_tensor import digest_of, last_read_of
 from torchtitan_diloco.hub.storage.tensor_files import fragment_of
-from torchtitan_diloco.hub.workers.remote_tensor import digest_of, last_read_of
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.lineage import have_diverged, tokens_of
@@ -24,7 +24,7 @@ from torchtitan_diloco.outer.state import OuterState, combine, extra_names
 
 logger = logging.getLogger(__name__)
 
-SHELVED = 2  # states that joiners may be reading
+PINNED = 2  # states that joiners may be reading
 SAMPLE = 1 << 20  # bytes an island uploads to prove that payloads reach the hub
 UNREAD_S = 30.0  # an unread snapshot is released after this time
 
@@ -55,7 +55,7 @@ class PinnedSnapshots:
             pins[name] = self._pins.setdefault((name, held.lineage + held.digest), Pin(tensor))
         self._read[key] = self._now()
         self._readers[reader] = key
-        while len(self._states) > SHELVED:
+        while len(self._states) > PINNED:
             del self._states[min(self._states, key=self._read.__getitem__)]
         return key
 
@@ -93,15 +93,15 @@ class PinnedSnapshots:
 class StateUploads:
     """Tensors that islands upload, to supply a longer history or to prove that payloads reach the hub."""
 
-    def __init__(self, workshop: MergeBackend) -> None:
-        self._backend = workshop
+    def __init__(self, backend: MergeBackend) -> None:
+        self._backend = backend
         self._coming: dict[Member, dict[str, Upload]] = {}
         self._owing: set[int] = set()
         self.digests: WeakKeyDictionary[Upload, str] = WeakKeyDictionary()
         """Digests of uploaded anchors. ``adopt`` computes any that is missing, which is slow."""
 
     def stuck(
-        self, open_: Mapping[int, OpenSlot], seats: Membership, now: float, wait_s: float
+        self, open_: Mapping[int, OpenSlot], membership: Membership, now: float, wait_s: float
     ) -> list[MemberEntry]:
         """Drop live islands whose stalled upload blocks the oldest slot.
 
@@ -110,7 +110,7 @@ class StateUploads:
         stuck = open_[min(open_)].stuck(now, wait_s) if open_ else []
         self._owing.update(stuck)
         why = f"nothing of its payload has come for {wait_s:g} s (syncer.wait_s)"
-        return [seats.give_up(island, why) for island in stuck]
+        return [membership.give_up(island, why) for island in stuck]
 
     def owed(self, member: Member, sizes: Sequence[int]) -> dict[str, list[tuple[int, int]]]:
         """Return the missing ranges of the sample, like ``adopt``. ``sizes`` are fragment sizes. Raises RequestError."""
@@ -127,7 +127,7 @@ class StateUploads:
         return {}
 
     def adopt(
-        self, member: Member, state: OuterState, described: Mapping[str, Any], founding: bool
+        self, member: Member, state: OuterState, described: Mapping[str, Any], bootstrap: bool
     ) -> dict[str, list[tuple[int, int]]]:
         """Update ``state`` from the member's uploads: all fragments at bootstrap, otherwise only the newer ones.
 
@@ -138,11 +138,11 @@ class StateUploads:
             RequestError: The tensors do not match ``described``.
         """
         mine = state.describe()
-        description = dict(described) if founding else combine(mine, described)
+        description = dict(described) if bootstrap else combine(mine, described)
         wanted: dict[str, tuple[int, int]] = {}  # name -> fragment, bytes
-        held = {} if founding else state.tensors()
+        held = {} if bootstrap else state.tensors()
         for i, (entry, own) in enumerate(zip(description["fragments"], mine["fragments"], strict=True)):
-            if entry == own and not founding:
+            if entry == own and not bootstrap:
                 continue
             names = [f"{kind}.{i}" for kind in ("anchor", *extra_names(entry))]
             if state.optimizer.keeps_momentum and entry["version"] > 0:

@@ -26,7 +26,7 @@ class Timeouts:
     windows: float = 0.0
     resume_together: bool = False
 
-    def patience_s(self, window_s: float) -> float:
+    def header_timeout_s(self, window_s: float) -> float:
         """Return the header timeout, given the sync interval of the slowest awaited island."""
         return max(self.wait_s, self.windows * window_s)
 

@@ -25,8 +25,8 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.http.auth import ISLANDS, OPERATORS, READERS, Access
 from torchtitan_diloco.hub.http.status import status_of
+from torchtitan_diloco.hub.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.hub.workers.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.net.errors import OTHER_RUN, Busy, Kind, RequestError
 from torchtitan_diloco.net.http_body import body_of, chunk_of, problem, query, take_chunk
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header
@@ -151,12 +151,12 @@ class Service:
             response = await handler(request)
             if handler not in self._immediate:
                 await self.hub.run.store.writes.flushed()
-        except RequestError as refusal:
-            if refusal.kind in ("refused", "unseated"):  # raised only after authentication
-                self._warn_once(f"island {request.headers.get(ISLAND)} is refused: {refusal}")
-            response = problem(str(refusal), refusal.kind, STATUS[refusal.kind])
-            if isinstance(refusal, Busy):
-                response.headers["retry-after"] = str(math.ceil(refusal.retry_s))
+        except RequestError as error:
+            if error.kind in ("refused", "unseated"):  # raised only after authentication
+                self._warn_once(f"island {request.headers.get(ISLAND)} is refused: {error}")
+            response = problem(str(error), error.kind, STATUS[error.kind])
+            if isinstance(error, Busy):
+                response.headers["retry-after"] = str(math.ceil(error.retry_s))
         except asyncio.CancelledError:  # shutdown while waiting for a hung worker
             if not self.ending():
                 raise
@@ -190,7 +190,7 @@ class Service:
             self._spawn(partial(self._merge, job))
         if self._grace is not None:
             self._grace.cancel()
-        if self.hub.rounds and (deadline := self.hub.rounds.deadline()) is not None:
+        if (deadline := self.hub.policy.deadline()) is not None:
             delay = deadline - self.hub.now()
             self._grace = asyncio.get_running_loop().call_later(delay, self._spawn, self._changed)
         async with self._condition:
@@ -238,18 +238,18 @@ class Service:
     async def _join(self, request: Request) -> Response:
         member, data = member_of(request), await self._json(request)
         try:
-            terms = RunSpec.from_json({**data["terms"], "run_id": self._run_id})
-            state = described(data["state"], len(terms.sizes))
+            spec = RunSpec.from_json({**data["terms"], "run_id": self._run_id})
+            state = described(data["state"], len(spec.sizes))
             overdue, amend = (data.get(name) is True for name in ("overdue", "amend"))
-            hello = Hello(member, terms, natural(data, "step"), state, overdue, amend)
+            hello = Hello(member, spec, natural(data, "step"), state, overdue, amend)
         except (ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
             raise RequestError("malformed", f"invalid join request: {error!r}") from None
         await self._hash_uploads(member)
-        before = self.hub.run.spec if self.hub.run.state else terms
+        before = self.hub.run.spec if self.hub.run.state else spec
         reply = self.hub.join(hello)
-        if before and (changed := before.differences(terms)) and self.hub.run.spec == terms:
+        if before and (changed := before.differences(spec)) and self.hub.run.spec == spec:
             logger.warning("resuming the run with island %d's settings; changed: %s", member.island, changed)
-        if "missing" in reply and self.hub.run.backend.far:
+        if "missing" in reply and self.hub.run.backend.remote:
             await self.hub.run.backend.sync()
             reply = self.hub.join(hello)
             for name in reply.get("missing", ()):
@@ -273,7 +273,7 @@ class Service:
             if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < 1e9:
                 raise RequestError("malformed", f"{name} is {value!r}")
         reply = self.hub.beat(member_of(request), natural(data, "step"), natural(data, "slot"), **times)
-        if self.hub.rounds:
+        if self.hub.policy.schedules:
             await self._changed()
         return JSONResponse(reply)
 
@@ -366,7 +366,7 @@ class Service:
     async def _outcome(self, request: Request) -> Response:
         """Long-poll until the slot is finalized, needs data from this island, or the poll times out."""
         member, slot = member_of(request), number_of(request)
-        if self.hub.run.backend.far:
+        if self.hub.run.backend.remote:
             await self._poll_outcome(member, slot)
         outcome = lambda: self.hub.outcome(member, slot)
         reply = await self._long_poll(request, outcome, lambda r: r["status"] != "open" or r["missing"])
@@ -393,11 +393,11 @@ class Service:
 
     async def _slot_response(self, member: Member, slot: int, reply: dict[str, Any]) -> Response:
         """Build the slot response, with the payload's or result's location if a worker holds it."""
-        if self.hub.run.backend.far and reply["status"] == "open" and reply["missing"]:
+        if self.hub.run.backend.remote and reply["status"] == "open" and reply["missing"]:
             reply = await self._poll_outcome(member, slot)
             if reply["status"] == "open" and reply["missing"]:
                 reply["at"] = require_memory(self.hub.upload(member, slot)).place
-        if self.hub.run.backend.far and reply["status"] == "committed" and slot in self.hub.run.payloads:
+        if self.hub.run.backend.remote and reply["status"] == "committed" and slot in self.hub.run.payloads:
             reply["at"] = place_of(self.hub.run.payloads[slot])
         return JSONResponse(reply)
 

@@ -23,7 +23,7 @@ def status_of(hub: Hub) -> dict[str, Any]:
                 "fragment": slot.fragment,
                 "began_s": round(now - slot.began, 1),
                 "heard": sorted(slot.by_island()),
-                "phase": "headers" if slot.roll is None else "merge" if slot.merging else "payloads",
+                "phase": "headers" if slot.participants is None else "merge" if slot.merging else "payloads",
             }
             for _, slot in sorted(hub.run.open.items())
         ]

@@ -34,10 +34,10 @@ import xxhash
 
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.hub.remote_tensor import digest_of
 from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
-from torchtitan_diloco.hub.workers.remote_tensor import digest_of
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.outer.state import OuterState
 
@@ -52,7 +52,7 @@ RESIDUAL = "residual."
 class Snapshot:
     """The persisted run: spec, outer state, slot records in order, and error feedback (see ``Merger.residuals``)."""
 
-    terms: RunSpec
+    spec: RunSpec
     state: OuterState
     records: Sequence[SlotRecord] = ()
     residuals: Mapping[str, torch.Tensor] = field(default_factory=dict)
@@ -73,15 +73,15 @@ class Store(ABC):
 
     Attributes:
         epoch: Higher than that of any earlier hub, even if its folder was lost.
-        succession: Incarnation log, including entries from earlier hubs.
+        incarnations: Incarnation log, including entries from earlier hubs.
     """
 
     epoch = 0
-    succession: IncarnationLog
+    incarnations: IncarnationLog
 
     @cached_property
     def writes(self) -> WriteQueue:
-        """The queue through which ``commit`` and ``succession`` write."""
+        """The queue through which ``commit`` and ``incarnations`` write."""
         return WriteQueue()
 
     def unwritten(self) -> list[torch.Tensor]:
@@ -112,7 +112,7 @@ class NoStore(Store):
     """A store that persists nothing."""
 
     def __init__(self) -> None:
-        self.succession = IncarnationLog()
+        self.incarnations = IncarnationLog()
 
     def load(self) -> StoredState | None:
         return None
@@ -145,7 +145,7 @@ class FileStore(Store):
             # If two hubs start at once, the one whose nonce remains in the file wins.
             self._mine = f"{self.epoch} {secrets.token_hex(8)}\n"
             write_whole(folder / "epoch", [self._mine.encode()])
-            self.succession = IncarnationLog(folder, self._check_epoch, self.writes)
+            self.incarnations = IncarnationLog(folder, self._check_epoch, self.writes)
             self._lines = self._read_journal()
             self._count = self._lines[-1]["number"] + 1 if self._lines else 0
             self._journal = open(folder / "journal.jsonl", "ab")  # noqa: SIM115 - open as long as the hub is
@@ -194,9 +194,9 @@ class FileStore(Store):
             data = _checked(manifest.read_bytes())
             if data["format"] != FORMAT:
                 raise ValueError(f"it has format {data['format']!r}, this version reads {FORMAT}")
-            terms = RunSpec.from_json(data["terms"])
-            state = terms.blank()
-            self._parts.of(terms)
+            spec = RunSpec.from_json(data["terms"])
+            state = spec.blank()
+            self._parts.of(spec)
             tensors = {name: self._parts.read(name, entry) for name, entry in data["files"].items()}
             state.restore(data["state"], tensors, digest_of)
             residuals = {name: t for name, t in tensors.items() if name.startswith(RESIDUAL)}
@@ -213,13 +213,13 @@ class FileStore(Store):
         self._known = {entry["file"]: entry for entry in data["files"].values()}
         self._parts.keep(self._known)
         self._versions = sum(held.version for held in state.states)
-        members = tuple(range(terms.islands))
+        members = tuple(range(spec.islands))
         for line in self._lines:
             record = SlotRecord.from_json(line["record"])
             members = tuple(line["members"])
             if record.slot >= state.slot or record.slot in records:
                 records[record.slot] = record
-        return StoredState(terms, state, sorted(records.values(), key=lambda r: r.slot), residuals, members)
+        return StoredState(spec, state, sorted(records.values(), key=lambda r: r.slot), residuals, members)
 
     def _read_journal(self) -> list[dict[str, Any]]:
         """Read the journal, dropping a truncated last line, which no island saw. Raises UserError for other damage."""
@@ -283,7 +283,7 @@ class FileStore(Store):
             self._pending = {
                 "format": FORMAT,
                 "epoch": self.epoch,
-                "terms": run.terms.to_json(),
+                "terms": run.spec.to_json(),
                 "state": run.state.describe(),
                 "files": files,
                 "records": [record.to_stored() for record in run.records],

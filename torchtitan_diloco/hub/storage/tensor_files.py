@@ -23,7 +23,7 @@ class TensorFiles:
         self._folder = folder
         folder.mkdir(parents=True, exist_ok=True)
 
-    def of(self, terms: RunSpec) -> None:
+    def of(self, spec: RunSpec) -> None:
         """Set the run that the files belong to."""
 
     def read(self, name: str, entry: Mapping[str, Any]) -> torch.Tensor:

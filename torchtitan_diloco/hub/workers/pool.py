@@ -23,17 +23,17 @@ import torch
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.slot import MergeJob
-from torchtitan_diloco.hub.storage.result_files import ResultFiles
-from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
-from torchtitan_diloco.hub.storage.store import Fenced
-from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
-from torchtitan_diloco.hub.workers.remote_tensor import (
+from torchtitan_diloco.hub.remote_tensor import (
     Handle,
     RemoteTensor,
     RemoteUpload,
     place_of,
     remote_tensor,
 )
+from torchtitan_diloco.hub.storage.result_files import ResultFiles
+from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
+from torchtitan_diloco.hub.storage.store import Fenced
+from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.workers.service import FENCED, START
 from torchtitan_diloco.net.http_client import RUN, as_header
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
@@ -136,7 +136,7 @@ class Worker:
             for key in reply["read"]:
                 if handle := self._handles.get(key):
                     handle.read = self._last_reply
-            news = [upload.hear(reply["uploads"][upload.handle.key]) for upload in uploads]
+            news = [upload.update(reply["uploads"][upload.handle.key]) for upload in uploads]
             return any(news)
 
     def close(self) -> None:
@@ -214,11 +214,11 @@ class Worker:
 class WorkerPool(MergeBackend):
     """Merge backend that distributes whole fragments over workers; see ``assign_fragments``."""
 
-    far = True
+    remote = True
 
     def __init__(self, workers: Sequence[Worker]) -> None:
         self._workers = list(workers)
-        self._terms: RunSpec | None = None
+        self._spec: RunSpec | None = None
         self._owners: list[int] = []
 
     def begin(self, epoch: int) -> None:
@@ -248,9 +248,9 @@ class WorkerPool(MergeBackend):
             worker.lost_results = set()
         return lost
 
-    def merger(self, terms: RunSpec) -> Merger:
-        merger = terms.merger()
-        self._terms, self._owners = terms, assign_fragments(terms.sizes, len(self._workers))
+    def merger(self, spec: RunSpec) -> Merger:
+        merger = spec.merger()
+        self._spec, self._owners = spec, assign_fragments(spec.sizes, len(self._workers))
         return merger
 
     def upload(self, kind: str, fragment: int, nbytes: int, member: Member) -> Upload:
@@ -259,21 +259,21 @@ class WorkerPool(MergeBackend):
     def job(
         self, slot: int, fragment: int, contributions: list[Contribution], merger: Merger, state: OuterState
     ) -> MergeJob:
-        assert self._terms is not None
+        assert self._spec is not None
         step = state.outer_step(fragment, slot)  # never called here: the worker runs its own
         return RemoteMergeJob(
-            slot, fragment, contributions, merger, step, self.of(fragment), self._terms, state.copy()
+            slot, fragment, contributions, merger, step, self.of(fragment), self._spec, state.copy()
         )
 
     def replay(self, log: ResultLog, entry: LogEntry, merger: Merger, state: OuterState) -> OuterStepResult:
-        assert self._terms is not None
+        assert self._spec is not None
         record, worker = entry.record, self.of_slot(entry.record.slot)
-        request = _step_request(self._terms, state, record.slot)
+        request = _step_request(self._spec, state, record.slot)
         # ``sync`` is not running yet, so this request frees the versions that earlier ones have replaced.
         reply = worker.do(
             "replay", **request, parent=entry.parent, nbytes=record.nbytes, drop=worker.released()
         )
-        return _step_result(worker, request["made"], self._terms.sizes[request["fragment"]], reply)
+        return _step_result(worker, request["made"], self._spec.sizes[request["fragment"]], reply)
 
     async def sync(self) -> bool:
         return any(await asyncio.gather(*(worker.sync() for worker in self._workers)))
@@ -284,7 +284,7 @@ class WorkerPool(MergeBackend):
             worker.do(op, **what)
 
     def describe(self) -> list[dict[str, Any]]:
-        sizes = self._terms.sizes if self._terms else ()
+        sizes = self._spec.sizes if self._spec else ()
         shares = [
             [i for i, owner in enumerate(self._owners) if owner == k] for k in range(len(self._workers))
         ]
@@ -303,15 +303,15 @@ class RemoteMergeJob(MergeJob):
 
     def __init__(
         self, slot: int, fragment: int, contributions: list[Contribution], merger: Merger, outer_step: Any,
-        worker: Worker, terms: RunSpec, state: OuterState,
+        worker: Worker, spec: RunSpec, state: OuterState,
     ) -> None:  # fmt: skip
         super().__init__(slot, fragment, contributions, merger, outer_step)
-        self.worker, self.terms, self.state = worker, terms, state
+        self.worker, self.spec, self.state = worker, spec, state
 
     def run(self) -> None:
         """Raises WorkerLost, Fenced, or UserError if the worker is too old to apply an amendment."""
         worker, fragment, slot = self.worker, self.fragment, self.slot
-        request = _step_request(self.terms, self.state, slot)
+        request = _step_request(self.spec, self.state, slot)
         reply = worker.do(
             "merge",
             **request,
@@ -331,7 +331,7 @@ class RemoteMergeJob(MergeJob):
 
         result = partial(_made, worker, request["made"])
         self.payload = result("payload", int(reply["nbytes"]), torch.uint8)
-        self.advance = _step_result(worker, request["made"], self.terms.sizes[fragment], reply)
+        self.advance = _step_result(worker, request["made"], self.spec.sizes[fragment], reply)
         self.weights = tuple(float(weight) for weight in reply["weights"])
         self.merger.propose(
             fragment, slot, {name: result(name, int(size)) for name, size in reply["residuals"].items()}
@@ -341,11 +341,11 @@ class RemoteMergeJob(MergeJob):
 class RemoteTensorFiles(TensorFiles):
     """Tensor files that each fragment's worker stores in its own folder."""
 
-    def __init__(self, crew: WorkerPool) -> None:
-        self._pool = crew
+    def __init__(self, pool: WorkerPool) -> None:
+        self._pool = pool
 
-    def of(self, terms: RunSpec) -> None:
-        self._pool.merger(terms)
+    def of(self, spec: RunSpec) -> None:
+        self._pool.merger(spec)
 
     def read(self, name: str, entry: Mapping[str, Any]) -> torch.Tensor:
         worker = self._pool.of(fragment_of(name))
@@ -399,14 +399,14 @@ class RemoteResultFiles(ResultFiles):
         self._pool.each("keep_results", files=sorted(parents))
 
 
-def _step_request(terms: RunSpec, state: OuterState, slot: int) -> dict[str, Any]:
+def _step_request(spec: RunSpec, state: OuterState, slot: int) -> dict[str, Any]:
     """Describe a slot's outer step for a worker, which stores the new tensors under the prefix "made"."""
     fragment = slot % len(state.states)
     held = state.states[fragment]
     return {
         "slot": slot,
         "fragment": fragment,
-        "terms": terms.to_json(),
+        "terms": spec.to_json(),
         "amendments": [amendment.to_json() for amendment in state.amendments],
         "made": secrets.token_hex(16),
         "anchor": key_of(held.anchor),

@@ -94,17 +94,17 @@ class WorkerServer:
         self._server.should_exit = True
 
 
-def start_pool(crewed: PoolConfig, at: WorkerEndpoint) -> list[Worker]:
+def start_pool(pool: PoolConfig, at: WorkerEndpoint) -> list[Worker]:
     """Start or connect to the workers of the hub at ``at``. The caller must ``close`` them. Raises UserError."""
-    if crewed.urls:
-        secret, trusted = read_secret(crewed.secret), client_context(crewed.ca_file)
-        return [Worker(url, url, at.run_id, secret, trusted, crewed.ca_file) for url in crewed.urls]
+    if pool.urls:
+        secret, trusted = read_secret(pool.secret), client_context(pool.ca_file)
+        return [Worker(url, url, at.run_id, secret, trusted, pool.ca_file) for url in pool.urls]
     workers: list[Worker] = []
     children: list[Child] = []
     try:
-        for k in range(crewed.count):
-            port = crewed.first_port and crewed.first_port + k
-            place = replace(at, port=port, setting=f"syncer.worker_port = {crewed.first_port}")
+        for k in range(pool.count):
+            port = pool.first_port and pool.first_port + k
+            place = replace(at, port=port, setting=f"syncer.worker_port = {pool.first_port}")
             children.append(Child(place))
         workers = [child.worker() for child in children]
     finally:

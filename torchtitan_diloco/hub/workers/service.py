@@ -114,7 +114,7 @@ class WorkerService:
         self._merging = ThreadPoolExecutor(1, thread_name_prefix="merge")
         self._disk = ThreadPoolExecutor(1, thread_name_prefix="disk")
         self._settings: Mapping[str, Any] = {}
-        self._terms: RunSpec | None = None
+        self._spec: RunSpec | None = None
         self._merger: Merger | None = None
         self._one_merge = (
             asyncio.Lock()
@@ -141,10 +141,10 @@ class WorkerService:
             response = problem(str(error), "refused", FENCED)
         except Unready as error:
             response = problem(str(error), "unready", 503)
-        except RequestError as refusal:
-            response = problem(str(refusal), refusal.kind, STATUS[refusal.kind])
-            if isinstance(refusal, Busy):
-                response.headers["retry-after"] = str(round(refusal.retry_s))
+        except RequestError as error:
+            response = problem(str(error), error.kind, STATUS[error.kind])
+            if isinstance(error, Busy):
+                response.headers["retry-after"] = str(round(error.retry_s))
         except ClientDisconnect:
             response = problem("the request was cut off", "malformed", 400)
         response.headers[EPOCH] = str(max(0, self._held.epoch))
@@ -238,8 +238,8 @@ class WorkerService:
             if key not in held.arrivals and key not in held.tensors:
                 try:
                     held.arrivals[key] = Arrival(Upload(nbytes), kind, Member(island, incarnation))
-                except RequestError as refusal:
-                    refused = str(refusal)
+                except RequestError as error:
+                    refused = str(error)
             missing = held.arrivals[key].upload.missing() if key in held.arrivals else []
             if not missing and kind == "anchor" and key in held.arrivals:
                 missing = [(nbytes - 1, nbytes)]  # it is complete only once ``_put`` has its digest
@@ -292,10 +292,10 @@ class WorkerService:
 
     def _outer_step(self, held: WorkerState, data: Mapping[str, Any]) -> tuple[Merger, OuterStep]:
         """Return the run's merger, and the outer step of the described slot and fragment."""
-        if data["terms"] != self._settings or self._terms is None or self._merger is None:
-            self._terms = RunSpec.from_json(data["terms"])
-            self._merger, self._settings = self._terms.merger(), data["terms"]
-        merger, state, fragment, slot = self._merger, self._terms.blank(), data["fragment"], data["slot"]
+        if data["terms"] != self._settings or self._spec is None or self._merger is None:
+            self._spec = RunSpec.from_json(data["terms"])
+            self._merger, self._settings = self._spec.merger(), data["terms"]
+        merger, state, fragment, slot = self._merger, self._spec.blank(), data["fragment"], data["slot"]
         momentum = held.tensors[data["momentum"]] if data["momentum"] else None
         amendments = amendments_of(data)  # those of all fragments
         extra = {name: held.tensors[key] for name, key in data.get("extra", {}).items()}

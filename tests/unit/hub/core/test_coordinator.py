@@ -15,7 +15,7 @@ from tests.helpers.hub_requests import (
     commit,
     fresh_state,
     merge,
-    terms_of,
+    spec_of,
 )
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.slot import OpenSlot
@@ -49,7 +49,7 @@ def test_a_run_is_bootstrapped_by_the_longest_history_once_all_are_there() -> No
 def test_other_settings_are_refused_and_named_but_who_is_alone_may_change_them() -> None:
     hub = a_hub()
     first, second = Talker(hub, 0), Talker(hub, 1)
-    first.hello(terms_of(**{"semi_sync.outer.lr": 7.0}))
+    first.hello(spec_of(**{"semi_sync.outer.lr": 7.0}))
     with pytest.raises(RequestError, match=r"semi_sync.outer.lr: 0.7 here, 7.0 in the run"):
         second.hello()
     again = Talker(hub, 0, "b")
@@ -261,10 +261,10 @@ def test_a_new_start_of_an_island_takes_the_place_of_what_its_predecessor_had_se
     """Of an island's two starts never one's header is merged with the other's payload."""
     old, new = Talker(a_hub(), 0), Talker(a_hub(), 0, "b")
     slot = OpenSlot(0, 0, 0.0)
-    slot.hear(old.member, old.header(0))
+    slot.add_header(old.member, old.header(0))
     slot.uploads[old.member] = Upload(0)
-    slot.hear(new.member, new.header(0))
-    slot.roll = select_participants(slot.by_island())
+    slot.add_header(new.member, new.header(0))
+    slot.participants = select_participants(slot.by_island())
     assert list(slot.headers) == [new.member] and slot.uploading() == [0]
 
 
@@ -274,11 +274,11 @@ def test_a_joiner_is_waited_for_from_the_next_slot_on() -> None:
     a.say(0)
     c = Talker(hub, 2)
     c.enter()
-    assert not hub.shelve(c.member)["settled"]
+    assert not hub.offer_state(c.member)["settled"]
     b.say(0)
     for talker in (a, b):
         talker.send(0)
-    assert merge(hub) and hub.shelve(c.member)["settled"]
+    assert merge(hub) and hub.offer_state(c.member)["settled"]
     for talker in (a, b, c):
         talker.take()
     a.say(1)
@@ -301,7 +301,7 @@ def test_nobody_is_admitted_who_was_not_offered_the_state() -> None:
 def test_a_slot_that_the_run_does_not_have_is_refused() -> None:
     hub = a_hub()
     a, _ = a_run(hub)
-    slots = terms_of().clock().slots
+    slots = spec_of().clock().slots
     with pytest.raises(RequestError, match=f"has {slots} slots; slot {slots} is out of range"):
         a.say(slots)
     assert not hub.open
@@ -312,12 +312,12 @@ def test_a_state_stays_as_it_is_while_a_joiner_reads_it() -> None:
     hub = a_hub(clock)
     talkers = a_run(hub)
     commit(hub, talkers, 0)
-    key = hub.shelve(talkers[0].member)["key"]
-    before = hub.shelf.tensor(key, "anchor.0").clone()
+    key = hub.offer_state(talkers[0].member)["key"]
+    before = hub.handshake.snapshots.tensor(key, "anchor.0").clone()
     for slot in range(1, 6):
         commit(hub, talkers, slot)
         clock.t += 1.0
-        assert hub.shelf.tensor(key, "anchor.0").equal(before)
+        assert hub.handshake.snapshots.tensor(key, "anchor.0").equal(before)
 
 
 # ---- a restart -----------------------------------------------------------------------------------------------------
@@ -443,7 +443,7 @@ def test_sole_joiner_starts_at_the_run_step_after_a_restart(
         commit(hub, talkers, slot)
     hub.store.close()
     again = restarted(tmp_path)
-    assert again.step == terms_of().clock().due(2) > 0
+    assert again.step == spec_of().clock().due(2) > 0
     fresh = Talker(again, 1, "b")
     assert fresh.join()["step"] == again.step
     again.store.close()
@@ -501,7 +501,7 @@ def test_sole_island_may_extend_a_finished_run(tmp_path: Path) -> None:
     commit(hub, [a, b], 3)
     hub.store.close()
     assert (found := FileStore(tmp_path).load()) is not None
-    assert found.terms.settings["training.steps"] == 5000
+    assert found.spec.settings["training.steps"] == 5000
 
 
 def test_settings_of_a_stopped_run_may_change_once_nobody_may_come_back_to_the_old_ones(
@@ -553,7 +553,7 @@ def test_while_others_are_in_the_run_nobody_changes_it() -> None:
 @pytest.mark.parametrize("found, islands, present", [("majority", 3, 2), ("any", 3, 1)])
 def test_quorum_bootstraps_once_an_island_times_out(found: str, islands: int, present: int) -> None:
     hub = a_hub()
-    terms = terms_of(islands, **{"semi_sync.found": found})
+    terms = spec_of(islands, **{"semi_sync.found": found})
     talkers = [Talker(hub, island) for island in range(present)]
     for talker in talkers:
         assert f"{islands} islands; islands present: " in talker.hello(terms)["why"]
@@ -561,12 +561,12 @@ def test_quorum_bootstraps_once_an_island_times_out(found: str, islands: int, pr
     assert talkers[0].join(**{"semi_sync.num_islands": islands, "semi_sync.found": found})["status"] == "take"
     for talker in talkers:
         talker.enter(**{"semi_sync.num_islands": islands, "semi_sync.found": found})
-    assert sorted(hub.seats.members) == list(range(present))
+    assert sorted(hub.membership.members) == list(range(present))
 
 
 def test_a_minority_does_not_bootstrap_the_run_however_long_it_waits() -> None:
     hub = a_hub()
-    terms = terms_of(3, **{"semi_sync.found": "majority"})
+    terms = spec_of(3, **{"semi_sync.found": "majority"})
     reply = Talker(hub, 0).hello(terms, overdue=True)
     assert reply == {"status": "wait", "why": "3 islands; islands present: 0", "founders": 1}
 
@@ -640,7 +640,7 @@ def test_late_joiner_cannot_change_a_finished_run(steps: int, brings: bool) -> N
     hub, of_run = a_hub(), {"training.steps": 8}
     talkers = a_run(hub, **of_run)
     begun = talkers[1].state.copy()
-    for slot in range(terms_of(**of_run).clock().slots):
+    for slot in range(spec_of(**of_run).clock().slots):
         commit(hub, talkers, slot)
     for talker in talkers:
         hub.leave(talker.member, "done")

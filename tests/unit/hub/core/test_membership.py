@@ -21,98 +21,100 @@ def clock() -> Clock:
 
 
 @pytest.fixture
-def seats(clock: Clock) -> Membership:
+def membership(clock: Clock) -> Membership:
     return Membership(5.0, 600.0, clock)
 
 
-def test_silence_beyond_the_lease_ends_membership(seats: Membership, clock: Clock) -> None:
-    seats.take(OLD)
+def test_silence_beyond_the_lease_ends_membership(membership: Membership, clock: Clock) -> None:
+    membership.take(OLD)
     clock.t += 4.9
-    seats.hear(OLD, 0.0)
+    membership.heartbeat(OLD, 0.0)
     clock.t += 5.0
-    assert seats.expired() == []
+    assert membership.expired() == []
     clock.t += 0.1
-    (lost,) = seats.expired()
+    (lost,) = membership.expired()
     assert lost.phase is Phase.LOST and "syncer.heartbeat_timeout_s" in lost.why
-    assert seats.expired() == []
+    assert membership.expired() == []
     with pytest.raises(RequestError, match="dropped from the run: not heard") as refusal:
-        seats.hear(OLD, 0.0)
+        membership.heartbeat(OLD, 0.0)
     assert refusal.value.kind == "stranger"
 
 
-def test_an_island_that_beats_but_does_not_train_is_given_up(seats: Membership) -> None:
-    seats.take(OLD)
-    seats.hear(OLD, 601.0)
-    (lost,) = seats.expired()
+def test_an_island_that_beats_but_does_not_train_is_given_up(membership: Membership) -> None:
+    membership.take(OLD)
+    membership.heartbeat(OLD, 601.0)
+    (lost,) = membership.expired()
     assert "its training loop has not moved for 601 s (syncer.hang_timeout_s)" in lost.why
 
 
-def test_a_second_live_copy_is_refused(seats: Membership, clock: Clock) -> None:
-    seats.take(OLD)
+def test_a_second_live_copy_is_refused(membership: Membership, clock: Clock) -> None:
+    membership.take(OLD)
     for _ in range(5):  # it cannot be told from one that has just died, for as long as the lease
-        assert "old of island 0 to leave" in str(seats.take(NEW))
+        assert "old of island 0 to leave" in str(membership.take(NEW))
         clock.t += 1.0
-        seats.hear(OLD, 0.0)
+        membership.heartbeat(OLD, 0.0)
     clock.t += 1.0
-    seats.hear(OLD, 0.0)
+    membership.heartbeat(OLD, 0.0)
     with pytest.raises(
         RequestError, match="old of island 0 is in the run and alive; give each island its own"
     ):
-        seats.take(NEW)
-    assert seats[OLD].phase is Phase.JOINING
+        membership.take(NEW)
+    assert membership[OLD].phase is Phase.JOINING
 
 
-def test_a_dead_incarnation_is_replaced(seats: Membership, clock: Clock) -> None:
-    seats.take(OLD)
-    assert isinstance(seats.take(NEW), str)
+def test_a_dead_incarnation_is_replaced(membership: Membership, clock: Clock) -> None:
+    membership.take(OLD)
+    assert isinstance(membership.take(NEW), str)
     clock.t += 5.1
-    seats.expired()
-    seat = seats.take(NEW)
-    assert isinstance(seat, MemberEntry) and seat.member == NEW
+    membership.expired()
+    entry = membership.take(NEW)
+    assert isinstance(entry, MemberEntry) and entry.member == NEW
     with pytest.raises(RequestError, match="new of island 0, which is newer than this one"):
-        seats.take(OLD)
+        membership.take(OLD)
     with pytest.raises(RequestError, match="has not joined"):
-        seats.hear(OLD, 0.0)
+        membership.heartbeat(OLD, 0.0)
 
 
 @pytest.mark.parametrize("reason, phase", [("done", Phase.LEFT), ("failure", Phase.LOST)])
 def test_who_has_left_may_come_again_and_be_replaced_at_once(
-    seats: Membership, reason: str, phase: Phase
+    membership: Membership, reason: str, phase: Phase
 ) -> None:
-    seats.take(OLD)
-    assert seats.leave(OLD, reason).phase is phase
+    membership.take(OLD)
+    assert membership.leave(OLD, reason).phase is phase
     with pytest.raises(RequestError, match=f"dropped from the run: {reason}"):
-        seats.leave(OLD, reason)
-    assert isinstance(seats.take(NEW), MemberEntry)
+        membership.leave(OLD, reason)
+    assert isinstance(membership.take(NEW), MemberEntry)
 
 
-def test_slots_wait_for_members_from_their_first_slot_on_and_for_initial_members(seats: Membership) -> None:
+def test_slots_wait_for_members_from_their_first_slot_on_and_for_initial_members(
+    membership: Membership,
+) -> None:
     for island, phase, first, founder in (
         (0, Phase.MEMBER, 0, False),
         (1, Phase.MEMBER, 7, False),
         (2, Phase.JOINING, 0, False),
         (3, Phase.JOINING, 0, True),
     ):
-        seat = seats.take(Member(island, "a"))
-        assert isinstance(seat, MemberEntry)
-        seat.phase, seat.first, seat.founder = phase, first, founder
-    assert seats.awaited(6) == [0, 3]
-    assert seats.awaited(7) == [0, 1, 3]
+        entry = membership.take(Member(island, "a"))
+        assert isinstance(entry, MemberEntry)
+        entry.phase, entry.first, entry.initial = phase, first, founder
+    assert membership.awaited(6) == [0, 3]
+    assert membership.awaited(7) == [0, 1, 3]
 
 
 def test_a_hub_that_is_restarted_still_knows_who_was_replaced(tmp_path: Path, clock: Clock) -> None:
     first = FileStore(tmp_path)
-    seats = Membership(5.0, 600.0, clock, first.succession)
-    seats.take(OLD)
-    seats.leave(OLD, "drain")
-    seats.take(NEW)
+    membership = Membership(5.0, 600.0, clock, first.incarnations)
+    membership.take(OLD)
+    membership.leave(OLD, "drain")
+    membership.take(NEW)
     second = FileStore(tmp_path)
-    after = Membership(5.0, 600.0, clock, second.succession)
+    after = Membership(5.0, 600.0, clock, second.incarnations)
     with pytest.raises(RequestError, match="new of island 0, which is newer than this one"):
         after.take(OLD)
     assert isinstance(after.take(NEW), MemberEntry)
     with pytest.raises(Fenced):  # the earlier hub does not write over what the later one knows
-        seats.succession.end(NEW)
+        membership.incarnations.end(NEW)
     for store in (first, second):
         store.close()
 

@@ -36,7 +36,7 @@ def test_what_was_stored_comes_back(tmp_path: Path) -> None:
     for name, tensor in before.state.tensors().items():
         assert after.state.tensors()[name].equal(tensor)
     assert after.records == before.records
-    assert after.terms == before.terms
+    assert after.run.spec == before.run.spec
     assert after.store.epoch > before.store.epoch
 
 
@@ -147,9 +147,9 @@ def test_a_second_hub_on_the_folder_fences_the_first(tmp_path: Path) -> None:
     assert second.epoch > first.epoch
     with pytest.raises(Fenced, match=f"another hub, epoch {second.epoch}, was started on"):
         first.commit(SlotRecord(1, "failed", (0,)), [0])
-    assert hub.terms is not None and hub.state is not None
+    assert hub.run.spec is not None and hub.state is not None
     with pytest.raises(Fenced):
-        first.save(Snapshot(hub.terms, hub.state))
+        first.save(Snapshot(hub.run.spec, hub.state))
     second.commit(SlotRecord(1, "failed", (0,)), [0])
     first.close()
     second.close()

@@ -5,15 +5,15 @@ from collections import deque
 import torch
 
 from tests.helpers.garbage_collector import gc_disabled
-from torchtitan_diloco.hub.storage.tensor_files import fragment_of
-from torchtitan_diloco.hub.workers.pool import assign_fragments
-from torchtitan_diloco.hub.workers.remote_tensor import (
+from torchtitan_diloco.hub.remote_tensor import (
     Handle,
     RemoteUpload,
     digest_of,
     place_of,
     remote_tensor,
 )
+from torchtitan_diloco.hub.storage.tensor_files import fragment_of
+from torchtitan_diloco.hub.workers.pool import assign_fragments
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.quorum import Member
 
@@ -46,9 +46,9 @@ def test_what_was_brought_outlives_its_upload() -> None:
     dropped: deque[str] = deque()
     upload = RemoteUpload(Handle("u", ":1/parts/u", dropped), 40, "anchor", Member(0, "a"))
     assert upload.missing() == [(0, 40)] and not upload.complete
-    assert upload.hear({"missing": [[8, 16]], "digest": "", "refused": ""})
-    assert not upload.hear({"missing": [[8, 16]], "digest": "", "refused": ""})
-    assert upload.hear({"missing": [], "digest": "d", "refused": ""}) and upload.complete
+    assert upload.update({"missing": [[8, 16]], "digest": "", "refused": ""})
+    assert not upload.update({"missing": [[8, 16]], "digest": "", "refused": ""})
+    assert upload.update({"missing": [], "digest": "d", "refused": ""}) and upload.complete
     anchor = upload.values()
     del upload
     assert not dropped and anchor.shape == (10,) and digest_of(anchor) == "d"

@@ -4,10 +4,10 @@ import asyncio
 
 import torch
 
-from tests.helpers.hub_requests import fresh_state, terms_of
+from tests.helpers.hub_requests import fresh_state, spec_of
 from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.remote_tensor import remote_tensor
 from torchtitan_diloco.hub.workers.pool import Worker, WorkerPool
-from torchtitan_diloco.hub.workers.remote_tensor import remote_tensor
 from torchtitan_diloco.hub.workers.service import Arrival, WorkerService, WorkerState
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
@@ -29,7 +29,7 @@ def test_a_worker_applies_the_weight_factor(tmp_path):
         arrival.upload.data.view(torch.float32).fill_(island)
         contributions.append(Contribution(island, 3, 3, remote(str(island)), factor=factor))
     pool = WorkerPool([worker])
-    job = pool.job(0, 0, contributions, pool.merger(terms_of()), state)
+    job = pool.job(0, 0, contributions, pool.merger(spec_of()), state)
     job.run()
     pool.close()
     assert job.weights == (0.75, 0.25)

@@ -32,9 +32,9 @@ class HubServer:
     """Hub server. ``run`` serves until any thread calls ``stop`` or a fatal error occurs."""
 
     def __init__(
-        self, host: str, port: int, run_id: str, rules: Timeouts, folder: Path | None = None, every: int = 1,
+        self, host: str, port: int, run_id: str, timeouts: Timeouts, folder: Path | None = None, every: int = 1,
         access: Access | None = None, cert: str = "", key: str = "", spools: Sequence[Path] = (),
-        spool_timeout_s: float = 86400.0, crewed: PoolConfig | None = None, tokens: str = "",
+        spool_timeout_s: float = 86400.0, pool: PoolConfig | None = None, tokens: str = "",
         log_size: float = 1.0, script: Script | None = None,
         relay: Inbox | None = None, disk: DiskPolicy | None = None, name: str = "",
     ) -> None:  # fmt: skip
@@ -45,7 +45,7 @@ class HubServer:
             cert, key: PEM files for HTTPS.
             spools: Spool directories to serve as well.
             spool_timeout_s: Heartbeat timeout of spool islands.
-            crewed: Worker pool settings, if any.
+            pool: Worker pool settings, if any.
             tokens: Token file for workers started by this process.
             relay: Message store of a gossip run.
             name: The run's name on the dashboard; by default its id.
@@ -62,11 +62,11 @@ class HubServer:
         self._fault: BaseException | None = None
         self._pool: WorkerPool | None = None
         parts: TensorFiles | None = None
-        if crewed is not None and (crewed.count or crewed.urls):
+        if pool is not None and (pool.count or pool.urls):
             if spools:
                 raise UserError("syncer.spools cannot be combined with syncer.workers; remove one of them")
             at = WorkerEndpoint(host, port, run_id, str((folder or Path()) / "parts"), tokens, cert, key)
-            self._pool = WorkerPool(start_pool(crewed, at))
+            self._pool = WorkerPool(start_pool(pool, at))
             parts = RemoteTensorFiles(self._pool)
         try:
             self.store = FileStore(folder, every, parts) if folder else NoStore()
@@ -74,13 +74,13 @@ class HubServer:
                 self._pool.begin(self.store.epoch)
             # A replaying island may lag by any number of slots, and must apply each one.
             log = ResultLog(folder and folder / "results", log_size if script is None else float("inf"))
-            hub = self._hub = Hub(rules, self.store, ActiveClock(), self._pool, log, script, disk)
+            hub = self._hub = Hub(timeouts, self.store, ActiveClock(), self._pool, log, script, disk)
         except BaseException:
             if self._pool is not None:
                 self._pool.close()
             raise
-        if hub.state is not None:
-            logger.info("resuming from the state of slot %d", hub.state.slot)
+        if hub.run.state is not None:
+            logger.info("resuming from the state of slot %d", hub.run.state.slot)
         service = Service(hub, run_id, self._broken, access, relay)
         service.beside = [
             SpoolReader(spool, service, run_id, spool_timeout_s, self._broken).run for spool in spools

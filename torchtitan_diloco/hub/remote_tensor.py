@@ -82,11 +82,11 @@ class RemoteUpload(Upload):
     def missing(self) -> list[tuple[int, int]]:
         return list(self._gaps)
 
-    def hear(self, told: dict[str, Any]) -> bool:
+    def update(self, report: dict[str, Any]) -> bool:
         """Apply the worker's report and return whether the missing ranges changed."""
         before = self._gaps
-        self._gaps = [(int(start), int(stop)) for start, stop in told["missing"]]
-        self.digest, self.refused = str(told["digest"]), str(told["refused"])
+        self._gaps = [(int(start), int(stop)) for start, stop in report["missing"]]
+        self.digest, self.refused = str(report["digest"]), str(report["refused"])
         return self._gaps != before
 
     def values(self) -> torch.Tensor:
