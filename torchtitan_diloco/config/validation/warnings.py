@@ -133,6 +133,10 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             found.append(
                 '[[islands]] semi_sync.sync_every: has no effect with semi_sync.method = "sync", which averages in every step'
             )
+        elif c.island.own_sync_every is not None:
+            found.append(
+                'island.own_sync_every: has no effect with semi_sync.method = "sync", which averages in every step'
+            )
     elif not c.semi_sync.traits.standalone and c.semi_sync.sync_every > c.training.steps:
         found.append(
             f"semi_sync.sync_every ({c.semi_sync.sync_every}) is more than training.steps ({c.training.steps}): "
