@@ -10,6 +10,8 @@ from typing import Any
 from benchmarks.quality_study.arms import METHODS, SWEEP_INTERVALS, SWEEP_ISLANDS, SWEEP_OUTER
 
 RESULTS = Path(__file__).with_name("results.json")
+UNRANKED = {"rda": "undertuned", "ties": "undertuned", "decoupled": "fewer tokens"}
+"""Why an arm is not compared with the mean. The undertuned searches missed low rates with high momentum."""
 
 Results = dict[str, dict[str, Any]]
 """Rows of the results file, by arm name."""
@@ -54,6 +56,8 @@ def method_table(results: Results, data: str) -> str:
         loss = f"{fmean(losses):.3f} ({min(losses):.3f}–{max(losses):.3f})"
         gap = "" if name == baseline(name) else f"{fmean(gaps(results, name)):+.1f}%"
         rank = order(losses, mean["losses"]) if mean and method != "mean" else ""
+        if rank and (method in UNRANKED or (method == "gossip" and data != "restart")):
+            rank = "not ranked"
         tuned = [results[name]["settings"].get(key, "") for key in ("outer.lr", "outer.momentum", "inner_lr")]
         rows.append([islands, method, loss, gap, rank, *tuned])
     return markdown(
@@ -97,9 +101,7 @@ def plot(results: Results, path: Path) -> None:
         return [fmean(s) for s in seeds], [[abs(end(s) - fmean(s)) for s in seeds] for end in (min, max)]
 
     figure = Figure(figsize=(11, 6), layout="constrained")
-    figure.suptitle(
-        "Held-out loss above data-parallel training at equal tokens (mean and range of the seeds)"
-    )
+    figure.suptitle("Held-out loss above data-parallel AdamW (mean and range of the seeds)")
     axes = figure.subplot_mosaic([["methods", str(m)] for m in SWEEP_ISLANDS])
     arms, left = tuned_arms(results, "same"), axes["methods"]
     methods = [method for method in METHODS if any(method == arm[2] for arm in arms)]
@@ -118,8 +120,9 @@ def plot(results: Results, path: Path) -> None:
         left.errorbar(
             means, list(again.values()), xerr=errors, fmt="C1s", mfc="w", ms=5, capsize=3, label=label
         )
-    left.set_yticks(range(len(methods)), methods)
+    left.set_yticks(range(len(methods)), [f"{m}\n({UNRANKED[m]})" if m in UNRANKED else m for m in methods])
     left.set(title="Tuned arms", xlabel="Gap (%), lower is better")
+    left.set_xlim(right=1.35 * left.get_xlim()[1])  # room for the legend
     left.invert_yaxis()
     for islands in SWEEP_ISLANDS:
         right = axes[str(islands)]
@@ -134,7 +137,7 @@ def plot(results: Results, path: Path) -> None:
         )
     for panel in axes.values():
         panel.grid(alpha=0.3)
-        panel.legend(loc="center right" if panel is left else "best")
+        panel.legend(loc="lower right" if panel is left else "best")
     figure.savefig(path, dpi=100, metadata={"Software": None})
 
 
