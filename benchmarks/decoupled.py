@@ -129,7 +129,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("part", choices=["quorum", "paced"])
-    parser.add_argument("--steps", type=int, help="default: 360 for quorum, 72 for paced")
+    parser.add_argument("--steps", type=int, help="default: 240 for quorum, 72 for paced")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--lr", type=float, default=1.0, help="outer learning rate in `quorum`")
     parser.add_argument("--momentum", type=float, default=0.5, help="outer momentum in `quorum`")

@@ -1,6 +1,6 @@
-"""Measure blocked training time and outer-loop memory for one and four gateways, beside an earlier checkout.
+"""Measure blocked training time and outer-loop memory for one and four gateways.
 
-    python -m benchmarks.gateways --baseline CHECKOUT_OF_3be8548 --results benchmarks/results/gateways.json
+    python -m benchmarks.gateways [--baseline CHECKOUT] --results benchmarks/results/gateways.json
 
 Each arm is one island of four FSDP ranks with a real hub on loopback: four fragments, fp4, and one slot per step. An inner
 step is a sleep that is long enough to hide the exchange. The island then restarts from an old checkpoint and downloads the

@@ -1,0 +1,48 @@
+"""MkDocs hooks for links between docs/ and the rest of the repository, which MkDocs does not see.
+
+The Markdown files outside docs/ become pages, so that their links and anchors are checked too. A link to any other file of
+the repository must resolve, and appears on the site as plain text.
+"""
+
+import logging
+import os
+import re
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
+
+ROOT = Path(__file__).resolve().parents[1]
+DOCS = ROOT / "docs"
+OUTSIDE = {
+    ROOT / name: DOCS / "repository" / name
+    for name in ("README.md", "CONTRIBUTING.md", "CHANGELOG.md", "benchmarks/README.md")
+}
+"""Each file outside docs/, and its place on the site."""
+RELATIVE_LINK = re.compile(r"\[([^\[\]]*)\]\((?!\w+:)([^)#\s]+)(#[^)]*)?\)")
+
+logger = logging.getLogger("mkdocs.hooks.links")
+
+
+def on_files(files: Files, config: MkDocsConfig) -> Files:
+    for source, place in OUTSIDE.items():
+        files.append(File.generated(config, str(place.relative_to(DOCS)), abs_src_path=str(source)))
+    return files
+
+
+def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
+    source = Path(str(page.file.abs_src_path)).resolve()
+
+    def rewrite(link: re.Match[str]) -> str:
+        text, path, anchor = link.groups("")
+        target = (source.parent / path).resolve()
+        if not target.exists():
+            logger.warning("%s links to %s, which does not exist", source.relative_to(ROOT), path)
+            return text
+        target = OUTSIDE.get(target, target)
+        if not target.is_relative_to(DOCS):
+            return text
+        return f"[{text}]({os.path.relpath(target, OUTSIDE.get(source, source).parent)}{anchor})"
+
+    return RELATIVE_LINK.sub(rewrite, markdown)
