@@ -95,19 +95,21 @@ def interface_towards(host: str) -> str:
 def interface_between_nodes(master: str) -> str:
     """Return the interface by which a torchrun worker reaches its other nodes, or "" if ``master`` has no route.
 
-    On the head node ``master`` may resolve to 127.0.1.1. There, choose the interface on which the other nodes reached
-    torchrun, or else the first one that is up. Loopback remains only for nodes that share a machine.
+    On the head node ``master`` may resolve to 127.0.1.1. There, choose the interface of torchrun's connections to the
+    other nodes, or else the first one that is up. Loopback remains only for nodes that share a machine.
     """
     try:
         candidates = [_local_towards(master, 9)]
     except OSError:
         return ""
+    is_host_name = master not in ("localhost", "127.0.0.1", "::1")
     with suppress(psutil.Error):
         connections = psutil.Process(os.getppid()).net_connections("tcp")
         ports = {one.laddr.port for one in connections if one.status == psutil.CONN_LISTEN}
-        accepted = [one for one in connections if one.raddr and one.laddr.port in ports]
-        candidates += [one.laddr.ip.removeprefix("::ffff:") for one in accepted]
-    if master not in ("localhost", "127.0.0.1", "::1"):
+        # Rank 0 need not be on the node that hosts the rendezvous, so outgoing connections count too.
+        used = [one for one in connections if one.raddr and (is_host_name or one.laddr.port in ports)]
+        candidates += [one.laddr.ip.removeprefix("::ffff:") for one in used]
+    if is_host_name:
         up = {name for name, status in psutil.net_if_stats().items() if status.isup}
         for name, found in psutil.net_if_addrs().items():
             with suppress(UserError):

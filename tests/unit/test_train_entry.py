@@ -2,10 +2,13 @@
 
 import json
 import os
+import socket
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 
 from tests.helpers import tiny
@@ -77,5 +80,31 @@ def test_gloo_meets_other_nodes_where_torchrun_has_and_not_where_the_hosts_name_
     monkeypatch.setenv("GROUP_WORLD_SIZE", nodes)
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", said)
+    train.choose_interface()
+    assert os.environ["GLOO_SOCKET_IFNAME"] == interface
+
+
+@pytest.mark.parametrize(
+    "connected_from, interface",
+    [("::ffff:10.1.0.1", "ib0"), ("10.1.0.1", "ib0"), ("127.0.0.1", "eth0")],
+    ids=["IPv6 socket", "IPv4 socket", "no connection to another node"],
+)
+def test_a_head_node_whose_name_resolves_to_loopback_chooses_a_real_interface(
+    monkeypatch: pytest.MonkeyPatch, connected_from: str, interface: str
+) -> None:
+    addresses = {"lo": "127.0.0.1", "down0": "10.3.0.1", "usb0": "169.254.0.2", "eth0": "10.2.0.1"}
+    addresses["ib0"] = "10.1.0.1"
+    found = {name: [SimpleNamespace(family=socket.AF_INET, address=ip)] for name, ip in addresses.items()}
+    states = {name: SimpleNamespace(isup=name != "down0") for name in addresses}
+    connections = [
+        SimpleNamespace(laddr=SimpleNamespace(ip=ip, port=40000), raddr=peer, status="")
+        for ip, peer in [("::", ()), ("127.0.0.1", ("itself",)), (connected_from, ("peer",))]
+    ]
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
+    monkeypatch.setattr(psutil, "net_if_stats", lambda: states)
+    monkeypatch.setattr(psutil.Process, "net_connections", lambda *_: connections)
+    monkeypatch.setenv("GROUP_WORLD_SIZE", "2")
+    monkeypatch.setenv("MASTER_ADDR", "127.0.1.1")
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "")
     train.choose_interface()
     assert os.environ["GLOO_SOCKET_IFNAME"] == interface
