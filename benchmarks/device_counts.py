@@ -29,7 +29,7 @@ COMMON = (
 OUTER_LOOPS = {
     "diloco": "--semi_sync.method=diloco",
     "streaming": "--semi_sync.fragments=2 --semi_sync.overlap=1 --semi_sync.mix_alpha=0.5 --island.gateways=2",
-    "decoupled": "--semi_sync.method=decoupled --transport.kind=hub --debug.pace_step_seconds=0.2",
+    "decoupled": "--semi_sync.method=decoupled --semi_sync.fragments=5 --transport.kind=hub --debug.pace_step_seconds=0.2",
     "gossip": "--semi_sync.method=gossip --semi_sync.gossip.js_probe_every=0",
 }
 ARMS = {

@@ -14,6 +14,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.device_copies import DeviceCopies
 from torchtitan_diloco.island.group import GATEWAY, Channel, IslandGroup
 from torchtitan_diloco.island.routing import Route, Shards
 from torchtitan_diloco.island.sharding import Box, Layout, Report, UnsupportedLayout, box_of
@@ -84,6 +85,7 @@ class IslandParameters:
         self._shards_of: dict[tuple[Fragment, int, bool], list[Shard]] = {}
         devices = {tensor.source.device for tensor in self._local.values()}
         self._staging = Staging(devices.pop() if len(devices) == 1 else torch.device("cpu"))
+        self._copies = DeviceCopies(sum(spec.numel for spec in self.specs.values()))
 
     def omitted_shards(self) -> Iterator[tuple[str, torch.Tensor]]:
         """Yield this rank's shards of the omitted tensors, except replicas of a lower rank's."""
@@ -138,16 +140,26 @@ class IslandParameters:
                 values.view_as(held).copy_(held, non_blocking=True)
         return {shard.piece: values for shard, values in staged}
 
+    def stage_for_rebase(self, fragment: Fragment) -> Shards:
+        """Like ``stage``, for values that will be ``rebase``'s ``old``. They also stay on the device if there is room."""
+        staged = self.stage(fragment)
+        if self._staging.staged:
+            shards = self._shards(fragment, self.group.rank)
+            self._copies.keep(fragment, staged, lambda: {s.piece: self._held(s).clone() for s in shards})
+        return staged
+
     @torch.no_grad()
     def load(self, fragment: Fragment, shards: Shards, alpha: float = 0.0) -> None:
         """Overwrite this rank's shards, or mix as in ``scatter``."""
         self._reshard()
+        self._copies.discard(fragment)
         self._put(((shard, shards[shard.piece]) for shard in self._shards(fragment, self.group.rank)), alpha)
 
     @torch.no_grad()
     def rebase(self, fragment: Fragment, old: Shards, new: Shards, alpha: float = 0.0) -> None:
         """Move the progress made since ``old`` onto ``alpha * old + (1 - alpha) * new``."""
         self._reshard()
+        old = self._copies.take(fragment, old)
         with self._staging.pushing():
             for shard in self._shards(fragment, self.group.rank):
                 held = self._held(shard)
@@ -155,7 +167,7 @@ class IslandParameters:
                     each[shard.piece].view_as(held).to(held.device, non_blocking=True) for each in (old, new)
                 )
                 if alpha:
-                    base = before * alpha + base * (1.0 - alpha)
+                    base = before.float() * alpha + base * (1.0 - alpha)
                 values = held.float()  # in place, in float32 training
                 held.copy_(values.sub_(before.to(held.dtype)).add_(base))
 

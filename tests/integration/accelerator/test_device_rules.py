@@ -15,10 +15,14 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from torch import nn
 
 from benchmarks import device_counts
 from tests.helpers import checkpointed_island, tiny
 from tests.helpers.forked_ranks import facts, run_cases
+from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.parameters import IslandParameters
+from torchtitan_diloco.outer.fragments import balanced
 
 HERE = "tests.integration.accelerator.test_device_rules"
 FAULTS = {
@@ -133,7 +137,48 @@ def test_steps_add_no_synchronization_and_slots_copy_each_shard_once(
             == counts["torchtitan"]["host syncs per ordinary step"]
             > 0
         )
-        assert counts[name]["shard copies to host"] == 1
-        # A rebase needs both the values that were sent and the new anchor.
-        assert counts[name]["shard copies to device"] == (2 if name == "decoupled" else 1)
+        # Decoupled slots follow the hub's clock, so the counted steps may hold a few more or fewer than ten.
+        once = pytest.approx(1, abs=0.35 if name == "decoupled" else 0)
+        assert (counts[name]["shard copies to host"], counts[name]["shard copies to device"]) == (once, once)
     assert 0 < counts["muon"]["collectives per matrix"] <= 2
+
+
+def rebase_fragments(*, dtype: str, alpha: float, count: int) -> dict[str, Any]:
+    """Send all fragments, train and rebase them, without and then with device copies. Count in fragments."""
+    torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
+    results = []
+    for stage in (IslandParameters.stage, IslandParameters.stage_for_rebase):
+        torch.manual_seed(0)
+        weights = nn.ParameterList(torch.randn(8, 16).to("sim", getattr(torch, dtype)) for _ in range(count))
+        weights.requires_grad_(False)
+        parameters = IslandParameters([weights], IslandGroup())
+        fragments = balanced([*parameters.specs.values()], count)
+        allocated = torch.sim.counters()["allocated_bytes"]
+        sent = [stage(parameters, fragment) for fragment in fragments]
+        kept = torch.sim.counters()["allocated_bytes"] - allocated
+        torch._foreach_add_([*weights], [torch.randn(8, 16).to(weight) for weight in weights])
+        before, uploads = torch.sim.counters(), []
+        for fragment, old in zip(fragments, sent, strict=True):
+            new = parameters.distribute(fragment, torch.randn(fragment.numel))
+            parameters.rebase(fragment, old, new, alpha)
+            uploads.append((torch.sim.counters() - before)["bytes_to_device"] / (4 * fragment.numel))
+            before = torch.sim.counters()
+        assert before["allocated_bytes"] == allocated
+        results.append(torch.cat([weight.cpu() for weight in weights]))
+    return {"same bits": torch.equal(*results), "kept": kept / weights[0].nbytes, "uploads": uploads}
+
+
+def test_a_rebase_uploads_only_the_anchor_if_the_sent_values_stayed_on_the_device(
+    simulator: dict[str, str], tmp_path: Path
+) -> None:
+    uploads = {
+        ("float32", 0.0, 6): [1, 1, 2, 2, 2, 2],
+        ("bfloat16", 0.3, 2): [1, 2],
+        ("float32", 0.3, 1): [2],
+    }
+    call = {"size": 1, "call": f"{HERE}:rebase_fragments"}
+    cases = {str(n): {**call, "dtype": dtype, "alpha": alpha, "count": n} for dtype, alpha, n in uploads}
+    with mock.patch.dict(os.environ, simulator):
+        run_cases(tmp_path, cases)
+    for name, expected in zip(cases, uploads.values(), strict=True):
+        assert facts(tmp_path, name) == [{"same bits": True, "kept": expected.count(1), "uploads": expected}]

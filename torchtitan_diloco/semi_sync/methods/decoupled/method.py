@@ -118,7 +118,7 @@ class Decoupled(OuterLoop):
 
     def _send(self, index: int, step: int) -> None:
         fragment, path = self.fragments[index], self.data_path
-        local = self.parameters.stage(fragment)
+        local = self.parameters.stage_for_rebase(fragment)
         # Only Fisher weights, which every slot carries.
         moments = {name: moment.stage(fragment) for name, moment in self.moments.sent(index, index).items()}
         staged = [values for shards in (local, *moments.values()) for values in shards.values()]
