@@ -7,7 +7,7 @@ from torchtitan_diloco.checkpoint.disk_space import size
 from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
 from torchtitan_diloco.planning import resources
-from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY, capacity, gpu_memory
+from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY, capacity, gpu_memory, unverified
 from torchtitan_diloco.planning.model_size import known_shape
 from torchtitan_diloco.planning.resources import Bytes
 from torchtitan_diloco.planning.scenario import Island, Scenario
@@ -116,7 +116,7 @@ def _fits_gpu(island: Island, needed: Bytes) -> bool | None:
     limit = capacity(island.job.site)
     if limit and sum(needed.values()) > limit:
         return False
-    is_modelled = "activations" in needed and island.config.parallelism.tensor_parallel_degree == 1
+    is_modelled = "activations" in needed and not unverified(island.config)
     return True if limit and is_modelled else None
 
 
@@ -149,8 +149,8 @@ def _caveats(scenario: Scenario) -> Iterator[str]:
         yield "a step under 5 ms is unlikely, since small models cannot fill a GPU; use --calibrate or --step-s"
     if known_shape(scenario.config) is None:
         yield "GPU memory counts only the sharded state, since this model's activations are not modelled"
-    if any(island.config.parallelism.tensor_parallel_degree > 1 for island in scenario.islands):
-        yield "GPU memory is underestimated with tensor parallelism"
+    if features := sorted({name for island in scenario.islands for name in unverified(island.config)}):
+        yield f"GPU memory may be underestimated with {' and '.join(features)}"
     if sync.traits.has_slots and not sync.traits.outer_loop:
         yield f'semi_sync.method = "{sync.method}" is modelled as DiLoCo'
     if sync.codec.wire not in WIRE_SETTINGS:

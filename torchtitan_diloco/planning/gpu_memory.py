@@ -7,12 +7,14 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.planning.model_size import known_shape, layer_parameters
 from torchtitan_diloco.planning.resources import Bytes, inner_state, shard_size
+from torchtitan_diloco.planning.traffic import fragment_count
 from torchtitan_diloco.sites.schema import Site
 
 RUNTIME = 3e9
 """Allowance for the CUDA context, NCCL's buffers and kernel workspaces."""
 FRAGMENTATION = 0.1
 """Allowance for the caching allocator, as a share of the tensors."""
+KEPT_FRAGMENTS = 2  # see island.device_copies
 LOSS_CHUNKS = 8  # TorchTitan's default
 LESS_GPU_MEMORY = (
     'lower training.local_batch_size, set activation_checkpoint.mode = "full", or use more nodes'
@@ -26,8 +28,23 @@ def capacity(site: Site) -> float | None:
     return float(named[1]) * 1e9 if named else None
 
 
+def unverified(config: RunConfig) -> list[str]:
+    """Name the features in use for which the estimate is too low, or has not been compared with the memory tracker."""
+    degrees, shape = config.parallelism, known_shape(config)
+    used = {
+        "tensor parallelism": degrees.tensor_parallel_degree > 1,
+        "pipeline parallelism": degrees.pipeline_parallel_degree > 1,
+        "context parallelism": degrees.context_parallel_degree > 1,
+        "experts": shape and shape.experts,
+    }
+    return [name for name, is_used in used.items() if is_used]
+
+
 def gpu_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
-    items = tensor_memory(config, parameters, world)
+    items, fragments = tensor_memory(config, parameters, world), fragment_count(config.semi_sync)
+    if config.semi_sync.traits.hub_clock and fragments > 1 and not config.training.enable_cpu_offload:
+        shard = _BYTES[config.training.dtype] * shard_size(config, parameters, world)
+        items["fragments being exchanged"] = shard * min(KEPT_FRAGMENTS / fragments, 0.5)
     return items | {"runtime and allocator": RUNTIME + FRAGMENTATION * sum(items.values())}
 
 

@@ -183,6 +183,16 @@ def test_a_model_of_unknown_shape_is_not_said_to_fit(plan):
     assert any("only the sharded state" in warning for warning in result["warnings"])
 
 
+@pytest.mark.parametrize("kind", ["tensor", "pipeline", "context"])
+def test_a_layout_that_the_tracker_has_not_confirmed_is_not_said_to_fit(plan, kind):
+    degrees = f"--parallelism.{kind}_parallel_degree 2 --training.local_batch_size 2 --training.seq_len 1024"
+    result = plan(
+        f"--wan 2Gbit,25ms {degrees} --validation.enable false", file=REPO / "train_configs/llama3_8b.toml"
+    )
+    assert {island["fits_gpu"] for island in result["islands"]} == {None}
+    assert f"GPU memory may be underestimated with {kind} parallelism" in result["warnings"]
+
+
 @pytest.mark.slow
 def test_gpu_memory_agrees_with_the_memory_tracker():
     command = [sys.executable, "-m", "benchmarks.gpu_memory", "--cases", "14b", "8b-full"]
