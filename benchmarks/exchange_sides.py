@@ -224,7 +224,7 @@ def watch(clock: Clock) -> None:
 
     clock.watch(Compressor, "encode", "snapshot, delta and encoding")
     clock.watch(GlooDataPlane, "exchange", "wire")
-    clock.watch(state, "_advance", "merge, outer step and digests")
+    clock.watch(state, "step_into", "merge, outer step and digests")
     clock.watch(IslandParameters, "scatter", "scatter")
 
 
