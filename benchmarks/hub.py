@@ -122,7 +122,7 @@ class Ours:
         self.slot = 0
 
     def slot_of(self, island: int) -> None:
-        link, slot = self.islands[island].transport._link, self.slot
+        link, slot = self.islands[island].transport._connection.link, self.slot
         assert link is not None
         fragment = slot % FRAGMENTS
         version, digest, lineage, tokens = self.held[island][fragment]
@@ -142,7 +142,7 @@ class Ours:
         digest = record.digest.split()[0]
         lineage = link_of(lineage, slot, fragment, digest, list(record.participants), record.members)
         self.held[island][fragment] = (version + 1, digest, lineage, tokens + record.tokens)
-        self.islands[island].transport._published.slot = slot + 1
+        self.islands[island].transport._session.published.slot = slot + 1
 
     def turn(self) -> None:
         together([lambda i=i: self.slot_of(i) for i in range(ISLANDS)], 300)  # type: ignore[misc]

@@ -50,14 +50,14 @@ transport = TransportConfig(
     kind="hub", urls=[url], streams=8, ca_file=files + "/cert.pem", token_file=files + "/token"
 )
 island = HubIsland(0, [url], islands=1, sizes=(size,), transport_config=transport)
-beats, say = [], island.transport._sign_of_life
+beats, say = [], island.transport._session.heartbeat
 def timed():
     began = time.monotonic()
     try:
         return say()
     finally:
         beats.append(time.monotonic() - began)
-island.transport._sign_of_life = timed
+island.transport._session.heartbeat = timed
 island.join()
 began = time.monotonic()
 beats.clear()
@@ -84,7 +84,8 @@ def timed(move):
         move(*arguments, **more)
         moving.append(time.monotonic() - began)
     return call
-island.transport._put, island.transport._get = timed(island.transport._put), timed(island.transport._get)
+connection = island.transport._connection
+connection.put, connection.get = timed(connection.put), timed(connection.get)
 for slot in range(2):
     moving.clear()  # of the second slot, when the connections are there
     island.offer(slot)

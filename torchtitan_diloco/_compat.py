@@ -16,6 +16,11 @@ from typing import Any
 
 PREFIX = "torchtitan_diloco."
 
+_HUB_CLIENT = tuple(
+    f"exchange.hub_client.{name}"
+    for name in ("transport", "connection", "session", "slots", "state_transfer")
+)
+
 MOVED: dict[str, tuple[str, ...]] = {
     "checkpoint.choosing": ("checkpoint.selection",),
     "checkpoint.manager": ("titan.checkpoint_manager",),
@@ -125,10 +130,11 @@ MOVED: dict[str, tuple[str, ...]] = {
     "exchange.gloo": ("exchange.gloo.transport",),
     "exchange.groups": ("exchange.gloo.process_group",),
     "exchange.hedge": ("net.hedging",),
-    "exchange.hub": ("exchange.hub_client.transport",),
+    "exchange.hub": _HUB_CLIENT,
+    "exchange.hub_client.transport": _HUB_CLIENT[1:],
     "exchange.hub_link": ("exchange.hub_client.http",),
     "exchange.hub_refusals": ("exchange.hub_client.retry",),
-    "exchange.hub_words": ("exchange.hub_client.transport",),
+    "exchange.hub_words": _HUB_CLIENT,
     "exchange.links": ("exchange.gloo.process_group",),
     "exchange.lockstep": ("exchange.collectives",),
     "exchange.managed": ("exchange.gloo.ft_manager",),
@@ -263,7 +269,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "exchange.heal": {"StateTaker": "StateDownloader"},
     "exchange.hub_client.retry": {"Refusals": "RetryPolicy"},
     "exchange.hub_client.shutdown": {"Doubt": "WithdrawalTimeout", "goodbye": "notify_leave"},
-    "exchange.hub_client.transport": {"Taken": "DownloadedState"},
+    "exchange.hub_client.state_transfer": {"Taken": "DownloadedState"},
     "exchange.memory": {"Fate": "Delivery"},
     "exchange.peer.effects": {"Bulk": "Transfer"},
     "exchange.peer.transfer_plan": {"first_bulk": "first_transfer", "second_bulk": "second_transfer"},

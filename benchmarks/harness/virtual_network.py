@@ -11,9 +11,11 @@ import torch
 
 from benchmarks.harness.virtual_clock import VirtualClock
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.hub_client.connection import Connection
 from torchtitan_diloco.exchange.hub_client.follower import Follower, HubView
 from torchtitan_diloco.exchange.hub_client.shutdown import WithdrawalTimeout
-from torchtitan_diloco.exchange.hub_client.transport import HubTransport, Offer
+from torchtitan_diloco.exchange.hub_client.slots import Offer, SlotExchange
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.timeouts import Timeouts
@@ -214,6 +216,36 @@ class VirtualFollower(Follower):
         return slot <= self._allowed
 
 
+class VirtualSlots(SlotExchange):
+    """Has no threads. The client calls ``requests`` again after each change."""
+
+    def __init__(self, client: "VirtualClient", merge: Merge) -> None:
+        super().__init__(client._connection, client._session, merge, client.withdraw_s)
+        self._client = client
+        self._withdrawal = WithdrawalTimeout(client.withdraw_s, client.network.clock.monotonic)
+        self._polls: list[Callable[[], None]] = []
+
+    def requests(self) -> list[Callable[[], None]]:
+        return [*(partial(self._submit, offer) for offer in self._offers.values()), *self._polls]
+
+    def _submit(self, offer: Offer) -> None:
+        self._finish(offer, self._exchange(offer))
+
+    def start(self, offer: Offer) -> None:
+        self.traffic.open(offer.header.slot)
+        self._offers[offer.header.slot] = offer
+        self._client.wake()
+
+    def repeat(self, call: Callable[[], None]) -> None:
+        self._polls.append(call)
+        self._client.wake()
+
+    def result(self, slot: int, timeout_s: float) -> Outcome | None:
+        if timeout_s and slot not in self._outcomes:
+            self._client.sleep(self._client.network.beat_s, lambda: slot in self._outcomes)
+        return super().result(slot, 0.0)
+
+
 class VirtualClient(HubTransport):
     """``sleep`` blocks the job's task, and raises ``Killed`` if the job is."""
 
@@ -228,31 +260,29 @@ class VirtualClient(HubTransport):
         timing = LighthouseConfig(heartbeat_interval_s=network.beat_s)
         super().__init__(island, timing, TransportConfig(urls=["virtual"]), merge)
         self.network, self.route, self.sleep = network, route, sleep
-        self._withdrawal = WithdrawalTimeout(self.withdraw_s, network.clock.monotonic)
-        self._overdue = True  # the first job does not wait for the others
-        self._polls: list[Callable[[], None]] = []
+        self._slots = VirtualSlots(self, merge)
+        self._connection.pause = self._pause
+        self._session._send_heartbeats = lambda: None  # the network calls ``heartbeat``
+        self._session._overdue = True  # the first job does not wait for the others
         self._seen, self._failed = -1, False
 
     def wake(self) -> None:
         self._seen = -1
 
     def heartbeat(self) -> None:
-        if self._failed or self._link.transfers:
+        if self._failed or self._connection.link.transfers:
             self.wake()
-        self._attempt(self._sign_of_life)
+        self._attempt(self._session.heartbeat)
 
     def advance(self) -> bool:
         """Repeat the background requests if anything has changed, and return whether it had."""
         if self._seen == self.network.changes:
             return False
         self._seen, self._failed = self.network.changes, False
-        for call in [*(partial(self._submit, offer) for offer in self._offers.values()), *self._polls]:
+        for call in self._slots.requests():
             if not self._failed:
                 self._attempt(call)
         return True
-
-    def _submit(self, offer: Offer) -> None:
-        self._finish(offer, self._carry(offer))
 
     def _attempt(self, call: Callable[[], object]) -> None:
         try:
@@ -263,46 +293,29 @@ class VirtualClient(HubTransport):
             self._failed, kind = True, getattr(error, "kind", "gone")
             if kind not in ("gone", "stranger"):
                 raise
-            if kind == "stranger" and self._joined:
+            if kind == "stranger" and self._session.admitted:
                 with suppress(WouldBlock):
-                    self._rejoin()
+                    self._session.rejoin()
                     self.wake()
 
     # ---- what HubTransport does with sockets, threads and real time --------------------------------------------------
 
     def _connect(self, hello: Any) -> VirtualLink:
         self.network.clients.append(self)
-        return VirtualLink(self, self._member)
-
-    def _beat(self) -> None:
-        """The network calls ``heartbeat``."""
+        return VirtualLink(self, hello.member)
 
     def report(self, step: int, step_s: float) -> None:
         super().report(step, step_s)
         with suppress(Unreachable, RequestError):
-            self._sign_of_life()
-
-    def _start(self, offer: Offer) -> None:
-        self._traffic.open(offer.header.slot)
-        self._offers[offer.header.slot] = offer
-        self.wake()
-
-    def repeat(self, call: Callable[[], None]) -> None:
-        self._polls.append(call)
-        self.wake()
+            self._session.heartbeat()
 
     def follow(self, state: OuterState, gated: bool, prepare: Any) -> Follower:
-        self._following = True
+        self._connection.follow()
         return VirtualFollower(self, state, gated, prepare)
 
     def withdraw(self) -> None:
         super().withdraw()
         self.wake()
-
-    def result(self, slot: int, timeout_s: float) -> Outcome | None:
-        if timeout_s and slot not in self._outcomes:
-            self.sleep(self.network.beat_s, lambda: slot in self._outcomes)
-        return super().result(slot, 0.0)
 
     def await_uploads(self, since: float, timeout_s: float) -> bool:
         self.sleep(timeout_s)
@@ -312,4 +325,4 @@ class VirtualClient(HubTransport):
         if not self.network.clock.in_task:
             raise WouldBlock
         self.sleep(seconds)
-        super()._pause(0.0)
+        Connection.pause(self._connection, 0.0)

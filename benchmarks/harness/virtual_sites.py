@@ -21,7 +21,9 @@ from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.semi_sync import make_method
 
 TIMED = (
-    "exchange.hub_client.transport", "exchange.deadline", "exchange.drain_delay", "observe.events",
+    "exchange.hub_client.transport", "exchange.hub_client.connection", "exchange.hub_client.session",
+    "exchange.hub_client.slots", "exchange.hub_client.state_transfer",
+    "exchange.deadline", "exchange.drain_delay", "observe.events",
     "semi_sync.outer_loop", "semi_sync.streaming_loop",
 )  # fmt: skip
 

@@ -14,7 +14,7 @@ from torchtitan_diloco.exchange.transport import Joined, Transport
 def kill(transport: Transport) -> None:
     """Simulate a kill: stop heartbeats, reject messages and reset connections."""
     if isinstance(transport, HubTransport):
-        transport._left.set()
+        transport._connection.closed.set()
         return
     assert isinstance(transport, GlooTransport)
     if transport._members is not None:

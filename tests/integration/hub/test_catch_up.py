@@ -33,7 +33,7 @@ def test_a_slow_joiner_takes_the_state_once_and_stalls_nobody(tmp_path: Path, in
         old.join()
         old.run(4)
         hub._hub.log.clear()
-        get, moved, cuts = new.transport._get, [], [3] * interrupted
+        get, moved, cuts = new.transport._connection.get, [], [3] * interrupted
 
         def slow_get(path: str, into: Any) -> None:
             """Let three sync intervals pass per state downloaded. This would deadlock if a slot awaited the joiner."""
@@ -43,7 +43,7 @@ def test_a_slow_joiner_takes_the_state_once_and_stalls_nobody(tmp_path: Path, in
             moved.append(into.nbytes)
             old.run(4 + 12 * sum(moved) // STATE)
 
-        new.transport._get = new.transport.log._get = slow_get
+        new.transport._connection.get = new.transport.log._get = slow_get
         new.join()
         assert new.state.describe() == old.state.describe() and old.state.slot > 16
         assert sum(moved) == STATE + (old.state.slot - 4) * old.outcomes[0].bytes_received < 1.25 * STATE
@@ -108,7 +108,7 @@ def test_slots_continue_while_a_joiner_compiles(tmp_path: Path, step: int, lease
         old, new = island_at(hub.url, 0), island_at(hub.url, 1)
         old.join()
         old.transport.progress(step)
-        old.transport._sign_of_life()
+        old.transport._session.heartbeat()
         new.join()
         old.run(3)
         new.run(3)

@@ -154,7 +154,7 @@ def test_a_stalled_journal_delays_the_outcome_but_no_heartbeat(tmp_path: Path) -
         with stalled(hub.store, "_append") as called:
             island.offer(0)
             assert called.wait(30)
-            assert island.transport._sign_of_life()["member"]
+            assert island.transport._session.heartbeat()["member"]
             assert island.transport.result(0, 0.5) is None
         assert island.settle(0).status == "committed"
 
@@ -171,7 +171,7 @@ def test_a_joiner_reads_replaced_versions_from_disk(
     with serve(disk=NO_BACKLOG) as hub, island_at(hub) as old, island_at(hub, 1) as new:
         trained(old, 4)
         hub._hub.log.clear()
-        get = new.transport._get
+        get = new.transport._connection.get
 
         def late_get(*arguments: Any) -> None:
             if old.state.slot < 8:
@@ -179,7 +179,7 @@ def test_a_joiner_reads_replaced_versions_from_disk(
                 until(lambda: versions() == len(SIZES) * (2 if disk_is_full else 1))
             get(*arguments)
 
-        new.transport._get = late_get
+        new.transport._connection.get = late_get
         (heal,) = new.join().heals
         assert new.state.describe() == old.state.describe()
         assert heal.bytes == STATE + 4 * old.outcomes[0].bytes_received
@@ -195,15 +195,15 @@ def test_a_state_that_an_island_uploads_waits_on_disk(serve: Serve, monkeypatch:
         with island_at(hub) as first:
             trained(first, 1)
         with island_at(hub, 0, ahead) as second:
-            put = second.transport._put
+            put = second.transport._connection.put
 
             def slow_put(*arguments: Any) -> None:
                 sent.append(put(*arguments))
                 until(lambda: len(moved) >= len(sent))
 
-            second.transport._put = slow_put
+            second.transport._connection.put = slow_put
             second.join()
-            second.transport._put = put
+            second.transport._connection.put = put
             second.run(6)
     assert len(sent) == 4 and second.state.describe() == island.state.describe()
 

@@ -9,7 +9,7 @@ from torchtitan_diloco.net.chunks import Unreachable
 def test_a_later_slot_does_not_overtake_one_that_is_backing_off(make_hub, monkeypatch):
     island = HubIsland(0, [make_hub().url], islands=1, sizes=(10, 10))
     island.join()
-    ask, failures, backing_off = island.transport._ask, [], threading.Event()
+    ask, failures, backing_off = island.transport._connection.ask, [], threading.Event()
 
     def flaky(method, path, *args, **kwargs):
         if path == "/slots/0/header" and len(failures) < 4:
@@ -19,7 +19,7 @@ def test_a_later_slot_does_not_overtake_one_that_is_backing_off(make_hub, monkey
             raise Unreachable("connection refused")
         return ask(method, path, *args, **kwargs)
 
-    monkeypatch.setattr(island.transport, "_ask", flaky)
+    monkeypatch.setattr(island.transport._connection, "ask", flaky)
     island.offer(0)
     assert backing_off.wait(60)
     island.offer(1)

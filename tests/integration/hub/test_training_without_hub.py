@@ -18,7 +18,7 @@ from torchtitan_diloco.config.schema.diloco import (
     SemiSyncConfig,
     TransportConfig,
 )
-from torchtitan_diloco.exchange.hub_client import transport
+from torchtitan_diloco.exchange.hub_client import session
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.hub.core import coordinator as hub_itself
 from torchtitan_diloco.hub.server import HubServer
@@ -67,7 +67,7 @@ def until_step(islands: list[Trained], step: int) -> None:
 def test_islands_train_on_while_the_hub_is_away(
     make_hub: Callable[..., HubServer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport, "SILENCE_S", 0.2)
+    monkeypatch.setattr(session, "SILENCE_S", 0.2)
     hub = make_hub(folder=tmp_path / "syncer")
     islands = [Trained(i, hub.url, tmp_path) for i in range(2)]
 
@@ -91,7 +91,7 @@ def test_islands_train_on_while_the_hub_is_away(
 def test_they_do_so_while_a_hub_that_is_back_waits_for_an_island_that_died_meanwhile(
     make_hub: Callable[..., HubServer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transport, "SILENCE_S", 0.2)
+    monkeypatch.setattr(session, "SILENCE_S", 0.2)
     monkeypatch.setattr(hub_itself, "RETURN_S", 5.0)
     hub = make_hub(folder=tmp_path / "syncer")
     survivor, victim = islands = [Trained(i, hub.url, tmp_path) for i in range(2)]

@@ -22,7 +22,7 @@ from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange import deadline
 from torchtitan_diloco.exchange import heal as taking
 from torchtitan_diloco.exchange.gloo import control_plane, rendezvous
-from torchtitan_diloco.exchange.hub_client import http
+from torchtitan_diloco.exchange.hub_client import connection, http, session
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http import routes
 from torchtitan_diloco.hub.server import HubServer
@@ -59,8 +59,7 @@ def lighthouse() -> Iterator[LighthouseConfig]:
 def download(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Download]:
     download = Download()
     clock = SimpleNamespace(monotonic=download.monotonic, time=time.time, sleep=time.sleep)
-    monkeypatch.setattr("torchtitan_diloco.exchange.hub_client.transport.time", clock)
-    for module in (deadline, rendezvous, control_plane):
+    for module in (connection, session, deadline, rendezvous, control_plane):
         monkeypatch.setattr(module, "time", clock)
     for module in (control_plane, routes):
         monkeypatch.setattr(module, "chunk_of", download.serve)

@@ -3,17 +3,26 @@
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import Any, Protocol
 
 import torch
 
-from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
+from torchtitan_diloco.exchange.hub_client.catch_up import LogReader, Replayed
 from torchtitan_diloco.exchange.transport import Heal
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.state import OuterState
 
-if TYPE_CHECKING:
-    from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+
+class Source(Protocol):
+    """The part of ``HubTransport`` that a follower uses."""
+
+    log: LogReader
+
+    def repeat(self, call: Callable[[], None]) -> None: ...
+    def check(self) -> None: ...
+    def long_poll(self, path: str, body: dict[str, Any]) -> dict[str, Any]: ...
+    def reload(self, state: OuterState) -> tuple[Heal, ...]: ...
+    def hold(self, state: OuterState) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +51,7 @@ class Follower:
 
     def __init__(
         self,
-        transport: "HubTransport",
+        transport: Source,
         state: OuterState,
         gated: bool,
         prepare: Callable[[int, torch.Tensor], None],

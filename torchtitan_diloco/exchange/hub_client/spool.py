@@ -496,20 +496,21 @@ class SpoolTransport(HubTransport):
 
     @property
     def offline_s(self) -> float:
-        return time.monotonic() - self._link.heard if isinstance(self._link, SpoolLink) else 0.0
+        link = self._connection.link
+        return time.monotonic() - link.heard if isinstance(link, SpoolLink) else 0.0
 
     @property
     def address(self) -> str:
-        return f"the hub through the spool {self._url}"
+        return f"the hub through the spool {self._connection.url}"
 
     def _require_address(self) -> None:
         """Skip the check: a spool needs no address."""
 
     def _connect(self, hello: Hello) -> Link:
         def holds() -> dict[str, Any]:
-            described = self._published.describe()
+            described = self._session.published.describe()
             return {"fragments": described["fragments"], "key": state_key(described)}
 
         folder, token = Path(self._config.dir), self._config.token_file
         key = digest(read_token(token)) if token else b""
-        return SpoolLink(folder, hello.run_id, self._member, hello.started, holds, self.notes_s, key)
+        return SpoolLink(folder, hello.run_id, hello.member, hello.started, holds, self.notes_s, key)

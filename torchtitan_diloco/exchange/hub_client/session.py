@@ -1,0 +1,221 @@
+"""An island's membership at the hub: the join handshake, heartbeats, and retries that rejoin."""
+
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import torch
+
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.deadline import Deadline
+from torchtitan_diloco.exchange.hub_client.connection import Connection
+from torchtitan_diloco.exchange.hub_client.shutdown import notify_leave
+from torchtitan_diloco.exchange.transport import (
+    Hello,
+    Waiting,
+)
+from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.net.tracebacks import drop_tracebacks
+from torchtitan_diloco.outer.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.state import OuterState
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+RETRY_S = 0.1
+ASK_AGAIN_S = 0.5  # while the hub has nothing new
+SLOWEST_RETRY_S = 1.0  # once the hub is back, the others wait for this island's header
+SILENCE_S = 2.0  # beyond two heartbeats; on a full link that loses packets an answer has taken up to 0.7 s
+
+
+class Session:
+    """Keeps the island a member, across hub restarts and evictions.
+
+    Attributes:
+        published: The island's latest outer state.
+        admitted: The hub has admitted this island at least once.
+    """
+
+    def __init__(
+        self, connection: Connection, interval_s: float, amend: bool, awake: Callable[[], bool]
+    ) -> None:
+        self._connection, self._interval_s, self._amend, self._awake = connection, interval_s, amend, awake
+        self.admitted = False
+        self._joining = threading.RLock()
+        self._overdue = False  # timed out, and the bootstrap rule allows fewer islands
+        self._step, self._step_s = 0, 0.0
+        self._heartbeat_due = threading.Event()
+        self._last_response = time.monotonic()
+        self._settling = False  # the hub is back, and waits for islands that may have died meanwhile
+
+    def join(self, hello: Hello, state: OuterState) -> None:
+        """Start the heartbeats, and block until the hub has a state to offer."""
+        self._hello, self._step = hello, hello.step
+        self.hold(state)
+        # Connection settings may differ between islands.
+        settings = {key: value for key, value in hello.settings.items() if not key.startswith("transport.")}
+        self._spec = RunSpec.of(hello.run_id, settings, state.fragments, state.hand_over)
+        deadline = self._connection.deadline()
+        threading.Thread(target=self._send_heartbeats, daemon=True, name="hub-beat").start()
+        self.retry(lambda: self._enter(state, deadline), deadline)
+
+    def admit(self, slot: int, **options: bool) -> dict[str, Any]:
+        """Ask to participate from ``slot`` on. Raises Unreachable or RequestError."""
+        reply = self._connection.ask("POST", "/admit", {"slot": slot, **options})
+        self.admitted = True
+        return reply
+
+    def leave(self, reason: str, submissions: list[int]) -> None:
+        """Close the connection. The hub keeps the ``submissions`` for later slots."""
+        self._connection.closed.set()
+        self._heartbeat_due.set()
+        if (link := self._connection.link) is not None:
+            body = {"reason": reason, **({"submissions": submissions} if submissions else {})}
+            notify_leave(lambda: self._connection.ask("POST", "/leave", body), f"the hub at {link.url}")
+            link.close()
+
+    def hold(self, state: OuterState) -> None:
+        self.published = state.copy()
+
+    def report(self, step: int, step_s: float | None = None) -> None:
+        """Set the progress that heartbeats carry. A step time is sent at once."""
+        self._step = step
+        self._connection.mark_alive()
+        if step_s is not None:
+            self._step_s = step_s
+            self._heartbeat_due.set()
+
+    def retry(self, call: Callable[[], T], deadline: Deadline | None) -> T:
+        """Retry with backoff until success or ``deadline``. Slot threads pass no deadline and retry indefinitely.
+
+        Raises Resumable, and UserError as ``RetryPolicy`` does.
+        """
+        pause, since = RETRY_S, time.time()
+        if deadline is not None:
+            deadline.restart()  # the previous request has succeeded
+        while True:
+            self._connection.raise_if_closed()
+            try:
+                try:
+                    return call()
+                except RequestError as error:
+                    if error.kind != "stranger":
+                        raise
+                    self.rejoin()
+                    continue
+            except Unreachable as error:
+                why = self._connection.retry_policy.beside(str(error))
+                if deadline is not None and deadline.expired:
+                    raise Resumable(
+                        f"waited {self._connection.patience_s:g} s (lighthouse.patience_s) for the hub: {error}"
+                    ) from error
+            except RequestError as error:
+                why = self._connection.retry_policy.hear(error, self.admitted)
+            self._connection.show(Waiting(f"the hub at {self._connection.url}", since, why))
+            self._connection.pause(pause)
+            pause = min(2 * pause, SLOWEST_RETRY_S)
+
+    def _enter(self, state: OuterState, deadline: Deadline) -> None:
+        """Repeat the join request until the hub's state is ready, uploading this island's state if the run starts from it."""
+        began, uploaded = time.time(), float("inf")
+        while True:
+            reply = self._connection.ask("POST", "/join", self._join_request(state))
+            if reply["status"] == "take":
+                return
+            if reply["status"] == "upload":
+                tensors = state.tensors()
+                for name, ranges in reply["missing"].items():
+                    path = reply.get("at", {}).get(name) or f"/state/{name}"
+                    self._connection.put(path, tensors[name].view(torch.uint8), ranges)
+                continue
+            self._connection.show(Waiting(str(reply["why"]), began, "reported by the hub"))
+            if reply.get("uploaded", 0) > uploaded:  # by the island that this one waits for
+                self._connection.set_progress(time.monotonic())
+            uploaded = reply.get("uploaded", 0)
+            if deadline.expired:
+                if not self._can_request_bootstrap(reply.get("founders")):
+                    raise Resumable(
+                        f"waited {self._connection.patience_s:g} s (lighthouse.patience_s) for {reply['why']}"
+                    )
+                self._overdue = True
+                deadline.restart()
+                continue
+            self._connection.pause(ASK_AGAIN_S)
+
+    def _can_request_bootstrap(self, founders: int | None) -> bool:
+        """Whether reporting a timeout could let the hub bootstrap with the present islands.
+
+        The timeout is reported only once. Over a spool the hub does not report how many islands are present.
+        """
+        hello = self._hello
+        present = hello.num_islands if founders is None else founders
+        fewer = hello.found != "wait_all" and may_bootstrap(hello.found, hello.num_islands, present, True)
+        return fewer and not self._overdue
+
+    def _join_request(self, state: OuterState) -> dict[str, Any]:
+        return {
+            "terms": self._spec.to_json(),
+            "step": self._step,
+            "state": state.describe(),
+            "overdue": self._overdue,
+            "amend": self._amend,
+        }
+
+    def rejoin(self) -> None:
+        """Rejoin after the hub has restarted or evicted this island."""
+        with self._joining:
+            with contextlib.suppress(RequestError):
+                if self.heartbeat()["member"]:
+                    return
+            self._connection.raise_if_closed()  # leaving makes the hub reject the polls that are still open
+            logger.warning("joining the hub again")
+            self._enter(self.published, self._connection.deadline())
+            if self.admitted:
+                self.admit(self.published.slot)
+            self._connection.show(None)
+
+    def _send_heartbeats(self) -> None:
+        """Send heartbeats even between slots: peers wait for this island as soon as the hub readmits it."""
+        while True:
+            self._heartbeat_due.wait(self._interval_s)
+            self._heartbeat_due.clear()
+            if self._connection.closed.is_set():
+                return
+            try:
+                self.heartbeat()
+            except (Unreachable, UserError) as error:
+                logger.debug("heartbeat: %s", error)
+            except RequestError as error:
+                logger.debug("heartbeat: %s", error)
+                if self.admitted and error.kind == "stranger":
+                    # Persistent errors are raised to the caller that waits for an outcome.
+                    with contextlib.suppress(Unreachable, RequestError, Resumable):
+                        self.rejoin()
+
+    def heartbeat(self) -> dict[str, Any]:
+        assert self._connection.link is not None
+        if not self._awake():
+            raise Unreachable("requests to the hub are paused while a rank of this island is stalled")
+        idle = max(0.0, time.monotonic() - self._connection.last_alive)
+        body = {"step": self._step, "slot": self.published.slot, "idle_s": idle, "step_s": self._step_s}
+        try:
+            answer = self._connection.link.beat(body)
+        except (Unreachable, RequestError) as error:
+            drop_tracebacks(error)
+            raise
+        self._last_response, self._settling = time.monotonic(), answer.get("settling") is True
+        return answer
+
+    @property
+    def offline_s(self) -> float:
+        return time.monotonic() - self._last_response
+
+    @property
+    def is_cut_off(self) -> bool:
+        return self._settling or self.offline_s > SILENCE_S + 2 * self._interval_s

@@ -1,0 +1,238 @@
+"""Exchange slots and decoupled submissions with the hub, in the background."""
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, fields, replace
+from functools import partial
+from typing import Any, Literal
+
+import torch
+
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.exchange.hub_client.connection import Connection
+from torchtitan_diloco.exchange.hub_client.session import RETRY_S, Session
+from torchtitan_diloco.exchange.hub_client.shutdown import WithdrawalTimeout
+from torchtitan_diloco.exchange.traffic import Traffic
+from torchtitan_diloco.exchange.transport import Merge, Outcome, Waiting
+from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.outcome import SlotResult
+from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.state import OuterStep
+
+POLL_S = 2.0  # long-poll duration for an outcome
+STALL_S = 60.0  # a stopping island gives up an upload that makes no progress for this long
+
+
+@dataclass(slots=True)
+class Offer:
+    header: Header
+    payload: torch.Tensor
+    outer_step: OuterStep | None  # None for a decoupled submission
+    began: float
+    withdrawn: bool = False
+    merged: Upload | None = None  # possibly incomplete
+    retrying: bool = False  # a request failed, so the hub may not have the header
+    uploaded: bool = False  # the hub, or the spool, has the whole payload
+
+
+class SlotExchange:
+    """Each open slot has a thread that retries until the hub responds. The training loop collects the outcomes."""
+
+    def __init__(self, connection: Connection, session: Session, merge: Merge, withdraw_s: float) -> None:
+        self._connection, self._session, self._merge = connection, session, merge
+        self._withdraw_s, self._withdrawal = withdraw_s, WithdrawalTimeout(withdraw_s)
+        self.traffic = Traffic()
+        self._offers: dict[int, Offer] = {}
+        self._outcomes: dict[int, Outcome] = {}
+        self._fault: BaseException | None = None
+        self._changed = threading.Condition()
+        self._last_upload = float("-inf")  # time.monotonic() of the latest transferred chunk of a payload
+
+    def start(self, offer: Offer) -> None:
+        self._connection.mark_alive()
+        self.traffic.open(offer.header.slot)
+        self._offers[offer.header.slot] = offer
+        threading.Thread(target=self._run, args=(offer,), daemon=True, name="hub-slot").start()
+
+    def result(self, slot: int, timeout_s: float) -> Outcome | None:
+        self._connection.mark_alive()
+        with self._changed:
+            self._changed.wait_for(
+                lambda: slot in self._outcomes or self._fault is not None, timeout=timeout_s
+            )
+            if self._fault is not None:
+                raise self._fault
+            return self._outcomes.pop(slot, None) or self._withdrawal.give_up(slot, self._connection.waiting)
+
+    def withdraw(self) -> None:
+        self._withdrawal.begin()
+        for offer in list(self._offers.values()):
+            offer.withdrawn = True
+
+    def submissions(self, uploaded: bool) -> list[int]:
+        """Return the open offers that the hub holds completely, or the others."""
+        return [number for number, offer in list(self._offers.items()) if offer.uploaded == uploaded]
+
+    def await_uploads(self, since: float, timeout_s: float) -> bool:
+        self._connection.mark_alive()
+        with self._changed:
+            if self._changed.wait_for(
+                lambda: self._fault is not None or not self.submissions(False), timeout_s
+            ):
+                return True
+        stalled_s = time.monotonic() - max(since, self._last_upload)
+        return stalled_s > (self._withdraw_s if self._session.is_cut_off else STALL_S)
+
+    def receipt(self, number: int) -> Outcome | None:
+        return self._outcomes.pop(number, None)
+
+    def forget(self, number: int) -> None:
+        with self._changed:
+            self._offers.pop(number, None)
+            self._outcomes.pop(number, None)
+
+    def repeat(self, call: Callable[[], None]) -> None:
+
+        def run() -> None:
+            with self._reporting_faults():
+                while True:
+                    self._session.retry(call, None)
+
+        threading.Thread(target=run, daemon=True, name="hub-follow").start()
+
+    def check(self) -> None:
+        self._connection.mark_alive()
+        if self._fault is not None:
+            raise self._fault
+
+    def _run(self, offer: Offer) -> None:
+        def attempt() -> Outcome:
+            try:
+                return self._exchange(offer)
+            except (Unreachable, RequestError):
+                offer.retrying, offer.uploaded = True, False
+                raise
+
+        with self._reporting_faults():
+            outcome = self._session.retry(attempt, None)
+            self._connection.show(None)
+            self._finish(offer, outcome)
+
+    @contextlib.contextmanager
+    def _reporting_faults(self) -> Iterator[None]:
+        """Pass a background thread's failure to the training loop, which would otherwise wait forever."""
+        try:
+            yield
+        except BaseException as error:  # noqa: BLE001 - raised in ``result``
+            if self._connection.closed.is_set():
+                return
+            with self._changed:
+                self._fault = UserError(str(error)) if isinstance(error, RequestError) else error
+                self._changed.notify_all()
+
+    def _exchange(self, offer: Offer) -> Outcome:
+        """Send the header and missing payload ranges until the hub finalizes the slot. Idempotent."""
+        slot = offer.header.slot
+        reply: dict[str, Any] = {"status": "unknown"}
+        since = time.time()
+        while True:
+            if offer.withdrawn and reply["status"] in ("unknown", "open"):
+                reply = self._connection.ask("POST", f"/slots/{slot}/withdraw")
+                if reply["status"] == "unknown":
+                    reply = {"status": "withdrawn"}
+                offer.withdrawn = False
+            elif reply["status"] == "unknown":
+                if self._is_forgotten(offer):
+                    return Outcome(slot, "withdrawn")
+                if self._would_overtake(offer):
+                    self._connection.raise_if_closed()
+                    self._connection.pause(RETRY_S)
+                    continue
+                reply = self._connection.ask("POST", f"/slots/{slot}/header", offer.header.to_json())
+                offer.retrying = False
+            elif reply["status"] == "open":
+                target = tuple(int(i) for i in reply["islands"]) or "the hub"
+                why = f"{reply['phase']} of slot {slot}, through the hub at {self._connection.url}"
+                self._connection.show(Waiting(target, since, why, slot))
+                with self._changed:
+                    offer.uploaded = not reply["missing"]
+                    self._changed.notify_all()
+                if reply["missing"]:
+                    self.traffic.expect(slot, sum(stop - start for start, stop in reply["missing"]))
+                    path = reply.get("at") or f"/slots/{slot}/payload"
+                    sent = partial(self._moved, slot, "sent")
+                    try:
+                        self._connection.put(
+                            path, offer.payload, reply["missing"], sent, of=offer.payload.nbytes
+                        )
+                    except RequestError as error:
+                        if error.kind != "gone":  # "gone": the upload is complete or the slot is finalized
+                            raise
+                # A stopping island is waiting for the hub to confirm its submission.
+                wait_s = 0.0 if offer.outer_step is None and not offer.uploaded else POLL_S
+                reply = self._connection.ask("GET", f"/slots/{slot}/outcome", wait_s=wait_s, wait=int(wait_s))
+            else:
+                return self._outcome(offer, reply)
+
+    def _would_overtake(self, offer: Offer) -> bool:
+        """Whether an earlier slot is backing off. A restarted hub would skip it if this one committed first."""
+        ordered = offer.outer_step is not None  # decoupled submissions are independent
+        return ordered and any(
+            o.retrying and o.header.slot < offer.header.slot for o in list(self._offers.values())
+        )
+
+    def _is_forgotten(self, offer: Offer) -> bool:
+        return offer.outer_step is None and offer.header.slot not in self._offers
+
+    def _outcome(self, offer: Offer, reply: dict[str, Any]) -> Outcome:
+        slot = offer.header.slot
+        if reply["status"] == "withdrawn":
+            return Outcome(slot, "withdrawn", reason="asked to stop")
+        if reply["status"] == "behind":
+            return Outcome(slot, "behind", reason=str(reply["reason"]))
+        if offer.outer_step is None:
+            return Outcome(int(reply["slot"]), "committed", tuple(reply["participants"]))
+        place = reply.pop("at", "")
+        record = SlotRecord.from_json(reply)
+        if record.status == "failed":
+            return Outcome(slot, "failed", reason=record.reason, present=record.present)
+        if offer.merged is None:
+            into = self._session.published.storage.new_payload(offer.header.fragment, slot, record.nbytes)
+            offer.merged = Upload(record.nbytes, into)
+        self.traffic.expect(slot, sum(stop - start for start, stop in offer.merged.missing()))
+        try:
+            self._connection.get(
+                place or f"/slots/{slot}/result", offer.merged, partial(self._moved, slot, "received")
+            )
+        except RequestError as error:
+            if error.kind != "gone":
+                raise
+            return Outcome(slot, "behind", reason=str(error))
+        advance = offer.outer_step(self._merge.decode(offer.header.fragment, offer.merged.data))
+        if f"{advance.digest} {advance.merged}" != record.digest:
+            return Outcome(slot, "behind", reason="our bits differ from the hub's")
+        common = {f.name: getattr(record, f.name) for f in fields(SlotResult)}
+        return Outcome(**common, advance=advance)
+
+    def _finish(self, offer: Offer, outcome: Outcome) -> None:
+        sent, received = self.traffic.close(offer.header.slot)
+        outcome = replace(
+            outcome,
+            exchange_s=time.monotonic() - offer.began,
+            bytes_sent=sent,
+            bytes_received=received,
+        )
+        with self._changed:
+            if not self._is_forgotten(offer):
+                self._outcomes[offer.header.slot] = outcome
+            self._offers.pop(offer.header.slot, None)
+            self._changed.notify_all()
+
+    def _moved(self, slot: int, which: Literal["sent", "received"], size: int) -> None:
+        self._last_upload = time.monotonic()
+        self.traffic.add(slot, **{which: size})

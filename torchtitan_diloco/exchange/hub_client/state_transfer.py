@@ -1,0 +1,143 @@
+"""Bring an island's outer state up to date from the hub, by download or from the result log."""
+
+import time
+from dataclasses import dataclass, replace
+from typing import Any
+
+import msgspec
+
+from torchtitan_diloco.exchange.heal import StateDownloader
+from torchtitan_diloco.exchange.hub_client.catch_up import LogReader, Replayed
+from torchtitan_diloco.exchange.hub_client.connection import Connection
+from torchtitan_diloco.exchange.hub_client.session import RETRY_S, SLOWEST_RETRY_S, Session
+from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, Merge, Waiting
+from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.state_key import state_key
+from torchtitan_diloco.outer.receipts import Receipts
+from torchtitan_diloco.outer.state import OuterState
+
+HUB_SOURCE = -1
+"""Source id of the hub in heal events."""
+
+
+@dataclass(frozen=True, slots=True)
+class DownloadedState:
+    """Result of a state download. ``settled``: it includes all slots in which this island does not participate."""
+
+    joined: Joined
+    settled: bool
+    key: str = ""  # ``state_key`` of the hub's state
+
+
+class StateTransfer:
+    """Downloads the hub's state. An interrupted download resumes.
+
+    Args:
+        passes: Limits the catch-up passes for slots committed during a joiner's download.
+    """
+
+    def __init__(self, connection: Connection, session: Session, merge: Merge, passes: int) -> None:
+        self._connection, self._session, self._passes = connection, session, passes
+        self._downloader = StateDownloader()
+        self._offered: dict[str, Any] | None = None  # the snapshot of an interrupted download
+        self.log = LogReader(merge, connection.get)
+        self.replayed: list[Replayed] = []
+        self._replayed_bytes = 0  # not reported yet
+
+    def join(self, hello: Hello, state: OuterState) -> Joined:
+        """Catch up with the run, and have the island admitted."""
+        self._clock = hello.clock
+        retry, deadline = self._session.retry, self._connection.deadline()
+        download = lambda: self._download(state, joining=True)
+        admit = lambda: self._session.admit(state.slot, warming=True)
+        passes: list[DownloadedState] = []
+        while len(passes) < self._passes and (not passes or passes[-1].joined.heals):
+            passes.append(retry(download, deadline))
+        admitted = retry(admit, deadline)
+        # Peers wait for this island from now on. Slots in progress without it finish before its first offer.
+        while self._passes > 1:
+            passes.append(retry(download, deadline))
+            if passes[-1].settled:
+                admitted = retry(admit, deadline)  # the others have trained on
+                break
+            self._connection.show(Waiting("the others", time.time(), "a slot began before this island came"))
+            self._connection.pause(RETRY_S)
+        self._done()
+        heals = tuple(heal for each in passes for heal in each.joined.heals)
+        late = admitted.get("late", False)  # unknown over a spool
+        joined = replace(passes[-1].joined, step=int(admitted["step"]), heals=heals, late=late)
+        return replace(joined, heals=(joined.as_one_heal(),)) if heals else joined
+
+    def heal(self, state: OuterState) -> Joined:
+        deadline = self._connection.deadline()
+        downloaded = self._session.retry(lambda: self._download(state, joining=False), deadline)
+        self._session.retry(lambda: self._session.admit(state.slot), deadline)
+        self._done()
+        return downloaded.joined
+
+    def reload(self, state: OuterState) -> tuple[Heal, ...]:
+        downloaded = self._download(state, joining=False)
+        self._done()
+        if state_key(state.describe()) != downloaded.key:
+            # The hub lost commits that this island holds. It adopts a longer history only from a joiner.
+            self._connection.ask("POST", "/leave", {"reason": "rejoining with a longer history"})
+            self._connection.pause(SLOWEST_RETRY_S)
+        return downloaded.joined.heals
+
+    def _download(self, state: OuterState, joining: bool) -> DownloadedState:
+        """Copy the hub's state into ``state``; a member needs only the newer fragments."""
+        began = time.monotonic()
+        self._connection.show(Waiting(f"the hub at {self._connection.url}", time.time(), "its state"))
+        offered, self._offered = self._offered or self._connection.ask("GET", "/state"), None
+        places = offered.get("at", {})
+        get = lambda name, to: self._connection.get(places.get(name) or f"/state/{offered['key']}/{name}", to)
+        last_progress = self._connection.last_progress
+        has_log = offered.get("log")
+        try:
+            received = self._replay(state, state_key(offered["state"]), joining) if has_log else 0
+            if state.describe() != offered["state"]:
+                received += self._downloader.take(state, offered, get, joining, self._clock)
+        except ValueError as error:
+            self._connection.set_progress(last_progress)  # a corrupt state is discarded, so it is no progress
+            raise Unreachable(f"the hub's state arrived damaged: {error}") from error
+        except Unreachable:
+            if has_log and self._passes > 1 and self._connection.last_progress > last_progress:
+                self._offered = offered  # finish this snapshot instead of starting on a newer one
+            raise
+        self._publish(state)
+        heal = Heal(HUB_SOURCE, received, time.monotonic() - began, max(s.version for s in state.states))
+        present = tuple(int(i) for i in offered["present"])
+        receipts = msgspec.convert(offered.get("receipts"), Receipts | None)  # earlier hubs send none
+        joined = Joined(int(offered["step"]), (heal,) if received else (), present, receipts=receipts)
+        return DownloadedState(joined, bool(offered["settled"]), state_key(offered["state"]))
+
+    def _replay(self, state: OuterState, target: str, joining: bool) -> int:
+        """Bring ``state`` to the one named ``target`` if the result log reaches back far enough. Return the bytes."""
+
+        def request(start: str) -> Any:
+            return self._connection.ask("POST", "/log", {"from": start, "to": target}, wait=0)["entries"]
+
+        if not joining:
+            return sum(each.outcome.bytes_received for each in self.log.catch_up(state, target, request))
+        # An interrupted join saves nothing, so it can advance in place, without keeping the old state.
+        state.storage.before_replace(state.describe())
+        start = state_key(state.describe())
+        for entry in (start != target and request(start)) or ():
+            if (replayed := self.log.apply(state, entry)) is None:
+                break
+            self.replayed.append(replayed)
+            self._replayed_bytes += replayed.outcome.bytes_received
+            self._publish(state)
+        received, self._replayed_bytes = self._replayed_bytes, 0
+        return received
+
+    def progress(self) -> str:
+        return self._downloader.progress()
+
+    def _publish(self, state: OuterState) -> None:
+        self._session.hold(state)
+        self._connection.mark_alive()
+
+    def _done(self) -> None:
+        self._downloader.done()
+        self._connection.show(None)
