@@ -8,9 +8,10 @@ import torch
 
 from torchtitan_diloco.exchange.traffic import TransferProgress
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.description import extra_names
 from torchtitan_diloco.outer.lineage import is_too_old
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import OuterState, extra_names, to_hold
+from torchtitan_diloco.outer.state import OuterState, to_hold
 
 
 class StateDownloader:

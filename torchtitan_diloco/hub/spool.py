@@ -26,6 +26,7 @@ from torchtitan_diloco.hub.http.auth import SPOOL
 from torchtitan_diloco.hub.http.routes import STATUS, Service
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_client import CHECKSUM, INCARNATION, ISLAND, RUN, as_header
+from torchtitan_diloco.net.hub_protocol import Behind, HubNote, Problem, Unknown
 from torchtitan_diloco.net.spool_files import (
     NOTE,
     PIECE,
@@ -160,7 +161,7 @@ class SpoolReader:
         if message.name.kind != NOTE:
             logger.warning("%s failed authentication", message.name)
             error = "the message is not signed with this island's token"
-            await self._answer(message, {"refusal": {"kind": "forbidden", "error": error}})
+            await self._answer(message, {"refusal": Problem("forbidden", error).to_json()})
 
     async def _handle_note(self, sender: Sender, note: Message) -> None:
         """Process a heartbeat note, which lists the files that the island read or received damaged."""
@@ -206,7 +207,7 @@ class SpoolReader:
             return await handle(sender, message, int(number or 0))
         except RequestError as error:
             await self._cancel_contribution(message)
-            await self._answer(message, {"refusal": {"kind": error.kind, "error": str(error)}})
+            await self._answer(message, {"refusal": Problem(error.kind, str(error)).to_json()})
             return True
         except Unanswered as error:
             if str(message.name) not in self._complained:
@@ -297,7 +298,7 @@ class SpoolReader:
         """Submit header and payload, and respond with the slot's outcome."""
         member, body, name = message.member, message.body, str(message.name)
         path = message.parts.get("payload")
-        reply: dict[str, Any] = {"status": "unknown"}
+        reply: dict[str, Any] = Unknown().to_json()
         if name in sender.announced:
             reply = await self._request(member, "GET", f"/slots/{slot}/outcome", wait=0)
         if reply["status"] == "unknown":
@@ -324,7 +325,7 @@ class SpoolReader:
             try:
                 parts = {"result": Pin(self._hub.payload(member, slot))}
             except RequestError as error:
-                reply = {"status": "behind", "reason": str(error)}
+                reply = Behind(str(error)).to_json()
         content: dict[str, Any] = {"reply": reply}
         if reply["status"] == "behind":
             offer = content["offer"] = await self._request(member, "GET", "/state")
@@ -435,13 +436,10 @@ class SpoolReader:
         refused = [
             n for n in map(Name.parse, self._inbox.refused) if n and n.member.island == sender.member.island
         ]
-        note = {
-            "read": sorted(sender.done),
-            "refused": sorted(map(str, refused)),
-            "why": sender.why,
-            "stranger": sender.stranger,
-            "noted": sender.noted if sender.stranger else -1,
-        }
+        noted = sender.noted if sender.stranger else -1
+        note = HubNote(
+            sorted(sender.done), sorted(map(str, refused)), sender.why, sender.stranger, noted
+        ).to_json()
         if note == sender.last_note or time.monotonic() - sender.last_note_at < NOTES_S:
             return
         self._sequence = max(
@@ -497,9 +495,9 @@ class SpoolReader:
         if response.status_code not in STATUS.values():
             raise Unanswered(f"{method} {path} answers {response.status_code}: {response.text[:200]}")
         try:
-            answer = response.json()
-            raise RequestError(answer["kind"], str(answer["error"]))
-        except (ValueError, KeyError, TypeError):
+            problem = Problem.from_json(response.json())
+            raise RequestError(problem.kind, str(problem.error))
+        except ValueError:
             raise Unanswered(f"{method} {path} answers {response.status_code}") from None
 
 

@@ -4,9 +4,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from itertools import accumulate
 from math import prod
-from typing import Any, Literal, TypeVar, get_args
+from typing import Annotated, Any, Literal, TypedDict, TypeVar
 
 import torch
+from msgspec import Meta
 
 from torchtitan_diloco.config.schema.outer import (
     CodecConfig,
@@ -17,6 +18,8 @@ from torchtitan_diloco.config.schema.outer import (
 )
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.net.errors import OTHER_RUN, Busy, RequestError
+from torchtitan_diloco.net.hub_protocol import Join
+from torchtitan_diloco.net.validation import described
 from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.merge.merger import Merger
@@ -26,6 +29,7 @@ from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.registry import Shape
+from torchtitan_diloco.outer.schema import LARGEST, convert
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import FragmentState, OuterState
 from torchtitan_diloco.outer_factory import (
@@ -46,6 +50,22 @@ Layout = tuple[tuple[tuple[str, tuple[int, ...]], ...], ...]
 
 HUB = -1
 """Island id used when the hub encodes."""
+
+_Count = Annotated[int, Meta(ge=1, lt=LARGEST)]
+_Factor = Annotated[float, Meta(gt=-1e9, lt=1e9)]
+_RequiredSettings = TypedDict(
+    "_RequiredSettings",
+    {
+        "semi_sync.num_islands": _Count,
+        "semi_sync.sync_every": _Count,
+        "training.steps": _Count,
+        "semi_sync.outer.lr": _Factor,
+        "semi_sync.outer.momentum": _Factor,
+        "semi_sync.outer.min_lr_factor": _Factor,
+        "semi_sync.outer.schedule": Shape,
+        "semi_sync.merge.weight": Weight,
+    },
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,21 +201,11 @@ class RunSpec:
                 bool(data["hand_over"]),
                 tensors,
             )
-            if not 1 <= len(spec.sizes) <= MOST_FRAGMENTS or min(spec.sizes) < 1 or spec.islands < 1:
-                raise ValueError(f"{len(spec.sizes)} fragments, {spec.islands} islands")
+            if not 1 <= len(spec.sizes) <= MOST_FRAGMENTS or min(spec.sizes) < 1:
+                raise ValueError(f"{len(spec.sizes)} fragments, or an empty one")
             if sum(spec.sizes) > MOST_VALUES:
                 raise ValueError(f"a model of {sum(spec.sizes)} values")
-            for name in ("semi_sync.num_islands", "semi_sync.sync_every", "training.steps"):
-                if type(spec.settings[name]) is not int or not 1 <= spec.settings[name] < 1 << 53:
-                    raise ValueError(f"{name} is {spec.settings[name]!r}")
-            for name in ("lr", "momentum", "min_lr_factor"):
-                value = spec.settings[f"semi_sync.outer.{name}"]
-                if type(value) not in (int, float) or not abs(value) < 1e9:
-                    raise ValueError(f"semi_sync.outer.{name} is {value!r}")
-            if spec.settings["semi_sync.outer.schedule"] not in get_args(Shape):
-                raise ValueError(f"schedule {spec.settings['semi_sync.outer.schedule']!r}")
-            if spec.settings["semi_sync.merge.weight"] not in get_args(Weight):
-                raise ValueError(f"weight {spec.settings['semi_sync.merge.weight']!r}")
+            convert(spec.settings, _RequiredSettings)
             spec._check_merging()
             spec.overlap, spec.clock(), build_codec(spec._section("codec", CodecConfig)), spec.optimizer()
         except (KeyError, TypeError, AttributeError, ArithmeticError) as error:
@@ -250,6 +260,14 @@ class Hello:
     overdue: bool = False
     amend: bool = False
 
+    @classmethod
+    def from_json(cls, member: Member, run_id: str, data: Mapping[str, Any]) -> "Hello":
+        """Parse a join request. Raises ValueError, KeyError, TypeError or ArithmeticError."""
+        join = Join.from_json(data)
+        spec = RunSpec.from_json(join.spec | {"run_id": run_id})
+        state = described(join.state, len(spec.sizes))
+        return cls(member, spec, join.step, state, join.overdue is True, join.amend is True)
+
     def taken_over(self, old: RunSpec, state: OuterState, returning: Collection[int], why: str) -> OuterState:
         """Return a stopped run's state under this island's spec.
 
@@ -303,13 +321,8 @@ class SlotRecord(SlotResult):
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "SlotRecord":
         """Raises ValueError for anything that ``to_json`` does not give."""
-        try:
-            values = dict(data)
-            for name in ("takers", "participants", "contested", "present"):
-                values[name] = tuple(int(i) for i in values[name])
-            for name in ("positions", "skipped", "members"):
-                values[name] = {int(i): dict(of) for i, of in values[name].items()}
-            values["numbers"] = {int(i): int(number) for i, number in values.get("numbers", {}).items()}
-            return cls(**{**values, "weights": tuple(float(w) for w in values["weights"])})
-        except (KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"malformed outcome: {error!r}") from error
+        record: SlotRecord = convert(data, cls, str_keys=True)
+        known = {f.name for f in fields(cls)}
+        if not known - {"tokens", "reason", "asked", "digest", "nbytes", "numbers"} <= data.keys() <= known:
+            raise ValueError(f"malformed outcome with the fields {sorted(data)}")
+        return record

@@ -15,19 +15,22 @@ import contextlib
 import hashlib
 import json
 import logging
-import math
 import os
 import re
 import stat
+import sys
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 from urllib.parse import quote
+
+from msgspec import Meta, Struct
 
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.net.auth_tokens import proof_of
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.schema import convert
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +42,6 @@ PIECE = 4 << 20
 PROOF = "proof"
 REFUSED_LIMIT = 100  # rejected files kept for inspection
 
-_LABEL = re.compile(r"[a-z_]+(?:\.[0-9]{1,9})?")  # of a part
 _NAME = re.compile(
     r"([a-z]+(?:-[0-9]{1,9})?)\.([0-9]{1,9})\.([A-Za-z0-9_-]{1,80})\.([0-9]{1,15})\.([0-9a-f]{64})\.(json|bin)"
 )
@@ -88,6 +90,17 @@ class Message:
     @property
     def member(self) -> Member:
         return self.name.member
+
+
+class _Part(Struct):
+    file: str
+    bytes: int
+
+
+class _Manifest(Struct):
+    started: Annotated[float, Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
+    body: dict[str, Any]
+    parts: dict[Annotated[str, Meta(pattern=r"^[a-z_]+(\.[0-9]{1,9})?\Z")], _Part]
 
 
 class Damaged(Exception):
@@ -227,27 +240,18 @@ class Inbox:
             proven = self._proves(name.member.island, words, proof)
             if content["format"] != FORMAT:
                 raise ValueError(f"it has format {content['format']!r}, this version reads {FORMAT}")
-            started, body = float(content["started"]), content["body"]
-            parts = {str(label): (str(p["file"]), int(p["bytes"])) for label, p in content["parts"].items()}
-            if not isinstance(body, dict) or not math.isfinite(started):
-                raise ValueError("its body is not an object, or its start time is invalid")
-            for label, (file, _) in parts.items():
-                part = Name.parse(file)
-                if not _LABEL.fullmatch(label):
-                    raise ValueError(f"{label!r} is not a valid part label")
-                if (
-                    part is None
-                    or part.suffix != "bin"
-                    or (part.member, part.sequence) != (name.member, name.sequence)
-                ):
-                    raise ValueError(f"{file!r} is not part of this message")  # fmt: skip
+            manifest: _Manifest = convert(content, _Manifest)
+            for part in manifest.parts.values():
+                of = Name.parse(part.file)
+                if of is None or (of.suffix, of.member, of.sequence) != ("bin", name.member, name.sequence):
+                    raise ValueError(f"{part.file!r} is not part of this message")
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError) as error:
             raise Damaged(f"not a manifest: {error!r}") from None
-        here = [self._part_is_here(file, nbytes) for file, nbytes in parts.values()]
+        here = [self._part_is_here(part.file, part.bytes) for part in manifest.parts.values()]
         if not all(here):
             return None
-        paths = {label: self._folder / file for label, (file, _) in parts.items()}
-        return Message(name, started, body, paths, proven)
+        paths = {label: self._folder / part.file for label, part in manifest.parts.items()}
+        return Message(name, manifest.started, manifest.body, paths, proven)
 
     def _part_is_here(self, file: str, nbytes: int) -> bool:
         if file in self._verified:

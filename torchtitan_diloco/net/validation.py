@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.outer.state import FORMAT, amendments_of, extra_names
+from torchtitan_diloco.outer.description import parse_description
+from torchtitan_diloco.outer.schema import LARGEST
 
 DEEPEST = 16  # maximum nesting depth
-LARGEST = 1 << 53  # largest number; all JSON parsers agree on smaller ones
 
 
 def message(body: bytes) -> dict[str, Any]:
@@ -55,27 +55,5 @@ def whole(text: str, name: str) -> int:
 
 
 def described(state: Any, fragments: int) -> dict[str, Any]:
-    """A description as ``OuterState.describe`` gives it. Raises RequestError, ValueError, TypeError or KeyError."""
-    if state["format"] != FORMAT:
-        raise ValueError(f"the state has format {state['format']!r}, the hub reads {FORMAT}")
-    entries = state["fragments"]
-    if len(entries) != fragments:
-        raise ValueError(f"a state of {len(entries)} fragments, where the run has {fragments}")
-    natural(state, "slot")
-    for entry in entries:
-        natural(entry, "version")
-        natural(entry, "tokens")
-        if not (isinstance(entry["lineage"], str) and isinstance(entry["digest"], str)):
-            raise ValueError("lineage or digest of the state is not a string")
-        if not isinstance(entry.get("trail", ""), str):
-            raise ValueError("the trail of the state is not a string")
-        amendments_of(entry)
-        extra_names(entry)
-    for name in state["positions"]:
-        natural(state["positions"], name)
-    for island, holds in state["members"].items():
-        whole(island, "a member of the state")
-        if holds is not None and not all(isinstance(ranges, str) for ranges in holds.values()):
-            raise ValueError(f"island {island} of the state holds {holds!r}")
-    names = ("format", "slot", "positions", "members", "fragments")
-    return {name: state[name] for name in names}
+    """Check a description from ``OuterState.describe``. Raises ValueError, TypeError or KeyError."""
+    return dict(parse_description(state, fragments))

@@ -1,11 +1,12 @@
 """Select a slot's participants as a pure function of the headers, so that all members agree."""
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from torchtitan_diloco.outer.amendments import Changes, check
 from torchtitan_diloco.outer.data_assignment import expand, split
+from torchtitan_diloco.outer.schema import Natural, convert
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -32,15 +33,15 @@ class Header:
         asked: Requested amendments not yet adopted, by id (see ``amendments``).
     """
 
-    island: int
+    island: Natural
     slot: int
     fragment: int
-    version: int
+    version: Natural
     digest: str
     lineage: str
-    tokens_total: int
-    steps: int
-    tokens: int
+    tokens_total: Natural
+    steps: Natural
+    tokens: Natural
     finite: bool
     positions: dict[str, int]
     skipped: dict[str, int]
@@ -54,33 +55,16 @@ class Header:
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "Header":
         """Parse a header. Raises ValueError if a field is missing or has the wrong type."""
-        values: dict[str, Any] = {}
-        for f in fields(cls):
-            value = data.get(f.name, {} if f.name == "asked" else None)  # absent in earlier versions
-            if not isinstance(value, f.type if isinstance(f.type, type) else object) or (
-                f.type is int and isinstance(value, bool)
-            ):
-                raise ValueError(f"header field {f.name} is {value!r}")
-            values[f.name] = value
-        for key in ("positions", "skipped"):
-            for name, position in _mapping(values, key, int).items():
-                split(name)
-                if not 0 <= position <= values["positions"].get(name, 0):
-                    raise ValueError(f"header field {key} has {name}: {position}")
-        for ranges in _mapping(values, "holds", str).values():
+        header: Header = convert(data, cls)
+        for name, position in (*header.positions.items(), *header.skipped.items()):
+            split(name)
+            if not 0 <= position <= header.positions.get(name, 0):
+                raise ValueError(f"the header has position {position} in {name}")
+        for ranges in header.holds.values():
             expand(ranges)
-        for changes in _mapping(values, "asked", dict).values():
+        for changes in header.asked.values():
             check(changes)
-        return cls(**values)
-
-
-def _mapping(values: Mapping[str, Any], name: str, kind: type) -> dict[str, Any]:
-    value = values[name]
-    if not isinstance(value, dict) or any(
-        type(k) is not str or type(v) is not kind for k, v in value.items()
-    ):
-        raise ValueError(f"header field {name} is {value!r}")
-    return value
+        return header
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,14 @@ import torch
 
 from torchtitan_diloco.outer.amendments import Amendment, Changes, adopt, in_order
 from torchtitan_diloco.outer.data_assignment import Holds
+from torchtitan_diloco.outer.description import (
+    FORMAT,
+    FragmentDescription,
+    StateDescription,
+    amendments_of,
+    extra_names,
+    parse_description,
+)
 from torchtitan_diloco.outer.digest import Checksum, digest, is_finite, link
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
@@ -28,11 +36,8 @@ from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.moments import MOMENTS
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.offload import offload
-from torchtitan_diloco.outer.optim.adamw import VARIANCE
 from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
 from torchtitan_diloco.outer.slots import SlotClock
-
-FORMAT = 3
 
 ARITHMETIC = 1
 """Version of the codec, merge and optimizer arithmetic. It must match, because each island computes results locally.
@@ -69,6 +74,20 @@ class FragmentState:
     def buffers(self) -> dict[str, torch.Tensor]:
         """Return all tensors other than the anchor, by name."""
         return ({} if self.momentum is None else {MOMENTUM_BUFFER: self.momentum}) | dict(self.extra)
+
+    def describe(self) -> FragmentDescription:
+        entry = FragmentDescription(
+            version=self.version,
+            digest=self.digest,
+            lineage=self.lineage,
+            tokens=self.tokens,
+            trail=self.trail,
+        )
+        if self.amendments:
+            entry["amendments"] = [amendment.to_json() for amendment in self.amendments]
+        if self.extra:
+            entry["extra"] = sorted(self.extra)
+        return entry
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,28 +293,18 @@ class OuterState:
         return named
 
     def describe(self) -> dict[str, Any]:
-        """Everything but the tensors, as JSON."""
-        return {
-            "format": FORMAT,
-            "slot": self.slot,
-            "positions": dict(sorted(self.positions.items())),
-            "members": {
+        """Everything but the tensors, as JSON data."""
+        description = StateDescription(
+            format=FORMAT,
+            slot=self.slot,
+            positions=dict(sorted(self.positions.items())),
+            members={
                 str(island): None if holds is None else dict(holds)
                 for island, holds in sorted(self.members.items())
             },
-            "fragments": [
-                {
-                    "version": s.version,
-                    "digest": s.digest,
-                    "lineage": s.lineage,
-                    "tokens": s.tokens,
-                    "trail": s.trail,
-                }
-                | ({"amendments": [a.to_json() for a in s.amendments]} if s.amendments else {})
-                | ({"extra": sorted(s.extra)} if s.extra else {})
-                for s in self.states
-            ],
-        }
+            fragments=[state.describe() for state in self.states],
+        )
+        return dict(description)
 
     def restore(
         self,
@@ -308,12 +317,9 @@ class OuterState:
         Raises ValueError, and changes nothing, when a tensor is missing, has another length or dtype, or an anchor does
         not match its digest.
         """
-        if description.get("format") != FORMAT:
-            raise ValueError(
-                f"outer state has format {description.get('format')!r}, this version reads {FORMAT}"
-            )
+        described = parse_description(description, len(self.fragments))
         states, digest_of = [], digest_of or self.storage.digest
-        for i, (fragment, entry) in enumerate(zip(self.fragments, description["fragments"], strict=True)):
+        for i, (fragment, entry) in enumerate(zip(self.fragments, described["fragments"], strict=True)):
             anchor, momentum = tensors.get(f"anchor.{i}"), tensors.get(f"momentum.{i}")
             dtype = self.states[i].anchor.dtype
             extra = self._extra(i, entry, tensors)
@@ -324,29 +330,19 @@ class OuterState:
                 raise ValueError(f"anchor of fragment {i} is missing or does not match its digest")
             if self.optimizer.keeps_momentum and momentum is None and entry["version"] > 0:
                 raise ValueError(f"momentum of fragment {i} is missing")
-            states.append(
-                FragmentState(
-                    anchor,
-                    momentum,
-                    int(entry["version"]),
-                    str(entry["digest"]),
-                    str(entry["lineage"]),
-                    int(entry["tokens"]),
-                    str(entry.get("trail", "")),
-                    amendments_of(entry),
-                    extra,
-                )
+            history = (
+                entry["version"],
+                entry["digest"],
+                entry["lineage"],
+                entry["tokens"],
+                entry.get("trail", ""),
             )
-        positions = {str(name): int(position) for name, position in description["positions"].items()}
-        members: dict[int, Holds | None] = {
-            int(island): None if holds is None else {str(k): str(v) for k, v in holds.items()}
-            for island, holds in description["members"].items()
-        }
-        self.states, self.positions, self.members = states, positions, members
-        self.slot = int(description["slot"])
+            states.append(FragmentState(anchor, momentum, *history, amendments_of(entry), extra))
+        self.states, self.slot, self.positions = states, described["slot"], described["positions"]
+        self.members = {int(island): holds for island, holds in described["members"].items()}
 
     def _extra(
-        self, i: int, entry: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]
+        self, i: int, entry: FragmentDescription, tensors: Mapping[str, torch.Tensor]
     ) -> dict[str, torch.Tensor]:
         """Select a fragment's extra tensors. Raises ValueError if one is missing or belongs to another optimizer."""
         names = extra_names(entry)
@@ -358,19 +354,6 @@ class OuterState:
             return {name: tensors[f"{name}.{i}"] for name in names}
         except KeyError as error:
             raise ValueError(f"tensor {error} is missing") from None
-
-
-def extra_names(entry: Mapping[str, Any]) -> list[str]:
-    """List the extra tensors of a fragment description. Raises ValueError or TypeError if malformed."""
-    names = list(entry.get("extra", ()))
-    if not set(names) <= {VARIANCE, *MOMENTS}:
-        raise ValueError(f"the outer state has unknown tensors: {names}")
-    return names
-
-
-def amendments_of(entry: Mapping[str, Any]) -> tuple[Amendment, ...]:
-    """Parse the amendments of a fragment description. Raises ValueError, KeyError or TypeError if malformed."""
-    return tuple(map(Amendment.from_json, entry.get("amendments", ())))
 
 
 def agreed_in(description: Mapping[str, Any]) -> tuple[Amendment, ...]:

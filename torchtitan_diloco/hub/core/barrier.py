@@ -11,6 +11,7 @@ from torchtitan_diloco.hub.core.run import REMEMBERED
 from torchtitan_diloco.hub.core.slot import OpenSlot
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.net.hub_protocol import Behind, Unknown, Withdrawn
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.quorum import Header, Member
 
@@ -45,23 +46,17 @@ class BarrierRounds(RoundPolicy):
         return slot.uploads[member]
 
     def outcome(self, member: Member, number: int) -> dict[str, Any]:
-        """Return a slot's outcome or progress for this island. Raises RequestError.
-
-        The status is "committed" or "failed" (with the fields of a ``SlotRecord``), "behind" (the island must heal),
-        "withdrawn", "unknown" (no header from this island) or "open" (with the phase, the awaited islands and the missing
-        byte ranges of this island's payload).
-        """
         record, slot = self._run.records.get(number), self._run.open.get(number)
         if record is not None:
             if member.island in record.takers:
                 return record.to_json()
-            return {"status": "behind", "reason": "the slot was settled without this island"}
+            return Behind("the slot was settled without this island").to_json()
         if (number, member) in self._withdrawn:
-            return {"status": "withdrawn"}
+            return Withdrawn().to_json()
         if number < self._state.slot:
-            return {"status": "behind", "reason": "the run is past the slot"}
+            return Behind("the run is past the slot").to_json()
         if slot is None:
-            return {"status": "unknown"}
+            return Unknown().to_json()
         return slot.standing(member, self._missing_headers(slot), self._run.nbytes(number))
 
     def _missing_headers(self, slot: OpenSlot) -> list[int]:

@@ -25,6 +25,7 @@ from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
 from torchtitan_diloco.hub.storage.store import NoStore, Store
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
+from torchtitan_diloco.net.hub_protocol import Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.amendments import amended
@@ -32,7 +33,10 @@ from torchtitan_diloco.outer.quorum import Header, Member
 
 
 class Hub:
-    """Coordinator of one run. Not thread-safe. All calls are fast except ``MergeJob.run``, which needs no lock."""
+    """Coordinator of one run. Responses are JSON data in the forms of ``net.hub_protocol``.
+
+    Not thread-safe. All calls are fast except ``MergeJob.run``, which needs no lock.
+    """
 
     def __init__(
         self, timeouts: Timeouts, store: Store | None = None, now: Callable[[], float] = time.monotonic,
@@ -76,20 +80,17 @@ class Hub:
     # ---- membership ------------------------------------------------------------------------------------------------
 
     def join(self, hello: Hello) -> dict[str, Any]:
-        """Advance the join handshake. The island repeats the request until the status is "take", then calls ``admit``.
-
-        The status is "wait" (see ``why``), "upload" (send the missing tensors) or "take" (load the described state). Raises
-        RequestError.
-        """
+        """Advance the join handshake and return a ``JoinReply``. Raises RequestError."""
         self._check_settings(hello)
         entry = self.membership.take(hello.member)
         if isinstance(entry, str):
-            return {"status": "wait", "why": entry}
+            return Wait(entry).to_json()
         try:
-            return self.handshake.join(entry, hello, self.policy)
+            reply = self.handshake.join(entry, hello, self.policy)
         except RequestError as error:
             self.leave(hello.member, str(error))
             raise
+        return reply.to_json() | (self.offer_state(hello.member) if isinstance(reply, TakeState) else {})
 
     def _check_settings(self, hello: Hello) -> None:
         run, spec, alone = self.run, hello.spec, self.membership.only(hello.member)
@@ -116,30 +117,25 @@ class Hub:
 
     def offer_state(self, member: Member) -> dict[str, Any]:
         """See ``Handshake.offer``."""
-        return self.handshake.offer(member)
+        return self.handshake.offer(member).to_json()
 
     def admit(self, member: Member, slot: int, warming: bool = False) -> dict[str, Any]:
-        """Admit an island whose state has ``slot`` as its next slot. Idempotent. Raises RequestError.
+        """Admit an island whose state has ``slot`` as its next slot, and return ``Admitted``. Raises RequestError.
 
-        Returns the step to resume from, the islands present, and whether the others are already training.
         A ``warming`` island has not compiled yet, so islands that are already training do not wait for it.
         """
-        return self.handshake.admit(member, slot, warming)
+        return self.handshake.admit(member, slot, warming).to_json()
 
     def beat(
         self, member: Member, step: int, slot: int, idle_s: float, step_s: float = 0.0
     ) -> dict[str, Any]:
-        """Record a heartbeat with the island's run step and the next slot of its state. Raises RequestError.
-
-        Returns "member" (whether the island is admitted) and "settling" (whether slots wait for islands to reconnect after
-        a hub restart).
-        """
+        """Record a ``Heartbeat`` and return ``Alive``. Raises RequestError."""
         entry = self.membership.heartbeat(member, idle_s)
         entry.moved(step, self.now())
         entry.step_s, entry.has_work = step_s, entry.has_work or step_s > 0
         entry.slot = max(entry.slot, slot)
         self._prune()
-        return {"member": entry.phase is Phase.MEMBER, "settling": self.is_recovering}
+        return Alive(entry.phase is Phase.MEMBER, self.is_recovering).to_json()
 
     def leave(self, member: Member, reason: str) -> None:
         """Remove an island, so that slots no longer wait for it. Raises RequestError."""

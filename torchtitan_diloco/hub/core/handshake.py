@@ -1,14 +1,11 @@
 """The join handshake: agree on the state that the run continues from, hand it over, and admit the island."""
 
-from typing import Any
-
-import msgspec
-
 from torchtitan_diloco.hub.core.membership import MemberEntry, Phase
 from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy
 from torchtitan_diloco.hub.core.recovery import later
 from torchtitan_diloco.hub.core.state_transfer import PinnedSnapshots, StateUploads
 from torchtitan_diloco.net.hub_messages import Hello
+from torchtitan_diloco.net.hub_protocol import Admitted, JoinReply, SendState, StateOffer, TakeState, Wait
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import is_over, keeps_own
 
@@ -22,7 +19,7 @@ class Handshake:
         self._gathering = gathering
         self._start_step = 0  # run progress at which the initial members begin
 
-    def join(self, entry: MemberEntry, hello: Hello, policy: RoundPolicy) -> dict[str, Any]:
+    def join(self, entry: MemberEntry, hello: Hello, policy: RoundPolicy) -> JoinReply:
         """See ``Hub.join``. Raises RequestError."""
         if entry.phase is Phase.MEMBER:  # duplicate request
             return self._offer_state(entry)
@@ -31,9 +28,9 @@ class Handshake:
         entry.state, entry.step, entry.offered = hello.state, hello.step, False
         entry.limit, entry.overdue = 0 if ran_ahead else None, entry.overdue or hello.overdue
         if not policy.release(hello.member):
-            return {"status": "wait", "why": "the merge of a delta that this island sent before it restarted"}
+            return Wait("the merge of a delta that this island sent before it restarted")
         if owed := self.uploads.owed(hello.member, hello.spec.sizes):
-            return {"status": "upload", "missing": owed}
+            return SendState(owed)
         if mine is None:
             reply = self._bootstrap(entry)
         elif not self._membership.members and not self._run.open:
@@ -42,11 +39,11 @@ class Handshake:
             reply = self._overtake(entry)
         else:
             return self._offer_state(entry)
-        if reply["status"] == "take":
+        if isinstance(reply, TakeState):
             policy.resume()
         return reply
 
-    def admit(self, member: Member, slot: int, warming: bool = False) -> dict[str, Any]:
+    def admit(self, member: Member, slot: int, warming: bool = False) -> Admitted:
         """See ``Hub.admit``."""
         entry = self._membership[member]
         self.snapshots.done(member)
@@ -64,9 +61,9 @@ class Handshake:
         entry.slot = max(entry.slot, slot)
         self.uploads.drop(member)
         self._membership.heartbeat(member, 0.0)
-        return {"step": self._step_for(entry), "present": self.expected_islands(), "late": not entry.initial}
+        return Admitted(self._step_for(entry), self.expected_islands(), late=not entry.initial)
 
-    def _bootstrap(self, entry: MemberEntry) -> dict[str, Any]:
+    def _bootstrap(self, entry: MemberEntry) -> JoinReply:
         """Bootstrap the run from the island with the longest history, once enough islands have joined."""
         assert self._run.spec is not None
         first = self._membership.bootstrap_source(self._run.spec.islands, self._run.spec.found)
@@ -76,15 +73,14 @@ class Handshake:
             return self._wait_for_upload(f"island {first.member.island} to upload the run's state")
         return self._adopt(entry)
 
-    def _wait_for_islands(self) -> dict[str, Any]:
+    def _wait_for_islands(self) -> Wait:
         assert self._run.spec is not None
         here = self._membership.of(Phase.JOINING)
         why = f"{self._run.spec.islands} islands; islands present: {', '.join(str(s.member.island) for s in here)}"
-        return {"status": "wait", "why": why, "founders": len(here)}
+        return Wait(why, present=len(here))
 
-    def _wait_for_upload(self, why: str) -> dict[str, Any]:
-        """The waiting island restarts its timeout whenever ``uploaded`` grows."""
-        return {"status": "wait", "why": why, "uploaded": self.uploads.received}
+    def _wait_for_upload(self, why: str) -> Wait:
+        return Wait(why, uploaded=self.uploads.received)
 
     def _start_together(self) -> None:
         """Make the joining islands initial members: the next slot waits for each of them, and none skips a step."""
@@ -100,7 +96,7 @@ class Handshake:
         """Whether the island is an initial member whose first slot has not ended."""
         return entry.initial and self._run.state is not None and self._run.state.slot <= entry.first
 
-    def _resume(self, entry: MemberEntry) -> dict[str, Any]:
+    def _resume(self, entry: MemberEntry) -> JoinReply:
         """Handle a join while no island is training. An island may hold newer state than the hub."""
         assert self._run.state is not None and self._run.spec is not None
         mine = self._run.state.describe()
@@ -117,56 +113,49 @@ class Handshake:
         ):
             return self._wait_for_islands()
         if awaited := self._hub.recovery.awaits(self._run.state, entry.member.island):
-            return {"status": "wait", "why": f"islands {awaited}, which may hold later state"}
+            return Wait(f"islands {awaited}, which may hold later state")
         self._run.forget_lost_slots()
         if self._gathering:
             self._start_together()
         return self._offer_state(entry)
 
-    def _overtake(self, entry: MemberEntry) -> dict[str, Any]:
+    def _overtake(self, entry: MemberEntry) -> JoinReply:
         """Adopt the island's longer history after the run restarted from older state. The other islands then heal."""
         if self._run.is_merging:
-            return {
-                "status": "wait",
-                "why": "a merge to finish before the hub adopts this island's longer history",
-            }
+            return Wait("a merge to finish before the hub adopts this island's longer history")
         return self._adopt(entry)
 
-    def _adopt(self, entry: MemberEntry) -> dict[str, Any]:
+    def _adopt(self, entry: MemberEntry) -> JoinReply:
         """Adopt the island's state where its history is longer, requesting any missing tensors."""
         run = self._run
         assert run.spec is not None
         bootstrap, state = run.state is None, (run.state or run.spec.blank()).copy()
         if missing := self.uploads.adopt(entry.member, state, entry.state, bootstrap):
-            return {"status": "upload", "missing": missing}
+            return SendState(missing)
         run.adopt(state)
         if bootstrap:
             self._start_together()
         return self._resume(entry)
 
-    def _offer_state(self, entry: MemberEntry) -> dict[str, Any]:
+    def _offer_state(self, entry: MemberEntry) -> TakeState:
         entry.offered = True
-        return {"status": "take"} | self.offer(entry.member)
+        return TakeState()
 
-    def offer(self, member: Member) -> dict[str, Any]:
-        """Pin and describe the current state; ``snapshots`` serves its tensors by key. Raises RequestError.
-
-        "settled" is true if no open slot excludes this island, so it need not reload the state before its first slot.
-        """
+    def offer(self, member: Member) -> StateOffer:
+        """Pin and describe the current state; ``snapshots`` serves its tensors by key. Raises RequestError."""
         entry = self._membership.offered(member)
         assert self._run.state is not None
-        return {
-            "receipts": msgspec.to_builtins(self._run.receipts_of(member.island)),
-            "settled": not any(number < entry.first for number in self._run.open),
-            "log": True,  # release 0.1 has no result log
-            "key": self.snapshots.put(self._run.state, member),
-            "state": self._run.state.describe(),
-            "tensors": sorted(self._run.state.tensors()),
-            "step": self._start_step
-            if entry.phase is Phase.JOINING and self._is_starting(entry)
-            else self.step,
-            "present": self.expected_islands(),
-        }
+        is_starting = entry.phase is Phase.JOINING and self._is_starting(entry)
+        return StateOffer(
+            settled=not any(number < entry.first for number in self._run.open),
+            key=self.snapshots.put(self._run.state, member),
+            state=self._run.state.describe(),
+            tensors=sorted(self._run.state.tensors()),
+            step=self._start_step if is_starting else self.step,
+            present=self.expected_islands(),
+            receipts=self._run.receipts_of(member.island),
+            log=True,
+        )
 
     @property
     def step(self) -> int:

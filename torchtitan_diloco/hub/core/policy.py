@@ -59,7 +59,7 @@ class RoundPolicy(ABC):
 
     @abstractmethod
     def outcome(self, member: Member, number: int) -> dict[str, Any]:
-        """Return a delta's outcome or progress."""
+        """Return a delta's ``SlotReply``, or its slot's ``SlotRecord``, as JSON data."""
 
     @abstractmethod
     def withdraw(self, member: Member, number: int) -> dict[str, Any]:

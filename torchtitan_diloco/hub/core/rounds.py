@@ -18,6 +18,7 @@ from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy, SlotFailu
 from torchtitan_diloco.hub.core.submissions import Submission, Submissions
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.net.hub_protocol import Announcement, Consumed, Pending, Unknown, Withdrawn
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.lineage import MARK
 from torchtitan_diloco.outer.outcome import IDLE
@@ -64,7 +65,7 @@ class QuorumRounds(RoundPolicy):
 
     def announcement(self) -> dict[str, Any]:
         """Return the run's progress and the slots that accept deltas."""
-        return {"step": self._progress, "open": [each.slot for each in self.announced]}
+        return Announcement(self._progress, [each.slot for each in self.announced]).to_json()
 
     def announce(self, member: Member, header: Header) -> dict[str, Any]:
         """Accept a submission's header and return ``outcome``. Raises RequestError."""
@@ -91,20 +92,19 @@ class QuorumRounds(RoundPolicy):
     def outcome(self, member: Member, number: int) -> dict[str, Any]:
         """Report a submission as "unknown", "open", or "consumed" by a slot. Raises RequestError."""
         if (found := self._find(member, number)) is not None:
-            missing = found.upload.missing() if found.upload else []
-            return {"status": "open", "phase": "quorum", "islands": [], "missing": missing}
+            return Pending("quorum", [], found.upload.missing() if found.upload else []).to_json()
         if record := self._run.receipts.consumer(member.island, number):
-            return {"status": "consumed", "slot": record.slot, "participants": record.participants}
+            return Consumed(record.slot, record.participants).to_json()
         if any(slot.numbers.get(member.island) == number for slot in self._run.open.values()):
-            return {"status": "open", "phase": "merge", "islands": [], "missing": []}
-        return {"status": "unknown"}
+            return Pending("merge", [], []).to_json()
+        return Unknown().to_json()
 
     def withdraw(self, member: Member, number: int) -> dict[str, Any]:
         """Remove a submission unless its merge has begun. Raises RequestError."""
         if (found := self._find(member, number)) is None:
             return self.outcome(member, number)
         self._inbox.remove(member, found)
-        return {"status": "withdrawn"}
+        return Withdrawn().to_json()
 
     def submissions(self, slot: int) -> dict[Member, Submission]:
         """Return the waiting submissions that a slot can consume."""

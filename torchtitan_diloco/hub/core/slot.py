@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.net.hub_protocol import Pending, Unknown
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, weights
@@ -102,7 +103,7 @@ class OpenSlot:
         """Report progress to a member. ``awaited`` lists the islands without a header; ``nbytes`` is the payload size."""
         header = self.headers.get(member)
         if self.participants is None and header is None:
-            return {"status": "unknown"}
+            return Unknown().to_json()
         if self.participants is None:
             phase, islands = "headers", awaited
         else:
@@ -111,7 +112,7 @@ class OpenSlot:
         if header is not None and not self.merging and header.finite and header.steps > 0:
             upload = self.uploads.get(member)
             missing = upload.missing() if upload else [(0, nbytes)]
-        return {"status": "open", "phase": phase, "islands": islands, "missing": missing}
+        return Pending(phase, islands, missing).to_json()
 
     def take(self) -> list[Contribution]:
         """Return the contributions to merge and stop accepting chunks."""

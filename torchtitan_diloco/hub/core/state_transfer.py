@@ -18,9 +18,10 @@ from torchtitan_diloco.hub.remote_tensor import digest_of, last_read_of
 from torchtitan_diloco.hub.storage.tensor_files import fragment_of
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.description import extra_names
 from torchtitan_diloco.outer.lineage import have_diverged, tokens_of
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.state import OuterState, combine, extra_names
+from torchtitan_diloco.outer.state import OuterState, combine
 
 logger = logging.getLogger(__name__)
 

@@ -30,11 +30,12 @@ from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.net.errors import OTHER_RUN, Busy, Kind, RequestError
 from torchtitan_diloco.net.http_body import body_of, chunk_of, problem, query, take_chunk
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header
-from torchtitan_diloco.net.hub_messages import Hello, RunSpec
+from torchtitan_diloco.net.hub_messages import Hello
+from torchtitan_diloco.net.hub_protocol import Admit, Heartbeat, Leave, PollLog, PollRounds
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.inbox_routes import InboxRoutes
 from torchtitan_diloco.net.receive_buffer import Upload
-from torchtitan_diloco.net.validation import described, message, natural, whole
+from torchtitan_diloco.net.validation import message, whole
 from torchtitan_diloco.outer.quorum import Header, Member
 
 logger = logging.getLogger(__name__)
@@ -180,8 +181,13 @@ class Service:
         reason = f"the hub has no {request.method} {request.url.path}"
         return problem(reason, "malformed", error.status_code, {EPOCH: str(self.hub.run.store.epoch)})
 
-    async def _json(self, request: Request) -> dict[str, Any]:
-        return message(await body_of(request, MESSAGE_LIMIT))
+    async def _parse(self, request: Request, parse: Callable[[dict[str, Any]], T], what: str) -> T:
+        """Read and check the request's JSON body. Raises RequestError."""
+        data = message(await body_of(request, MESSAGE_LIMIT))
+        try:
+            return parse(data)
+        except (ValueError, KeyError, TypeError, ArithmeticError) as error:
+            raise RequestError("malformed", f"invalid {what}: {error}") from None
 
     async def _changed(self) -> None:
         """Start any merge that is ready and wake the long polls."""
@@ -236,14 +242,9 @@ class Service:
     # ---- membership ------------------------------------------------------------------------------------------------
 
     async def _join(self, request: Request) -> Response:
-        member, data = member_of(request), await self._json(request)
-        try:
-            spec = RunSpec.from_json({**data["terms"], "run_id": self._run_id})
-            state = described(data["state"], len(spec.sizes))
-            overdue, amend = (data.get(name) is True for name in ("overdue", "amend"))
-            hello = Hello(member, spec, natural(data, "step"), state, overdue, amend)
-        except (ValueError, KeyError, TypeError, AttributeError, ArithmeticError) as error:
-            raise RequestError("malformed", f"invalid join request: {error!r}") from None
+        member = member_of(request)
+        hello = await self._parse(request, partial(Hello.from_json, member, self._run_id), "join request")
+        spec = hello.spec
         await self._hash_uploads(member)
         before = self.hub.run.spec if self.hub.run.state else spec
         reply = self.hub.join(hello)
@@ -258,28 +259,24 @@ class Service:
         return JSONResponse(reply)
 
     async def _admit(self, request: Request) -> Response:
-        data, member = await self._json(request), member_of(request)
+        admit, member = await self._parse(request, Admit.from_json, "admission request"), member_of(request)
         known = self.hub.membership.members
-        reply = self.hub.admit(member, natural(data, "slot"), data.get("warming") is True)
+        reply = self.hub.admit(member, admit.slot, admit.warming is True)
         if member.island not in known:
             logger.info("island %d takes part", member.island)
         await self._changed()
         return JSONResponse(reply)
 
     async def _beat(self, request: Request) -> Response:
-        data = await self._json(request)
-        times: dict[str, Any] = {"idle_s": data.get("idle_s"), "step_s": data.get("step_s", 0.0)}
-        for name, value in times.items():
-            if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < 1e9:
-                raise RequestError("malformed", f"{name} is {value!r}")
-        reply = self.hub.beat(member_of(request), natural(data, "step"), natural(data, "slot"), **times)
+        beat = await self._parse(request, Heartbeat.from_json, "heartbeat")
+        reply = self.hub.beat(member_of(request), beat.step, beat.slot, beat.idle_s, beat.step_s)
         if self.hub.policy.schedules:
             await self._changed()
         return JSONResponse(reply)
 
     async def _leave(self, request: Request) -> Response:
-        data = await self._json(request)
-        self.hub.leave(member_of(request), str(data.get("reason")))
+        leave = await self._parse(request, Leave.from_json, "request to leave")
+        self.hub.leave(member_of(request), str(leave.reason))
         await self._changed()
         return JSONResponse({})
 
@@ -320,8 +317,8 @@ class Service:
 
     async def _log(self, request: Request) -> Response:
         """Long-poll for the results after a state. "entries" is null if the island must download the state instead."""
-        member, data = member_of(request), await self._json(request)
-        look = partial(self.hub.results, member, str(data.get("from")), str(data.get("to", "")))
+        member, poll = member_of(request), await self._parse(request, PollLog.from_json, "poll")
+        look = partial(self.hub.results, member, str(poll.start), str(poll.end))
         found = await self._long_poll(request, look, lambda entries: entries != [])
         entries = [
             {"record": entry.record.to_json(), "at": self.hub.run.log.place(entry)} for entry in found or ()
@@ -336,23 +333,17 @@ class Service:
 
     async def _rounds(self, request: Request) -> Response:
         """Long-poll until the announced slots differ from those that the island knows."""
-        member, data = member_of(request), await self._json(request)
+        member, poll = member_of(request), await self._parse(request, PollRounds.from_json, "poll")
         self.hub.membership[member]
         if self.hub.rounds is None:
             raise RequestError("malformed", "the hub announces no slots with this run's method")
-        is_news = lambda reply: reply["open"] != data.get("open")
+        is_news = lambda reply: reply["open"] != poll.open
         return JSONResponse(await self._long_poll(request, self.hub.rounds.announcement, is_news))
 
     async def _header(self, request: Request) -> Response:
-        slot, data = number_of(request), await self._json(request)
-        try:
-            header = Header.from_json(data)
-            if header.slot != slot:
-                raise ValueError(f"it belongs to slot {header.slot}")
-            for name in ("island", "version", "tokens_total", "steps", "tokens"):
-                natural(data, name)
-        except (ValueError, TypeError) as error:
-            raise RequestError("malformed", f"invalid slot header: {error}") from None
+        slot, header = number_of(request), await self._parse(request, Header.from_json, "slot header")
+        if header.slot != slot:
+            raise RequestError("malformed", f"invalid slot header: it belongs to slot {header.slot}")
         reply = self.hub.announce(member_of(request), header)
         await self._changed()
         return await self._slot_response(member_of(request), slot, reply)

@@ -37,6 +37,7 @@ from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.workers.service import FENCED, START
 from torchtitan_diloco.net.http_client import RUN, as_header
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
+from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tls import distrust
 from torchtitan_diloco.outer.merge.merger import Merger
@@ -178,9 +179,9 @@ class Worker:
         if response.is_success:
             return dict(response.json())
         try:
-            answer = response.json()
-            kind, reason = answer["kind"], str(answer["error"])
-        except (ValueError, KeyError, TypeError):
+            problem = Problem.from_json(response.json())
+            kind, reason = problem.kind, str(problem.error)
+        except ValueError:
             kind, reason = "", f"it answers {response.status_code}"
         if response.status_code == FENCED:
             self._fault = self._fault or Fenced(f"worker {self.url}: {reason}")

@@ -33,11 +33,12 @@ from torchtitan_diloco.net.http_client import EPOCH, ISLAND, RUN, as_header
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import message
+from torchtitan_diloco.outer.description import amendments_of
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
-from torchtitan_diloco.outer.state import FragmentState, OuterStep, OuterStepResult, amendments_of
+from torchtitan_diloco.outer.state import FragmentState, OuterStep, OuterStepResult
 
 logger = logging.getLogger(__name__)
 

@@ -1,0 +1,216 @@
+"""The JSON bodies of the hub's requests and responses, for islands and the hub alike. docs/protocol.md has the routes.
+
+Readers ignore unknown fields. A field with a default may be absent, as it is in messages of earlier versions.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, Self
+
+import msgspec
+from msgspec import field
+
+from torchtitan_diloco.outer.receipts import Receipts
+from torchtitan_diloco.outer.schema import Natural, convert
+
+Seconds = Annotated[float, msgspec.Meta(ge=0, lt=1e9)]
+Ranges = Sequence[tuple[int, int]]
+"""Byte ranges, as start and stop."""
+Flag = Any
+"""Any value other than true means false."""
+Unchecked = Any
+"""A value that the hub only compares or displays."""
+
+
+class Body(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A JSON object."""
+
+    def to_json(self) -> dict[str, Any]:
+        data: dict[str, Any] = msgspec.to_builtins(self)
+        return data
+
+    @classmethod
+    def from_json(cls, data: Mapping[str, Any]) -> Self:
+        """Raises ValueError."""
+        body: Self = convert(data, cls)
+        return body
+
+
+class Problem(Body, frozen=True):
+    """A rejected request; see ``RequestError``."""
+
+    kind: Unchecked
+    error: Unchecked
+
+
+# ---- requests ------------------------------------------------------------------------------------------------------
+
+
+class Join(Body, frozen=True, omit_defaults=False):
+    """See ``Hello``."""
+
+    spec: dict[str, Any] = field(name="terms")
+    step: Natural
+    state: Mapping[str, Any]
+    overdue: Flag = False
+    amend: Flag = False
+
+
+class Admit(Body, frozen=True):
+    """See ``Hub.admit``."""
+
+    slot: Natural
+    warming: Flag = False
+
+
+class Heartbeat(Body, frozen=True, omit_defaults=False):
+    """See ``MemberEntry``. ``slot`` is the next slot of the island's state."""
+
+    step: Natural
+    slot: Natural
+    idle_s: Seconds
+    step_s: Seconds = 0.0
+
+
+class Leave(Body, frozen=True):
+    """``submissions`` numbers the deltas that must arrive through a spool before the island is removed."""
+
+    reason: Unchecked = None
+    submissions: Unchecked = []
+
+
+class PollRounds(Body, frozen=True):
+    """``open`` lists the announced slots that the island knows."""
+
+    open: Unchecked = None
+
+
+class PollLog(Body, frozen=True):
+    """The ``state_key`` of the states between which the island wants the results. ``end`` defaults to the newest."""
+
+    start: Unchecked = field(default=None, name="from")
+    end: Unchecked = field(default="", name="to")
+
+
+# ---- responses -----------------------------------------------------------------------------------------------------
+
+
+class Reply(Body, frozen=True, tag_field="status"):
+    """One of several responses to a request, which "status" tells apart."""
+
+
+class Wait(Reply, frozen=True, tag="wait"):
+    """Repeat the join request.
+
+    Attributes:
+        present: Number of islands so far, if the run waits for more.
+        uploaded: Bytes so far, if it waits for another island's state. Growth restarts the island's timeout.
+    """
+
+    why: str
+    present: int | None = field(default=None, name="founders")
+    uploaded: int | None = None
+
+
+class SendState(Reply, frozen=True, tag="upload"):
+    """Upload these parts of the state's tensors, then repeat the join request. ``at`` has their URLs at workers."""
+
+    missing: Mapping[str, Ranges]
+    at: Mapping[str, str] = {}
+
+
+class TakeState(Reply, frozen=True, tag="take"):
+    """Load the hub's state, then request admission. The fields of a ``StateOffer`` follow."""
+
+
+JoinReply = Wait | SendState | TakeState
+
+
+class StateOffer(Body, frozen=True):
+    """A pinned state, whose ``tensors`` are served under ``key`` or, for those in ``at``, by workers.
+
+    Attributes:
+        settled: No open slot excludes the island, so it need not reload the state before its first slot.
+        log: The hub has a result log.
+    """
+
+    settled: bool
+    key: str
+    state: Mapping[str, Any]
+    tensors: list[str]
+    step: int
+    present: list[int]
+    receipts: Receipts | None = None
+    log: bool = False
+    at: Mapping[str, str] = {}
+
+
+class Admitted(Body, frozen=True, omit_defaults=False):
+    """The step to resume from, the islands present, and whether the others are already training."""
+
+    step: int
+    present: list[int]
+    late: bool = False
+
+
+class Alive(Body, frozen=True, omit_defaults=False):
+    """Whether the island is admitted, and whether slots wait for islands to reconnect after a hub restart."""
+
+    member: bool
+    settling: bool = False
+
+
+class Announcement(Body, frozen=True):
+    """The run's progress and the slots that accept deltas."""
+
+    step: int
+    open: list[int]
+
+
+class Unknown(Reply, frozen=True, tag="unknown"):
+    """The hub has no header of this island for the slot."""
+
+
+class Pending(Reply, frozen=True, tag="open"):
+    """The slot waits for ``islands``, and for the ``missing`` parts of this island's payload at the URL ``at``."""
+
+    phase: str
+    islands: list[int]
+    missing: Ranges
+    at: str = ""
+
+
+class Withdrawn(Reply, frozen=True, tag="withdrawn"):
+    """The island's delta will not be merged."""
+
+
+class Behind(Reply, frozen=True, tag="behind"):
+    """The island must heal."""
+
+    reason: str
+
+
+class Consumed(Reply, frozen=True, tag="consumed"):
+    """``slot`` has merged or dropped a decoupled island's delta."""
+
+    slot: int
+    participants: tuple[int, ...]
+
+
+SlotReply = Unknown | Pending | Withdrawn | Behind | Consumed
+"""The responses about a slot, other than its ``SlotRecord``."""
+
+
+class HubNote(Body, frozen=True):
+    """The hub's status for a spool island.
+
+    Attributes:
+        read, refused: The island's files that need no response, and those that arrived damaged.
+        why: The reason that its join is waiting.
+        stranger, noted: The reason that it is not a member, and the sequence number of the note that showed this.
+    """
+
+    read: list[str]
+    refused: list[str]
+    why: str
+    stranger: str
+    noted: int

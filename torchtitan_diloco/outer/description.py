@@ -1,0 +1,64 @@
+"""The JSON form of an outer state without its tensors, as checkpoints store it and as islands and hubs exchange it."""
+
+from collections.abc import Mapping
+from typing import Annotated, Any, NotRequired, TypedDict
+
+from msgspec import Meta
+
+from torchtitan_diloco.outer.amendments import Amendment
+from torchtitan_diloco.outer.moments import MOMENTS
+from torchtitan_diloco.outer.optim.adamw import VARIANCE
+from torchtitan_diloco.outer.schema import Natural, convert
+
+FORMAT = 3
+
+IslandKey = Annotated[str, Meta(pattern=r"^[0-9]{1,15}\Z")]
+
+
+class FragmentDescription(TypedDict):
+    """See ``FragmentState``. ``extra`` lists the names of the tensors."""
+
+    version: Natural
+    digest: str
+    lineage: str
+    tokens: Natural
+    trail: NotRequired[str]
+    amendments: NotRequired[list[dict[str, Any]]]
+    extra: NotRequired[list[str]]
+
+
+class StateDescription(TypedDict):
+    """See ``OuterState``. It is a dictionary because methods and transports of plug-ins handle it as one."""
+
+    format: int
+    slot: Natural
+    positions: dict[str, Natural]
+    members: dict[IslandKey, dict[str, str] | None]
+    fragments: list[FragmentDescription]
+
+
+def parse_description(data: Mapping[str, Any], fragments: int) -> StateDescription:
+    """Check the description of a state with this many fragments. Raises ValueError, KeyError or TypeError."""
+    if data.get("format") != FORMAT:
+        raise ValueError(f"outer state has format {data.get('format')!r}, this version reads {FORMAT}")
+    description: StateDescription = convert(data, StateDescription)
+    entries = description["fragments"]
+    if len(entries) != fragments:
+        raise ValueError(f"a state of {len(entries)} fragments, where the run has {fragments}")
+    for entry in entries:
+        amendments_of(entry)
+        extra_names(entry)
+    return description
+
+
+def extra_names(entry: Mapping[str, Any]) -> list[str]:
+    """List the extra tensors of a fragment description. Raises ValueError or TypeError if malformed."""
+    names = list(entry.get("extra", ()))
+    if not set(names) <= {VARIANCE, *MOMENTS}:
+        raise ValueError(f"the outer state has unknown tensors: {names}")
+    return names
+
+
+def amendments_of(entry: Mapping[str, Any]) -> tuple[Amendment, ...]:
+    """Parse the amendments of a fragment description. Raises ValueError, KeyError or TypeError if malformed."""
+    return tuple(map(Amendment.from_json, entry.get("amendments", ())))
