@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from functools import reduce, wraps
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import CodeType, ModuleType
+from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any
 
 PREFIX = "torchtitan_diloco."
@@ -238,11 +238,22 @@ MOVED: dict[str, tuple[str, ...]] = {
     "semi_sync.gossip.mixer": ("semi_sync.methods.gossip.mixer",),
     "semi_sync.gossip.state": ("semi_sync.methods.gossip.state",),
     "semi_sync.gossip.turns": ("semi_sync.methods.gossip.turns",),
+    "semi_sync.healing": ("semi_sync._released", "semi_sync.skipped_steps"),
     "semi_sync.local_sgd": ("semi_sync.methods.local_sgd",),
     "semi_sync.lockstep": ("semi_sync.methods.sync.connect",),
     "semi_sync.method": ("semi_sync.base",),
     "semi_sync.none": ("semi_sync.methods.none",),
-    "semi_sync.participant": ("semi_sync.outer_loop", "semi_sync.healing"),
+    "semi_sync.outage": ("semi_sync._released",),
+    "semi_sync.outer_loop": (
+        "semi_sync.session",
+        "semi_sync.healing",
+        "semi_sync._released",
+        "semi_sync.waiting",
+        "semi_sync.pending",
+        "semi_sync.token_account",
+    ),
+    "semi_sync.participant": ("semi_sync.outer_loop", "semi_sync.session", "semi_sync.healing"),
+    "semi_sync.shard_handover": ("semi_sync._released",),
     "semi_sync.share": ("semi_sync.data_assignment",),
     "semi_sync.sync": ("semi_sync.methods.sync", "semi_sync.methods.sync.method"),
     "semi_sync.sync.connect": ("semi_sync.methods.sync.connect",),
@@ -278,7 +289,11 @@ RENAMED: dict[str, dict[str, str]] = {
     "exchange.peer.effects": {"Bulk": "Transfer"},
     "exchange.peer.transfer_plan": {"first_bulk": "first_transfer", "second_bulk": "second_transfer"},
     "exchange.traffic": {"Moving": "TransferProgress"},
-    "exchange.transport": {"Outranked": "LineageSuperseded"},
+    "exchange.transport": {
+        "Outranked": "LineageSuperseded",
+        "Joined(anew)": "new_member",
+        "Joined.anew": "new_member",
+    },
     "hub.core.backend": {
         "Workshop": "MergeBackend",
         "MergeBackend.far": "remote",
@@ -429,7 +444,23 @@ RENAMED: dict[str, dict[str, str]] = {
     "semi_sync.data_assignment": {"DataShare": "DataAssignment"},
     "semi_sync.forks": {"keeping": "join_preserving_fork", "put_aside": "save_fork"},
     "semi_sync.live_config": {"Amending": "LiveConfig"},
-    "semi_sync.outer_loop": {"Participant": "OuterLoop"},
+    "semi_sync.outer_loop": {
+        "Participant": "OuterLoop",
+        "OuterLoop.amending": "live_config",
+        "OuterLoop.dealt_anew": "data.redistributed",
+        "OuterLoop.entries": "session.rejoins",
+        "OuterLoop.failures": "failure_limit.count",
+        "OuterLoop.founders": "data.founders",
+        "OuterLoop.hand_over": "data.reassigns",
+        "OuterLoop.late": "catch_up.late",
+        "OuterLoop.outer": "session.outer",
+        "OuterLoop.stepped": "catch_up.stepped",
+        "OuterLoop.steps": "counters.steps",
+        "OuterLoop.tokens": "counters.tokens",
+        "OuterLoop.transport": "session.transport",
+        "OuterLoop.wire": "session.wire or _wire",
+    },
+    "semi_sync.streaming_loop": {"StreamingLoop.reminded": "_gateway.reminded"},
     "semi_sync.pending": {"Flight": "PendingSync", "Standing": "OverdueSnapshot"},
     "semi_sync.methods.sync.election": {"Verdict": "Election", "meet": "elect"},
     "semi_sync.methods.sync.progress": {"Account": "ProgressState"},
@@ -502,14 +533,22 @@ class _ForwardingModule(ModuleType):
 
 
 def _alias(owner: type, path: str) -> Any:
-    """Return a renamed method, or a property that reads and writes the attribute at ``path`` ("" is the instance)."""
+    """Return a renamed method, or a property that reads and writes the attribute at ``path`` ("" is the instance).
+
+    Objects that only the gateway has are None on other ranks. There, "a.b or c" uses ``c``, and "a.b" is None.
+    """
     if callable(method := vars(owner).get(path)):
         return method
-    names = path.split(".") if path else []
-    return property(
-        lambda self: reduce(getattr, names, self),
-        lambda self, value: setattr(reduce(getattr, names[:-1], self), names[-1], value),
-    )
+    if not path:
+        return property(lambda self: self)
+
+    def place(self: Any) -> tuple[Any, str]:
+        for *parents, name in (choice.split(".") for choice in path.split(" or ")):
+            if (parent := reduce(getattr, parents, self)) is not None:
+                return parent, name
+        return SimpleNamespace(absent=None), "absent"
+
+    return property(lambda self: getattr(*place(self)), lambda self, value: setattr(*place(self), value))
 
 
 def _alias_argument(module: ModuleType, path: str, old: str, new: str) -> None:

@@ -78,55 +78,54 @@ class DiLoCoTrainer(Trainer):
         self.train_timeout = TrainTimeout(config.comm.train_timeout_seconds, self.parallel_dims)
         self.group = IslandGroup(GROUP_TIMEOUT_S)
         self.incarnation = self.group.broadcast(os.environ.get(INCARNATION) or uuid.uuid4().hex[:12])
-        folder = Path(config.dump_folder)
-        self.trace = Trace(folder if self.group.rank == 0 else None, config.island.id, self.incarnation)
+        self.trace = self._open_trace(folder := Path(config.dump_folder))
         self.trial = StepInjector(config.pace_step_seconds, folder if config.inject_faults else None)
-        self.trace.event("start", **start_fields(config))
-        self.trace.state("running")
         dims, training = self.parallel_dims, config.training
         sequences = local_batch_size(self) * dims.dp_replicate * dims.dp_shard
         self.tokens_per_step = self.gradient_accumulation_steps * sequences * training.seq_len
-        self.metrics_processor.trace, self.metrics_processor.tokens_per_step = (
-            self.trace,
-            self.tokens_per_step,
-        )
         setup = build_setup(self, self.group, self.trace, self.drain, self.started)
         self._exchanged = setup.parameters
         self.method = semi_sync.make_method(setup)
         # The LR schedule was built for the run's steps. From here on, the loop counts the island's steps.
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
         training.steps = self.method.last_step() or training.steps
-        self.metrics_processor.last_step = training.steps
-        self.metrics_processor.has_last_stage = self.pp_has_last_stage if dims.pp_enabled else None
-        if isinstance(self.checkpointer, IslandCheckpointManager):
-            self.checkpointer.outer_state = lambda: frozen.marked(self.method.state(), setup.parameters)
-            self.checkpointer.taken = lambda: self.method.taken
-            self.checkpointer.trace = self.trace
-            for name in ("dcp_save", "maybe_wait_for_saving", "maybe_wait_for_staging"):
-                call = getattr(self.checkpointer, name)
-                setattr(self.checkpointer, name, self.drain.watch(call, "checkpoint write"))
-        if config.validator.enable:
-            self.validator.global_model = partial(self._global_model, setup)
-            self.validator.last_step = training.steps
-            self.validator.stops = lambda: self.group.any(self.drain.is_set())
-            self.validator.validate = self.drain.watch(self.validator.validate, "validation")
-        # In float32: the weights and Adam's two moments, plus the anchor and the outer momentum.
-        copies = 5 if config.semi_sync.traits.has_slots else 3
-        nbytes = (
-            4
-            * copies
-            * sum(spec.numel for spec in (setup.parameters.specs | setup.parameters.omitted).values())
-            if config.checkpoint.enable
-            else 0
-        )
-        self.walltime = (
-            Walltime(config.walltime, folder, checkpoint_bytes=nbytes) if self.group.is_gateway else None
-        )
-        if self.walltime is not None:
-            self.trace.listener, self.drain.due = self.walltime.learn, self.walltime.due
-        deadline = lambda: self.walltime.end if self.walltime else None
-        self.metrics_processor.follow(self.trace, self.group, config.semi_sync.num_islands, deadline)
+        self.walltime = self._watch_walltime(folder) if self.group.is_gateway else None
+        self._connect_components(setup, last_step=training.steps)
         self.reporter = start_reporter(config, setup.run_id, self.trace)
+
+    def _open_trace(self, folder: Path) -> Trace:
+        trace = Trace(folder if self.group.rank == 0 else None, self.config.island.id, self.incarnation)
+        trace.event("start", **start_fields(self.config))
+        trace.state("running")
+        return trace
+
+    def _watch_walltime(self, folder: Path) -> Walltime:
+        # In float32: the weights and Adam's two moments, plus the anchor and the outer momentum.
+        config, parameters = self.config, self._exchanged
+        copies = 5 if config.semi_sync.traits.has_slots else 3
+        nbytes = 4 * copies * sum(spec.numel for spec in (parameters.specs | parameters.omitted).values())
+        walltime = Walltime(
+            config.walltime, folder, checkpoint_bytes=nbytes if config.checkpoint.enable else 0
+        )
+        self.trace.listener, self.drain.due = walltime.learn, walltime.due
+        return walltime
+
+    def _connect_components(self, setup: semi_sync.Setup, last_step: int) -> None:
+        """Connect the method to the components that TorchTitan has built before it existed."""
+        self.metrics_processor.follow(
+            self.trace,
+            self.group,
+            self.config.semi_sync.num_islands,
+            deadline=lambda: self.walltime.end if self.walltime else None,
+            last_step=last_step,
+            tokens_per_step=self.tokens_per_step,
+            has_last_stage=self.pp_has_last_stage if self.parallel_dims.pp_enabled else None,
+        )
+        if isinstance(self.checkpointer, IslandCheckpointManager):
+            outer_state = lambda: frozen.marked(self.method.state(), setup.parameters)
+            self.checkpointer.connect(outer_state, lambda: self.method.taken, self.trace, self.drain)
+        if self.config.validator.enable:
+            self.validator.connect(partial(self._global_model, setup), last_step, self.group, self.drain)
 
     # ---- TorchTitan's hooks ----------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ TIMED = (
     "exchange.hub_client.transport", "exchange.hub_client.connection", "exchange.hub_client.session",
     "exchange.hub_client.slots", "exchange.hub_client.state_transfer",
     "exchange.deadline", "exchange.drain_delay", "observe.events",
-    "semi_sync.outer_loop", "semi_sync.streaming_loop",
+    "semi_sync.outer_loop", "semi_sync.streaming_loop", "semi_sync.streaming_gateway",
 )  # fmt: skip
 
 

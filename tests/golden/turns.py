@@ -12,7 +12,7 @@ from unittest import mock
 from torchtitan_diloco.exchange.memory import MemoryNet, MemoryTransport
 from torchtitan_diloco.exchange.transport import Joined, Outcome
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync import outer_loop
+from torchtitan_diloco.semi_sync import session
 
 PATIENCE_S = 100.0  # of virtual time, for a whole run
 HEALS = 20  # as many are enough for any run
@@ -53,9 +53,7 @@ class Turns:
 
         for number, call in enumerate(calls):
             threading.Thread(target=thread, args=(number, call), daemon=True).start()
-        with mock.patch.object(
-            outer_loop, "POLL_S", 0.001
-        ):  # in real time, after a heal that brought nothing
+        with mock.patch.object(session, "POLL_S", 0.001):  # in real time, after a heal that brought nothing
             while running:
                 for turn in list(running.values()):
                     turn.release()

@@ -177,9 +177,9 @@ class Actor:
         method = self.method
         assert method.outer is not None
         now = method.outer.describe()
-        if method.hand_over:  # unless the missed slots failed, in which case it keeps its own weights
+        if method.data.reassigns:  # unless the missed slots failed, in which case it keeps its own weights
             return self.pending if now["fragments"] == outer["fragments"] else []
-        if method.entries != entries or have_diverged(outer, now):
+        if method.session.rejoins != entries or have_diverged(outer, now):
             return []
         if now["fragments"] != outer["fragments"]:
             # Samples that an earlier incarnation read beyond this point belong to that incarnation.
@@ -189,7 +189,7 @@ class Actor:
 
     def enter(self, checkpoint: "tuple[Any, ...] | None") -> None:
         sim, method = self.sim, self.method
-        method.outer = method._found([whole(self.weights.present(f)) for f in method.fragments])
+        method.outer = method._initial_state([whole(self.weights.present(f)) for f in method.fragments])
         self.since = [[] for _ in method.fragments]
         if checkpoint is not None:
             (description, tensors), positions, self.weights.local, self.pending, since = checkpoint
@@ -197,7 +197,7 @@ class Actor:
             method.restore(description, tensors)
             self.feed.assign(positions)
         before = self.history(), self.feed.positions()
-        method._take_state(method._enter, 0)
+        method._load_state(method._enter, 0)
         if (self.history(), self.feed.positions()) != before:
             self.pending = []
         self.forget()
@@ -251,7 +251,7 @@ class Actor:
         if outcome.status == "committed":
             self.met.add(flight.fragment)
             self.sim.truth.committed(self.island, parent, method.outer.lineage, outcome)
-            if method.hand_over or self.island in outcome.positions:
+            if method.data.reassigns or self.island in outcome.positions:
                 self.pending = []
         self.outcome = outcome
         return self.settle()
@@ -270,7 +270,7 @@ class Actor:
             return
         sim = self.sim
         assert self.method.outer is not None
-        flight, before = self.method.flights[0], (self.method.outer.describe(), self.method.entries)
+        flight, before = self.method.flights[0], (self.method.outer.describe(), self.method.session.rejoins)
         try:
             self.method.settle(self.outcome, 0, 0.0)
         except Resumable:  # no donor is available yet

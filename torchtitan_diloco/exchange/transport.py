@@ -93,7 +93,7 @@ class Joined:
         step: Run progress from which the island continues.
         heals: State downloads needed to get there.
         present: The islands present.
-        anew: The island was not a member before and continues at the run's next slot, regardless of its own.
+        new_member: The island was not a member before and continues at the run's next slot, regardless of its own.
         late: The other islands are already training.
         receipts: The outcomes of this island's latest deltas, if the transport knows them.
     """
@@ -101,7 +101,7 @@ class Joined:
     step: int
     heals: tuple[Heal, ...] = ()
     present: tuple[int, ...] = ()
-    anew: bool = False
+    new_member: bool = False
     late: bool = False
     receipts: Receipts | None = None
 

@@ -65,7 +65,9 @@ class DataAssignment:
         founders: int | None = None,
     ) -> None:
         self._feed, self._ledger, self._group, self._island = feed, ledger, group, island
-        self._founders = founders
+        self.founders, self.reassigns = founders, founders is None
+        self.redistributed = False
+        """Whether the samples since the last commit are given up at the next join, as when the island count has changed."""
         self.guest = False
         self.idle = False
         """Whether the island has no data until the next committed slot."""
@@ -83,6 +85,7 @@ class DataAssignment:
 
         Otherwise all missed slots had failed, and the island keeps its weights and its assignment.
         """
+        self.redistributed = False
         if healed and self._ledger is not None:
             self._ledger.drop(f"island {self._island} took the state of another")
         if outer is not None:
@@ -94,8 +97,12 @@ class DataAssignment:
             self.stepped(outer)
         self._kept = True
 
+    def redistribute(self) -> None:
+        self.redistributed = True
+
     def catch_up(self, outer: OuterState | None) -> None:
         """After a heal with permanent shards, skip the samples that an earlier incarnation consumed."""
+        self.redistributed = False
         if self._feed is None:
             return
         if outer is not None:
@@ -134,10 +141,10 @@ class DataAssignment:
         self._skipped = {}
         if outer is not None:
             holds = self._feed.holds()
-            if self._founders is None:
+            if self.founders is None:
                 share = share_of(self._island, holds, outer.members, outer.turn, present)
             else:
-                share = lasting_share(self._island, holds, self._founders)
+                share = lasting_share(self._island, holds, self.founders)
             ever = self._ledger.reached() if self._lost and self._ledger else {}
             positions = {name: max(outer.positions.get(name, 0), ever.get(name, 0)) for name in share.streams}
             self.guest = share.guest
@@ -243,3 +250,7 @@ class DataAssignment:
         self._skipped = {str(name): int(end) for name, end in state["skipped"].items()}
         self._lost = self._feed is not None and not self._feed.placed
         self._kept = not self._lost
+
+    def compare_founders(self, stored: int | None) -> None:
+        """Redistribute permanent shards that a checkpoint assigned among another number of islands."""
+        self.redistributed = self._feed is not None and not self.reassigns and stored != self.founders

@@ -1,22 +1,18 @@
-"""Bring an island's training state in line with the run after a join, a heal or a non-finite update."""
+"""Work out what a join or heal has changed, and at which step the island continues."""
 
-import logging
 import math
+import time
 from collections.abc import Mapping
-from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.pending import PendingSync
-from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 
-if TYPE_CHECKING:
-    from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
-
-logger = logging.getLogger(__name__)
+LAG_S = 5.0
+"""Longest delay that repeated steps may cause other islands; a dead island costs the same."""
 
 
 class StateChange(NamedTuple):
@@ -36,18 +32,24 @@ class StateChange(NamedTuple):
     slot: int
     amendments: tuple[Amendment, ...]
 
+    @property
+    def replaced(self) -> list[int]:
+        """The changed fragments whose local progress is lost."""
+        return [index for index in self.changed if index not in self.late]
 
-def compare(
-    loop: "OuterLoop", outer: OuterState, before: dict[str, Any], sent: Mapping[int, PendingSync]
+    def keeps(self, flight: PendingSync, joined: Joined) -> bool:
+        """Return whether a pending sync is still to be applied."""
+        is_open = flight.slot >= self.slot and not joined.new_member
+        return is_open or (flight.landed and flight.fragment not in self.changed)
+
+
+def find_change(
+    outer: OuterState, before: Mapping[str, Any], sent: Mapping[int, PendingSync], restart_all: bool
 ) -> StateChange:
-    """Compare the outer state with its description ``before`` the join or heal. Gateway only.
-
-    All fragments count as changed if the data is redistributed: other islands now read the uncommitted samples.
-    """
-    now = outer.describe()
+    """Compare the outer state with its description ``before`` the join or heal."""
     known = [(f["digest"], f["lineage"]) for f in before["fragments"]]
-    changed = [i for i, s in enumerate(outer.states) if loop.dealt_anew or (s.digest, s.lineage) != known[i]]
-    diverged = have_diverged(before, now)
+    changed = [i for i, s in enumerate(outer.states) if restart_all or (s.digest, s.lineage) != known[i]]
+    diverged = have_diverged(before, outer.describe())
     late = [
         i
         for i in changed
@@ -56,69 +58,26 @@ def compare(
     return StateChange(changed, late, diverged, outer.slot, outer.amendments)
 
 
-def adopt(
-    loop: "OuterLoop", joined: Joined, change: StateChange, sent: Mapping[int, PendingSync], step: int
-) -> int:
-    """Update parameters, pending syncs and data on all ranks. Return the step to continue from."""
-    changed, late, diverged, slot, _ = change
-    outer = loop.outer
-    loop.dealt_anew = False
-    loop.late, loop.stepped = joined.late, None if changed == late else -math.inf
-    loop.taken += bool(changed)
-    for i in changed:
-        if i in late:
-            loop.take_over(sent[i])
-        else:
-            loop.begin_at_anchor(i)
-        if loop.group.is_gateway:
-            loop.wire.reset(i)
-    kept = lambda flight: (
-        (flight.slot >= slot and not joined.anew) or (flight.landed and flight.fragment not in changed)
-    )
-    for flight in [flight for flight in loop.flights if not kept(flight)]:
-        loop.flights.remove(flight)
-        if loop.group.is_gateway:
-            loop.wire.settle(flight.fragment, flight.slot, committed=False, counted=False)
-    if outer is not None:
-        outer.storage.release()  # a heal needs more buffers at once than a slot
-    # A joining island with a diverged history may be past slots that the run has yet to attempt.
-    loop.next_slot = slot if joined.anew else max(loop.next_slot, slot)
-    # If no fragment keeps the progress since the last commit, its samples are read again.
-    keeps_nothing = len(changed) == len(loop.fragments) and not (late or loop.flights)
-    if loop.hand_over or joined.anew or diverged or keeps_nothing:
-        loop.data.enter(outer, joined.present, healed=bool(changed))
-    else:
-        loop.data.catch_up(outer)
-    if joined.heals:
-        loop.setup.trace.event("heal", **asdict(joined.as_one_heal()))
-    if changed == late:
-        return step
-    run_step = loop.clock.own_step(joined.step)
-    if loop.group.is_gateway and step == 0 < run_step:
-        logger.warning(
-            "run %s is at step %d: this island has no checkpoint, so it loads the run's state and continues from "
-            "there; a new run needs another job.name",
-            loop.setup.run_id,
-            run_step,
-        )
-    elif loop.group.is_gateway and joined.anew and step != run_step:
-        logger.warning(
-            "the run is at step %d: this island continues from there, not from step %d of its checkpoint",
-            run_step,
-            step,
-        )
-    else:
-        log_skipped_steps(loop.setup, step, run_step, "it fell behind and loaded the run's current state")
-    return run_step
+class CatchUp:
+    """Lets an island that joined while the others were training skip to their step.
 
+    A healed island always skips: its first step is slow, and the lag would otherwise delay every slot. An island whose
+    checkpoint is current repeats its lost steps, unless that delays the others by more than ``LAG_S``.
+    """
 
-def reset_non_finite(loop: "OuterLoop") -> None:
-    """Reset every fragment and the inner optimizer, since any remaining non-finite value would spread."""
-    for flight in loop.flights:
-        flight.overdue = None  # snapshot again from the reset weights
-    for i in range(len(loop.fragments)):
-        loop.begin_at_anchor(i)
-    loop.count_lost("non_finite")
-    if loop.setup.replica is not None:
-        loop.setup.replica.drop_moments()
-        loop.rewarm.start()
+    def __init__(self, late: bool = False, healed: bool = False) -> None:
+        self.late = late
+        self.stepped = -math.inf if healed else None
+        """Monotonic time of the last step."""
+
+    def step_time(self) -> float | None:
+        """Call after each step. Returns its duration once, when the island has to decide whether to skip."""
+        if not self.late:
+            return None
+        before, self.stepped = self.stepped, time.monotonic()
+        self.late = before is None  # the step time is known after the second step
+        return None if before is None else self.stepped - before
+
+    @staticmethod
+    def target(step: int, others: int, step_s: float) -> int:
+        return others if others > step and (others - step) * step_s > LAG_S else step

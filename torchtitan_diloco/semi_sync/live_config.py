@@ -77,6 +77,10 @@ class LiveConfig:
                     logger.info("from slot %d on %s = %s (was %s)", amendment.slot, key, after, before)
         self.agreed = agreed
 
+    def restore(self, agreed: tuple[Amendment, ...]) -> None:
+        """Take a checkpoint's amendments, which were reported when they were adopted."""
+        self.agreed = agreed
+
     def weights(self, slot: int) -> dict[str, float]:
         """Return the amended mixture weights, by source."""
         return dict(at(self.agreed, WEIGHTS, {}, slot))

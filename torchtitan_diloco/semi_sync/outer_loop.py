@@ -4,19 +4,15 @@ Subclasses define what an inner step and a slot do (see ``methods/diloco.py``).
 """
 
 import logging
-import math
-import time
 from abc import abstractmethod
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future, wait
-from dataclasses import replace
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
 from typing import Any, TypeVar
 
 import torch
 
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.exchange.transport import Hello, Joined, LineageSuperseded, Transport
+from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.island.data_path import gathered
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.island.routing import Shards
@@ -27,69 +23,70 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.slots import SlotClock
-from torchtitan_diloco.outer.state import ARITHMETIC, OuterState, agreed_in
+from torchtitan_diloco.outer.state import OuterState, agreed_in
 from torchtitan_diloco.outer_factory import build_optimizer
-from torchtitan_diloco.semi_sync import healing
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.compression import Compressor
+from torchtitan_diloco.semi_sync.counters import FailureLimit, WorkCounters
 from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
-from torchtitan_diloco.semi_sync.forks import join_preserving_fork
 from torchtitan_diloco.semi_sync.gateways.build import build_gateways
+from torchtitan_diloco.semi_sync.healing import CatchUp, StateChange
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
 from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import dump, partition
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
-from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
+from torchtitan_diloco.semi_sync.session import Session
+from torchtitan_diloco.semi_sync.skipped_steps import log_loaded_step, log_skipped_steps
 from torchtitan_diloco.semi_sync.token_account import TokenAccount
-from torchtitan_diloco.semi_sync.waiting import in_background, wait_for
+from torchtitan_diloco.semi_sync.waiting import wait_for
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-POLL_S = 0.5
-# Longest delay that repeated steps may cause other islands; a dead island costs the same.
-LAG_S = 5.0
-
 
 class OuterLoop(SemiSync):
-    """An island's outer loop.
+    """One rank's part of an island's outer loop. All ranks make each call together.
 
-    The gateway holds the outer state and the transport. All ranks track the clock, the counters and the pending syncs.
+    Everything that only the gateway has is in ``session``, which is None on the other ranks. They learn its results through
+    ``_ask`` and ``_wait``.
     """
 
+    begun: int | None = None
+    """Initial run progress, with pretrained weights."""
+    withdrawn = False
+    """Whether a slot was withdrawn because the island is draining."""
+    _left = False
+
     def __init__(self, setup: Setup) -> None:
-        self.setup = setup
-        self.group = setup.group
-        self.parameters = setup.parameters
-        self.fragments = partition(setup.config, list(setup.parameters.specs.values()))
-        self.clock = SlotClock(setup.config.sync_every, setup.steps, len(self.fragments), setup.sync_every)
-        self.amending = LiveConfig(setup.config, setup.trace)
+        config = setup.config
+        self.setup, self.group, self.parameters = setup, setup.group, setup.parameters
+        self.fragments = partition(config, list(setup.parameters.specs.values()))
+        self.clock = SlotClock(config.sync_every, setup.steps, len(self.fragments), setup.sync_every)
+        self.live_config = LiveConfig(config, setup.trace)
         self.optimizer = self.make_optimizer()
-        self.steps = [0] * len(self.fragments)  # inner steps, and tokens, since the fragment was last applied
-        self.tokens = [0] * len(self.fragments)
+        self.counters = WorkCounters(len(self.fragments))
         self.next_slot = 0  # to send
-        self.flights: list[PendingSync] = []  # pending syncs, in slot order
-        self.failures = 0  # consecutive failed slots
-        self.withdrawn = False  # a slot was withdrawn because the island is draining
-        self.entries = -1  # number of rejoins
-        self.late = False  # joined a running run and has not caught up yet
-        self.stepped: float | None = None  # time of the last step, while late
-        self.data_path, self.storage, self.wire = build_gateways(setup, self.fragments, self.make_wire)
+        self.flights: list[PendingSync] = []  # in slot order
+        self.failure_limit = FailureLimit(config.max_failed_slots)
+        self.catch_up = CatchUp()
+        self.data_path, self.storage, self._wire = build_gateways(setup, self.fragments, self.make_wire)
         self.rewarm = Rewarm(setup.replica.optimizers if setup.replica else (), setup.rewarm_steps)
-        self._left = False
         self.token_account = TokenAccount(setup.trace, setup.run_id, [f.numel for f in self.fragments])
         self.moments = MomentSync(setup, self.fragments, self.data_path)
         # Shards can be reassigned only if every island stops reading until the slot ends.
-        blocks = setup.config.overlap == 0 and not setup.config.traits.hub_clock
-        self.hand_over = len(self.fragments) == 1 and blocks
-        self.founders = None if self.hand_over else setup.config.num_islands
-        self.data = DataAssignment(setup.feed, setup.ledger, setup.group, setup.island, self.founders)
-        self.dealt_anew = False  # the island count changed, so the data is redistributed
-        self.begun: int | None = None  # initial run progress, with pretrained weights
-        self.outer: OuterState | None = None  # on the gateway
-        self.transport: Transport | None = None  # on the gateway
+        blocks = len(self.fragments) == 1 and config.overlap == 0 and not config.traits.hub_clock
+        founders = None if blocks else config.num_islands
+        self.data = DataAssignment(setup.feed, setup.ledger, setup.group, setup.island, founders)
+        self.session = (
+            Session(setup, self.fragments, self._wire, self.token_account) if self.group.is_gateway else None
+        )
+
+    @property
+    def outer(self) -> OuterState | None:
+        """The outer state, for collectives that take it from the gateway."""
+        return self.session.outer if self.session else None
 
     @abstractmethod
     def take_over(self, flight: PendingSync) -> None:
@@ -130,17 +127,17 @@ class OuterLoop(SemiSync):
         if step >= self.clock.last_step and self.complete():
             self._help_others_finish(step)
             return step
-        if self.group.broadcast(self.outer is None):
+        if self._ask(lambda session: session.outer is None):
             self._start_from_local_weights(step)
         step = self._resume(step)
         replica = self.setup.replica
-        if self.group.broadcast(self.outer and self.outer.turn and replica and not replica.has_moments):
+        if self._ask(lambda session: session.state.turn and replica and not replica.has_moments):
             self.rewarm.start()
-        if self.data.idle and not self.hand_over:
+        if self.data.idle and not self.data.reassigns:
             raise UserError(
                 f"data.sources: island {self.setup.island} has nothing to read: with semi_sync.fragments above 1 or an "
-                f"overlap, shard k of a source stays with island k modulo semi_sync.num_islands ({self.founders}); stop all "
-                "islands and start them with the actual island count, or let this one read more shards"
+                f"overlap, shard k of a source stays with island k modulo semi_sync.num_islands ({self.data.founders}); stop "
+                "all islands and start them with the actual island count, or let this one read more shards"
             )
         self.setup.trace.step = step
         self.setup.trace.event("join", slot=self.next_slot)
@@ -152,71 +149,49 @@ class OuterLoop(SemiSync):
 
     def _resume(self, step: int) -> int:
         """Enter the run with the restored state, and return the step to continue from."""
-        return self._take_state(self._enter, step)
+        return self._load_state(self._enter, step)
 
     def _start_from_local_weights(self, step: int) -> None:
         """Create the outer state of an island without a checkpoint, which may have to bootstrap the run."""
         anchors = []
         for fragment in self.fragments:
             gather = self.data_path.capture(fragment)
-            if self.group.is_gateway:
+            if self.session:
                 anchors.append(gathered(gather))
             self.group.any(False)  # stage one fragment at a time
-        if self.group.is_gateway:
-            self.outer = self._found(anchors)
+        if self.session:
+            self.session.adopt(self._initial_state(anchors))
             if self.begun is not None:
                 feed = self.setup.feed
-                self.outer.begin(self.begun, self.clock.reached(step), feed.positions() if feed else {})
+                self.session.state.begin(
+                    self.begun, self.clock.reached(step), feed.positions() if feed else {}
+                )
+
+    def _initial_state(self, anchors: list[torch.Tensor]) -> OuterState:
+        islands = self.setup.config.num_islands
+        return OuterState.found(
+            self.fragments, self.optimizer, anchors, islands, self.data.reassigns, self.storage
+        )
 
     def _help_others_finish(self, step: int) -> None:
         """Serve the final state to islands that failed near the end and cannot finish without it."""
         if self.setup.config.num_islands == 1:
             return
-        future = in_background(self._enter, step, True) if self.group.is_gateway else None
         try:
-            self._wait(partial(self._poll_join, future), self._stop_waiting, "membership wait")
+            self._wait(self.session.start(self._enter, step, True) if self.session else None)
         except (Resumable, UserError) as reason:  # this island has finished either way
             logger.warning("this island has finished and stops waiting for the others: %s", reason)
 
-    def _found(self, anchors: list[torch.Tensor]) -> OuterState:
-        islands = self.setup.config.num_islands
-        return OuterState.found(
-            self.fragments, self.optimizer, anchors, islands, self.hand_over, self.storage
-        )
-
     def _enter(self, step: int, finished: bool = False) -> Joined:
-        assert self.outer is not None
-        self.transport = self.setup.make_transport(self.wire.merge)
-        self.transport.awake = self.group.awake
-        self.entries += 1
-        hello = Hello(
-            island=self.setup.island,
-            incarnation=f"{self.setup.incarnation}{'+' * self.entries}",
-            started=self.setup.started,
-            run_id=self.setup.run_id,
-            num_islands=self.setup.config.num_islands,
-            settings={
-                **self.setup.settings,
-                "the model's parameters": fingerprint(self.fragments),
-                "the arithmetic of slots, which torchtitan-diloco's version decides": ARITHMETIC,
-            },
-            step=self.clock.progress(step),
-            finished=finished,
-            found=self.setup.config.found,
-            clock=self.clock,
-        )
-        return replace(self.transport.join(hello, self.outer), anew=True)
+        """Runs on the gateway, in the background."""
+        assert self.session is not None
+        return self.session.enter(self.clock, step, finished)
 
     def _heal(self, step: int) -> Joined:
-        assert self.outer is not None and self.transport is not None
-        try:
-            return self.transport.heal(self.outer)
-        except LineageSuperseded as reason:
-            logger.warning("this island joins the run again: %s", reason)
-            self.transport.leave("drain")
-            return self._enter(step)
+        assert self.session is not None
+        return self.session.heal(self.clock, step)
 
-    def _take_state(
+    def _load_state(
         self, enter: Callable[[int], Joined], step: int, settled: Sequence[PendingSync] = ()
     ) -> int:
         """Join or heal, load any newer anchors, and return the step to continue from.
@@ -225,83 +200,110 @@ class OuterLoop(SemiSync):
         """
         self.data_path.flush()
         sent = {flight.fragment: flight for flight in (*self.flights, *settled)}
-        outer = self.outer
-        before = outer.describe() if outer else {}
-        future = (
-            in_background(join_preserving_fork, enter, step, outer, self.state, self.setup.trace)
-            if self.group.is_gateway
-            else None
-        )
-        joined = self._wait(partial(self._poll_join, future), self._stop_waiting, "membership wait")
-        change = self.group.broadcast(healing.compare(self, outer, before, sent) if outer else None)
-        if outer is not None:
-            self.token_account.reconcile(outer, joined.receipts, math.inf if joined.anew else outer.slot)
+        # If the data is redistributed, other islands now read the samples of every fragment's unsent progress.
+        loading = enter, step, self.state, sent, self.data.redistributed
+        joined, change = self._wait(self.session.start_loading(*loading) if self.session else None)
         self._follow(change.amendments)
-        self.moments.heal(outer, [i for i in change.changed if i not in change.late])
-        return healing.adopt(self, joined, change, sent, step)
+        self.moments.heal(self.outer, change.replaced)
+        return self._adopt(joined, change, sent, step)
 
-    def begin_at_anchor(self, index: int, alpha: float = 0.0) -> None:
-        """Set a fragment to ``alpha * local + (1 - alpha) * anchor`` and reset its counters."""
-        anchor = self.outer.states[index].anchor if self.outer else None
-        self.data_path.load(self.fragments[index], anchor, alpha)
-        self.steps[index] = self.tokens[index] = 0
-
-    def fetch_anchor(self, index: int) -> Shards:
-        """Return this rank's shards of a fragment's anchor. Call on all ranks."""
-        return self.data_path.fetch(
-            self.fragments[index], self.outer.states[index].anchor if self.outer else None
-        )
-
-    def global_parameters(self) -> Sequence[tuple[Fragment, torch.Tensor | None]]:
-        return [(f, self.outer.states[f.index].anchor if self.outer else None) for f in self.fragments]
-
-    def _poll_join(self, future: Future[Joined] | None) -> Joined | None:
-        assert future is not None
-        done, _ = wait([future], timeout=POLL_S)
-        return future.result() if done else None
+    def _adopt(self, joined: Joined, change: StateChange, sent: Mapping[int, PendingSync], step: int) -> int:
+        """Bring the parameters, the pending syncs and the data in line with a loaded state."""
+        self.catch_up = CatchUp(joined.late, healed=bool(change.replaced))
+        self.taken += bool(change.changed)
+        for index in change.changed:
+            if index in change.late:
+                self.take_over(sent[index])
+            else:
+                self.begin_at_anchor(index)
+        if self.session:
+            self.session.discard(change.changed, [f for f in self.flights if not change.keeps(f, joined)])
+        self.flights = [flight for flight in self.flights if change.keeps(flight, joined)]
+        # A joining island with a diverged history may be past slots that the run has yet to attempt.
+        self.next_slot = change.slot if joined.new_member else max(self.next_slot, change.slot)
+        # If no fragment keeps the progress since the last commit, its samples are read again.
+        keeps_nothing = len(change.replaced) == len(self.fragments) and not self.flights
+        if self.data.reassigns or joined.new_member or change.diverged or keeps_nothing:
+            self.data.enter(self.outer, joined.present, healed=bool(change.changed))
+        else:
+            self.data.catch_up(self.outer)
+        if joined.heals:
+            self.setup.trace.event("heal", **asdict(joined.as_one_heal()))
+        if not change.replaced:
+            return step
+        log_loaded_step(self.setup, step, run_step := self.clock.own_step(joined.step), joined.new_member)
+        return run_step
 
     def _follow(self, agreed: tuple[Amendment, ...]) -> None:
         """Apply the run's adopted amendments."""
-        self.amending.follow(agreed)
+        self.live_config.follow(agreed)
         self.clock = self.clock.amended(agreed)
 
     def keep_up(self, step: int) -> int:
         """Return the step to continue from, skipping ahead if this island joined while the others were training.
 
-        A healed island skips to the others' step: its first step is slow, and the lag would otherwise delay every slot. An
-        island whose checkpoint is current repeats its lost steps, unless that delays the others by more than ``LAG_S``. Only
-        executed steps count towards its merge weight.
+        Only executed steps count towards the merge weight.
         """
-        if not self.late:
+        if (step_s := self.catch_up.step_time()) is None:
             return step
-        before, self.stepped = self.stepped, time.monotonic()
-        if before is None:
-            return step  # the step time is known after the second step
-        self.late = False
-        target = int(self.group.broadcast(self._catch_up_target(step, self.stepped - before)))
-        log_skipped_steps(self.setup, step, target, "it joined while the other islands were training")
+
+        def choose(session: Session) -> int:
+            if session.transport is None:
+                return step
+            under_way = self.clock.own_step(session.transport.reached() + 1)
+            return self.catch_up.target(step, min(under_way, self.clock.due(self.next_slot)), step_s)
+
+        log_skipped_steps(
+            self.setup, step, target := self._ask(choose), "it joined while the other islands were training"
+        )
         return target
 
-    def _catch_up_target(self, step: int, step_s: float) -> int:
-        """Return the step to skip to, given the seconds per step. Gateway only."""
-        if self.transport is None:
-            return step
-        under_way = self.clock.own_step(self.transport.reached() + 1)
-        there = min(under_way, self.clock.due(self.next_slot))
-        return there if there > step and (there - step) * step_s > LAG_S else step
+    # ---- parameters --------------------------------------------------------------------------------------------------
+
+    def _anchor(self, index: int) -> torch.Tensor | None:
+        return self.outer.states[index].anchor if self.outer else None
+
+    def begin_at_anchor(self, index: int, alpha: float = 0.0) -> None:
+        """Set a fragment to ``alpha * local + (1 - alpha) * anchor`` and reset its counters."""
+        self.data_path.load(self.fragments[index], self._anchor(index), alpha)
+        self.counters.reset(index)
+
+    def fetch_anchor(self, index: int) -> Shards:
+        """Return this rank's shards of a fragment's anchor."""
+        return self.data_path.fetch(self.fragments[index], self._anchor(index))
+
+    def global_parameters(self) -> Sequence[tuple[Fragment, torch.Tensor | None]]:
+        return [(fragment, self._anchor(fragment.index)) for fragment in self.fragments]
+
+    def reset_non_finite(self) -> None:
+        """Reset every fragment and the inner optimizer, since any remaining non-finite value would spread."""
+        for flight in self.flights:
+            flight.overdue = None  # snapshot again from the reset weights
+        for index in range(len(self.fragments)):
+            self.begin_at_anchor(index)
+        self.count_lost("non_finite")
+        if self.setup.replica is not None:
+            self.setup.replica.drop_moments()
+            self.rewarm.start()
 
     # ---- progress ----------------------------------------------------------------------------------------------------
 
     def inner_step(self, step: int, train: Callable[[int], None]) -> int:
         self.rewarm.before_step()
-        self._stop_if_offline()
+        if self.session:
+            self.session.drain_if_offline()
         return super().inner_step(step, train)
+
+    def _count_step(self, tokens: int) -> None:
+        self.counters.count_step(tokens)
+        self.token_account.train(tokens)
+        self.data.stepped(self.outer)
 
     def unmerged_tokens(self, index: int) -> int:
         """Return a fragment's tokens that can still be merged."""
         if any(flight.landed and flight.fragment == index for flight in self.flights):
             return 0  # the result will replace the steps since the send
-        return max(self.tokens[index], self.token_account.in_flight(index))
+        return max(self.counters.tokens[index], self.token_account.in_flight(index))
 
     def count_lost(self, cause: Cause, fragments: Sequence[int] | None = None) -> None:
         """Attribute to ``cause`` the pending tokens that these fragments, by default all, no longer hold."""
@@ -317,53 +319,53 @@ class OuterLoop(SemiSync):
     def last_step(self) -> int:
         return self.clock.last_step
 
-    # ---- waiting -----------------------------------------------------------------------------------------------------
+    # ---- results from the gateway ------------------------------------------------------------------------------------
 
-    def _stop_if_offline(self) -> None:
-        if isinstance(self.transport, Transport) and (reason := self.transport.offline_reason()):
-            self.setup.drain.request(reason)
-
-    def _withdraw(self) -> None:
-        if self.transport:
-            self.data_path.flush()
-            self.transport.withdraw()
-
-    def _stop_waiting(self) -> None:
-        if self.transport:
-            self.transport.stop()
+    def _ask(self, call: Callable[[Session], T]) -> T:
+        """Return the gateway's small result of ``call`` on all ranks."""
+        result: T = self.group.broadcast(call(self.session) if self.session else None)
+        return result
 
     def _wait(
         self,
-        poll: Callable[[], T | None],
-        on_drain: Callable[[], None],
-        phase: Phase | Callable[[], Phase],
+        poll: Callable[[], T | None] | None,
+        phase: Phase | Callable[[], Phase] = "membership wait",
+        on_drain: Callable[[Session], None] = Session.stop_waiting,
     ) -> T:
-        setup = self.setup
-        waiting = lambda: self.transport.waiting() if self.transport else None
+        """Call ``poll`` on the gateway until it has a result, and return that on all ranks."""
+        setup, session = self.setup, self.session
 
         def watch() -> T | None:
-            self._stop_if_offline()
+            assert session is not None and poll is not None
+            session.drain_if_offline()
             return poll()
 
         with setup.drain.during(phase):
-            return wait_for(setup.group, setup.trace, setup.drain, watch, waiting=waiting, on_drain=on_drain)
+            return wait_for(
+                setup.group,
+                setup.trace,
+                setup.drain,
+                watch,
+                waiting=lambda: session.waiting() if session else None,
+                on_drain=lambda: on_drain(session) if session else None,
+            )
 
     # ---- checkpointing and leaving -----------------------------------------------------------------------------------
 
     def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-        if self.outer is None:
+        if self.session is None or (outer := self.session.outer) is None:
             return {}, {}
-        own: dict[str, Any] = {
-            "steps": self.steps,
-            "tokens": self.tokens,
+        own = {
+            "steps": self.counters.steps,
+            "tokens": self.counters.tokens,
             "layout": fingerprint(self.fragments),
+            "sync_every": self._sync_intervals(),
+            "founders": self.data.founders,
+            "landed": [(f.slot, f.fragment, f.apply_at) for f in self.flights if f.landed],
+            "account": self.token_account.state(),
+            **self.data.state(),
         }
-        own["sync_every"] = self._sync_intervals()
-        own["founders"] = self.founders
-        own["landed"] = [(f.slot, f.fragment, f.apply_at) for f in self.flights if f.landed]
-        own["account"] = self.token_account.state()
-        own |= self.data.state()
-        return {"outer": self.outer.describe(), "own": own}, self.outer.tensors() | self.wire.residuals()
+        return {"outer": outer.describe(), "own": own}, outer.tensors() | self.session.wire.residuals()
 
     def allocate(self, name: str) -> torch.Tensor | None:
         """Return the sharded tensor to read an entry of ``state`` into, or None if rank 0 holds it."""
@@ -385,22 +387,22 @@ class OuterLoop(SemiSync):
                 f"the island made {was} steps for {run_was} of the run, and would make {every} for {run}, so its steps "
                 "would be renumbered; set [[islands]] semi_sync.sync_every back"
             )
-        self.steps, self.tokens = list(map(int, own["steps"])), list(map(int, own["tokens"]))
+        self.counters.restore(own["steps"], own["tokens"])
         self.flights = [PendingSync(slot, i, at, landed=True) for slot, i, at in own.get("landed", ())]
         self.data.restore(own)
-        self.token_account.restore(own.get("account"), self.tokens)
+        self.token_account.restore(own.get("account"), self.counters.tokens)
         # Older checkpoints lack "founders"; with permanent shards, it equals the number of members with unknown shards.
         unknown = [holds for holds in description["outer"]["members"].values() if holds is None]
-        keeps = self.setup.feed is not None and not self.hand_over
-        self.dealt_anew = keeps and own.get("founders", len(unknown)) != self.founders
-        if self.group.is_gateway:
-            blank = [torch.empty(0, dtype=torch.float32) for _ in self.fragments]
-            self.outer = self._found(blank)
-            self.outer.restore(description["outer"], tensors)
-            self.wire.restore(tensors)
+        self.data.compare_founders(own.get("founders", len(unknown)))
+        if self.session:
+            self.session.adopt(
+                self._initial_state([torch.empty(0, dtype=torch.float32) for _ in self.fragments])
+            )
+            self.session.state.restore(description["outer"], tensors)
+            self.session.wire.restore(tensors)
         self.next_slot = int(description["outer"]["slot"])
-        self.amending.agreed = agreed_in(description["outer"])
-        self._follow(self.amending.agreed)
+        self.live_config.restore(agreed := agreed_in(description["outer"]))
+        self._follow(agreed)
 
     def _sync_intervals(self) -> tuple[int, int]:
         return self.setup.sync_every or self.clock.sync_every, self.clock.sync_every
@@ -408,18 +410,14 @@ class OuterLoop(SemiSync):
     def _dump(self, name: str, flats: list[tuple[int, torch.Tensor]]) -> None:
         assert self.setup.dump_sends is not None
         last = flats[-1][0]
-        counts = {"steps": self.steps[last], "tokens": self.tokens[last], "fragment": last}
+        counts = {"steps": self.counters.steps[last], "tokens": self.counters.tokens[last], "fragment": last}
         dump(self.setup.dump_sends / f"{name}.safetensors", self.fragments, flats, counts)
 
     def leave(self, reason: str) -> None:
         buffer_pool.release()
         self.token_account.close(reason)
-        if self.transport is not None:
-            if ends := self.transport.leave(reason):
-                logger.warning("%s", ends)
-                self.setup.trace.event("error", kind="fork", message=ends)
-            self.setup.trace.event("leave", reason=reason)
-            self.transport = None
+        if self.session:
+            self.session.leave(reason)
         self.storage.before_replace = lambda description: None  # it refers to this object
         if reason == "done" and not self._left:
             self.storage.wait_for_rank_zero()

@@ -29,6 +29,7 @@ from torchtitan_diloco.checkpoint.saving import Ranks, Save, Saving
 from torchtitan_diloco.checkpoint.selection import Choice, choose, require_none_before
 from torchtitan_diloco.checkpoint.staging import KeptCopy, local
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.titan.checkpoint_group import checkpoint_group
 from torchtitan_diloco.titan.warm_start import WarmStart, names_in
@@ -40,11 +41,7 @@ OUTER = "outer"
 
 
 class IslandCheckpointManager(WarmStart):
-    """Checkpoint manager of an island.
-
-    Once built, the trainer sets ``outer_state`` (the state to save; empty on ranks without one), ``taken`` (the number of
-    heals) and ``trace``.
-    """
+    """Checkpoint manager of an island. The trainer calls ``connect`` once it has built the method."""
 
     @dataclass(kw_only=True, slots=True)
     class Config(WarmStart.Config):
@@ -95,6 +92,14 @@ class IslandCheckpointManager(WarmStart):
         self._finisher = ThreadPoolExecutor(1, "checkpoint")
         if self.async_mode != AsyncMode.DISABLED:
             self.stager = KeptCopy(pinned=self.async_mode == AsyncMode.ASYNC_WITH_PINNED_MEM)
+
+    def connect(
+        self, outer_state: Callable[[], State], taken: Callable[[], int], trace: Trace, drain: DrainFlag
+    ) -> None:
+        """``outer_state`` returns the state to save, which is empty on ranks without one. ``taken`` counts the heals."""
+        self.outer_state, self.taken, self.trace = outer_state, taken, trace
+        for name in ("dcp_save", "maybe_wait_for_saving", "maybe_wait_for_staging"):
+            setattr(self, name, drain.watch(getattr(self, name), "checkpoint write"))
 
     # ---- saving ----------------------------------------------------------------------------------------------------
 

@@ -11,7 +11,8 @@ from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.distributed import utils as dist_utils
 
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.lifecycle.drain import outlast_signals
+from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.lifecycle.drain import DrainFlag, outlast_signals
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.titan.api import DATA_PARALLEL, Validator
 from torchtitan_diloco.titan.even_batches import even_batches, pad_rows
@@ -25,7 +26,7 @@ class _Interrupted(Exception):
 
 
 class IslandValidator(Validator):
-    """Interruptible validator that leaves training unchanged. The trainer sets its attributes.
+    """Interruptible validator that leaves training unchanged. ``connect`` sets its attributes.
 
     Attributes:
         stops: Whether to interrupt; all ranks call it before every batch.
@@ -51,6 +52,17 @@ class IslandValidator(Validator):
             self.dl_config,
             self,
         )  # upstream has it build a loader for every validation
+
+    def connect(
+        self,
+        global_model: Callable[[], AbstractContextManager[None]],
+        last_step: int,
+        group: IslandGroup,
+        drain: DrainFlag,
+    ) -> None:
+        self.global_model, self.last_step = global_model, last_step
+        self.stops = lambda: group.any(drain.is_set())
+        self.validate = drain.watch(self.validate, "validation")  # type: ignore[method-assign]
 
     def should_validate(self, step: int) -> bool:
         return bool(super().should_validate(step)) or step == self.last_step

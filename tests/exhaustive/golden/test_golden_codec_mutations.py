@@ -14,7 +14,7 @@ from tests.helpers.codec_forms import by_torch
 from tests.helpers.mutations import Fault, plant
 from torchtitan_diloco import outer_factory
 from torchtitan_diloco.outer.codec import codec
-from torchtitan_diloco.semi_sync import compression, streaming_loop
+from torchtitan_diloco.semi_sync import compression, streaming_gateway
 
 RUNS = {
     **{
@@ -40,9 +40,10 @@ USE = [
     Fault("residual never settled", compression, "            if counted:", "            if False:", "feedback"),
     Fault("residual of another fragment moves", compression, "self._feedback[fragment].commit()",
           "self._feedback[fragment].commit(); self._feedback[fragment - 1].forget()", "feedback"),
-    Fault("residual of a listener moves", streaming_loop, "and self.setup.island in outcome.participants", "", "listener"),
-    Fault("residual of one who contributes stays", streaming_loop, "self.setup.island in outcome.participants",
-          "self.setup.island not in outcome.participants", "feedback"),
+    Fault("residual of a listener moves", streaming_gateway, "and self._setup.island in outcome.participants", "",
+          "listener"),
+    Fault("residual of one who contributes stays", streaming_gateway, "self._setup.island in outcome.participants",
+          "self._setup.island not in outcome.participants", "feedback"),
     Fault("residual survives a heal", compression, "self._feedback[fragment].forget()", "pass", "heal"),
     Fault("all residuals forgotten at a heal", compression, "self._feedback[fragment].forget()",
           "[f.forget() for f in self._feedback]", "heal"),

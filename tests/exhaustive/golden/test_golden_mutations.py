@@ -14,7 +14,7 @@ from torchtitan_diloco.island import parameters
 from torchtitan_diloco.outer import delta, fragments, quorum, slots, state
 from torchtitan_diloco.outer.merge import weighted_mean
 from torchtitan_diloco.outer.optim import lr_schedule, sgd
-from torchtitan_diloco.semi_sync import outer_loop, streaming_loop
+from torchtitan_diloco.semi_sync import counters, outer_loop, session
 from torchtitan_diloco.semi_sync.methods import diloco
 
 # Three islands, since of two the sum is the same in either order; unequal windows and batches.
@@ -105,21 +105,17 @@ FAULTS = [
           "self.clock.due(slot) + self.setup.config.overlap + 1", STREAMING),
     Fault("applied after sending", diloco, EXCHANGE, EXCHANGE_LATE, STREAMING),
     Fault("only one result applied", diloco, "while self.flights and (at_once", "if self.flights and (at_once", SEVERAL),
-    Fault("counters of the fragment not restarted", outer_loop,
-          "anchor, alpha)\n        self.steps[index] = self.tokens[index] = 0",
-          "anchor, alpha)", STREAMING),
-    Fault("counters of all fragments restarted", outer_loop,
-          "anchor, alpha)\n        self.steps[index] = self.tokens[index] = 0",
-          "anchor, alpha)\n        self.steps = [0] * len(self.fragments)", STREAMING),
-    Fault("counters restarted at the send", outer_loop,
-          "anchor, alpha)\n        self.steps[index] = self.tokens[index] = 0",
-          "anchor, alpha)\n        self.steps[index] = self.setup.config.overlap", STREAMING),
+    Fault("counters of the fragment not restarted", outer_loop, "self.counters.reset(index)", "pass", STREAMING),
+    Fault("counters of all fragments restarted", counters, "self.steps[index] = self.tokens[index] = 0",
+          "self.steps = [0] * len(self.steps)", STREAMING),
+    Fault("counters restarted at the send", outer_loop, "self.counters.reset(index)",
+          "self.counters.steps[index] = self.setup.config.overlap", STREAMING),
     Fault("delta from the anchor of another fragment", diloco, "PseudoGradient(fragment, state.anchor, local())",
           "PseudoGradient(fragment, state.anchor.roll(1), local())", STREAMING),
-    Fault("base version stale", streaming_loop, "            version=state.version,",
-          "            version=state.version - (self.setup.island == 1),", STREAMING),
-    Fault("anchor of another fragment scattered", outer_loop, "anchor = self.outer.states[index].anchor if",
-          "anchor = self.outer.states[index - 1].anchor.repeat(9)[: self.fragments[index].numel] if", STREAMING),
+    Fault("base version stale", session, '"version": state.version,',
+          '"version": state.version - (self._setup.island == 1),', STREAMING),
+    Fault("anchor of another fragment scattered", outer_loop, "return self.outer.states[index].anchor if",
+          "return self.outer.states[index - 1].anchor.repeat(9)[: self.fragments[index].numel] if", STREAMING),
     Fault("alpha swapped", parameters, "* alpha + values * (1.0 - alpha)", "* (1.0 - alpha) + values * alpha", QUARTER),
     Fault("alpha as one rounding", parameters, "values = held.float() * alpha + values * (1.0 - alpha)",
           "values = torch.lerp(values, held.float(), alpha)", QUARTER),

@@ -6,7 +6,7 @@ import pytest
 
 from tests.helpers.restored_islands import Learner, network
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.semi_sync import outer_loop
+from torchtitan_diloco.semi_sync import healing
 
 
 @pytest.mark.parametrize(
@@ -21,14 +21,14 @@ from torchtitan_diloco.semi_sync import outer_loop
 def test_it_continues_beside_the_others_where_they_would_wait_long_for_what_it_makes_again(
     longest_s: float, others: int, steps: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outer_loop, "LAG_S", longest_s)
+    monkeypatch.setattr(healing, "LAG_S", longest_s)
     turns = network()
     learner = Learner(0, tmp_path, turns, config=SemiSyncConfig(sync_every=10, num_islands=1))
     learner.join()
     method = learner.method
     assert method.transport is not None
     monkeypatch.setattr(method.transport, "reached", lambda: others, raising=False)
-    method.late, method.stepped = True, None
+    method.catch_up.late, method.catch_up.stepped = True, None
     learner.train(10)
     assert learner.steps == steps
-    assert not method.late
+    assert not method.catch_up.late

@@ -7,17 +7,17 @@ import pytest
 
 from tests.helpers.restored_islands import Learner, network
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.semi_sync import outer_loop
+from torchtitan_diloco.semi_sync import healing
 
 
 def test_a_late_island_logs_the_steps_it_skips(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(outer_loop, "LAG_S", 0.0)
+    monkeypatch.setattr(healing, "LAG_S", 0.0)
     learner = Learner(0, tmp_path, network(), config=SemiSyncConfig(sync_every=10, num_islands=1))
     learner.join()
     monkeypatch.setattr(learner.transport, "reached", lambda: 6)
-    learner.method.late = True
+    learner.method.catch_up.late = True
     learner.train(10)
     assert learner.steps == [1, 2, 8, 9, 10]
     assert "island 0 skips steps 3 to 7" in caplog.text

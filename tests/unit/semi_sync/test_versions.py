@@ -11,7 +11,7 @@ from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.exchange.transport import Hello, Joined
 from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.outer.state import OuterState
-from torchtitan_diloco.semi_sync import outer_loop
+from torchtitan_diloco.semi_sync import session
 
 
 def test_versions_that_would_compute_other_bits_differ_in_a_setting_that_reports_it(
@@ -27,7 +27,7 @@ def test_versions_that_would_compute_other_bits_differ_in_a_setting_that_reports
 
     turns = Turns(MemoryNet())
     for number, arithmetic in enumerate((1, 1, 2)):
-        monkeypatch.setattr(outer_loop, "ARITHMETIC", arithmetic)
+        monkeypatch.setattr(session, "ARITHMETIC", arithmetic)
         config = SemiSyncConfig(sync_every=2, num_islands=3)
         Pacer(number, turns, tmp_path, config, steps=8, transport=Listening).method.join(0)
     same, other = (differences(hellos[0].settings, hello.settings, ()) for hello in hellos[1:])

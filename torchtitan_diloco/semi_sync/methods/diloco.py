@@ -1,13 +1,12 @@
 """DiLoCo (arXiv 2311.08105, Algorithm 1) and Streaming DiLoCo (arXiv 2501.18512).
 
-Fault tolerance lives in ``streaming_loop``, ``outage``, ``healing`` and ``shard_handover``.
+Fault tolerance lives in ``streaming_loop`` and ``outer_loop``.
 """
 
 import time
 
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.kernels.flat_view import whole
-from torchtitan_diloco.semi_sync import outage
 from torchtitan_diloco.semi_sync.base import register_semi_sync
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.streaming_loop import StreamingLoop
@@ -33,12 +32,8 @@ class DiLoCo(StreamingLoop):
 
     def count(self, step: int, tokens: int) -> None:
         """Add an inner step to each fragment's counters, which determine the merge weights."""
-        self.steps = [steps + 1 for steps in self.steps]
-        self.tokens = [seen + tokens for seen in self.tokens]
-        self.token_account.train(tokens)
-        self.data.stepped(self.outer)
-        if self.transport:
-            self.transport.progress(self.clock.progress(step))
+        self._count_step(tokens)
+        self._report_progress(step)
 
     def apply_and_send(self, step: int, at_once: bool) -> int:
         """Apply the due results, then send the due fragments. Return the step to continue from."""
@@ -57,7 +52,7 @@ class DiLoCo(StreamingLoop):
             began, flight = time.monotonic(), self.flights[0]
             outcome = self.await_result(flight, at_once)
             if outcome.status == "open":
-                outage.continue_without_results(self, step, REMIND_S)
+                self.snapshot_overdue(step, REMIND_S)
                 flight.stall_s += time.monotonic() - began
                 return step
             with self.setup.drain.during("apply"):
@@ -87,5 +82,5 @@ class DiLoCo(StreamingLoop):
         if flight.overdue is None:
             self.begin_at_anchor(flight.fragment, alpha)
         else:
-            outage.apply_overdue(self, flight.fragment, flight.overdue, alpha)
+            self.apply_overdue(flight.fragment, flight.overdue, alpha)
         self.moments.apply(self.outer, flight.fragment, flight.slot)

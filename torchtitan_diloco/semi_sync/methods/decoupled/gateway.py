@@ -5,7 +5,6 @@ import time
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass, replace
 
-from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.follower import HubView
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
@@ -18,8 +17,9 @@ from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import SavedDelta
 from torchtitan_diloco.semi_sync.methods.decoupled.uplink import Uplink
-from torchtitan_diloco.semi_sync.outer_loop import POLL_S, OuterLoop
+from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.pending import trace_round
+from torchtitan_diloco.semi_sync.session import POLL_S
 from torchtitan_diloco.semi_sync.waiting import REPORT_S, report
 
 logger = logging.getLogger(__name__)
@@ -70,7 +70,8 @@ class Gateway:
     gated = False
 
     def __init__(self, loop: OuterLoop, transport: HubTransport, step: int) -> None:
-        self.loop, self.transport = loop, transport
+        assert loop.session is not None
+        self.loop, self.session, self.transport = loop, loop.session, transport
         self.options = loop.setup.config.decoupled
         self.tape = TapeWriter(loop.setup.trace.folder)
         self.tape.write("start", step)
@@ -80,7 +81,6 @@ class Gateway:
         self._stepped: float | None = None
         self._step_s = self._stall_s = 0.0
         self._reported = time.monotonic()
-        self._failures = 0
         self._stopping = False
         self._dropped = False  # the hub has dropped a stale delta since the last plan
         self._uplink = Uplink(loop.setup.trace, transport.address)
@@ -93,8 +93,7 @@ class Gateway:
 
     @property
     def outer(self) -> OuterState:
-        assert self.loop.outer is not None
-        return self.loop.outer
+        return self.session.state
 
     def stepped(self, now: float) -> None:
         """Update the step time. The first step, which includes compilation, does not count."""
@@ -163,7 +162,7 @@ class Gateway:
             return target, due
         # A fragment's final slot is kept for the delta that includes the last step.
         due = [i for i in due if self.number(i) < clock.slots - clock.fragments]
-        return target, [i for i in due if self.loop.steps[i] > 0 and i not in overwrite]
+        return target, [i for i in due if self.loop.counters.steps[i] > 0 and i not in overwrite]
 
     def number(self, index: int) -> int:
         """Return the first slot that could merge a fragment's unsent progress."""
@@ -173,7 +172,7 @@ class Gateway:
         )
 
     def amendments_for(self, slot: int) -> dict[str, Changes]:
-        return self.loop.amending.wanted(slot, self.loop.clock, self.loop.data.sources())
+        return self.loop.live_config.wanted(slot, self.loop.clock, self.loop.data.sources())
 
     def _staleness(self, index: int) -> int:
         return self.outer.states[index].version - self._bases[index]
@@ -192,16 +191,11 @@ class Gateway:
         """Have the data path encode and submit a fragment's unsent progress."""
         loop, outer, state = self.loop, self.outer, self.outer.states[index]
         slot, earlier = self.number(index), self._sent.get(index)
-        header = Header(
-            island=loop.setup.island,
-            slot=slot,
-            fragment=index,
+        header = self.session.header(
+            index,
+            slot,
+            loop.counters,
             version=min(self._bases[index], state.version),
-            digest=state.digest,
-            lineage=state.lineage,
-            tokens_total=state.tokens,
-            steps=loop.steps[index],
-            tokens=loop.tokens[index],
             finite=finite,
             asked=self.amendments_for(slot),
             **loop.data.header(outer),
@@ -210,18 +204,18 @@ class Gateway:
 
         def submit() -> None:
             if earlier:  # only when stopping: continue from its error feedback
-                loop.wire.settle(index, earlier.header.slot, False, not earlier.abandoned)
-            payload = loop.wire.encode(
+                self.session.wire.settle(index, earlier.header.slot, False, not earlier.abandoned)
+            payload = self.session.wire.encode(
                 index, slot, delta(), **{name: gathered(m) for name, m in moments.items()}
             )
             if slot < loop.clock.slots:
                 self.transport.submit(header, payload)
             if self._stopping:  # free the error feedback, which the next incarnation computes again
-                loop.wire.settle(index, slot, False, False)
+                self.session.wire.settle(index, slot, False, False)
 
         loop.token_account.send(index, slot, header.tokens)
         self._uplink.begin(slot)
-        nbytes = sum(loop.wire.merge.sizes(index, slot)) if header.steps else 0
+        nbytes = sum(self.session.wire.merge.sizes(index, slot)) if header.steps else 0
         self._sent[index] = Sent(header, nbytes, time.monotonic(), loop.data_path.submit(submit))
         counts = {"base": header.version, "steps": header.steps, "tokens": header.tokens}
         self.tape.write("send", step, fragment=index, **counts, asked=header.asked)
@@ -243,10 +237,16 @@ class Gateway:
         for i, state in enumerate(self.outer.states):
             number = self.number(i) if can_send and self.number(i) < loop.clock.slots else None
             deltas.append(
-                SavedDelta(i, min(self._bases[i], state.version), loop.steps[i], loop.tokens[i], number)
+                SavedDelta(
+                    i,
+                    min(self._bases[i], state.version),
+                    loop.counters.steps[i],
+                    loop.counters.tokens[i],
+                    number,
+                )
             )
-            if number is not None and loop.steps[i]:
-                loop.token_account.send(i, number, loop.tokens[i])
+            if number is not None and loop.counters.steps[i]:
+                loop.token_account.send(i, number, loop.counters.tokens[i])
         return [delta for delta in deltas if delta.steps]
 
     def resume(self, delta: SavedDelta) -> None:
@@ -259,7 +259,7 @@ class Gateway:
         """Make the view's state the island's outer state. Return the fragments whose anchor changed."""
         loop, old = self.loop, self.outer
         heals = [update for update in view.updates if isinstance(update, Heal)]
-        loop.outer = view.state
+        self.session.adopt(view.state)
         for update in view.updates:
             if isinstance(update, Heal):
                 loop.setup.trace.event("heal", **asdict(update))
@@ -293,12 +293,7 @@ class Gateway:
         self._trace(replayed, outcome)
         merged = {"participants": outcome.participants, "weights": outcome.weights, "digest": state.digest}
         self.tape.write("apply", step, slot=outcome.slot, takers=replayed.takers, **merged)
-        self._failures = self._failures + 1 if outcome.status == "failed" and not outcome.empty else 0
-        if 0 < setup.config.max_failed_slots <= self._failures:
-            raise UserError(
-                f"semi_sync.max_failed_slots: {self._failures} slots in a row have failed, the last one because "
-                f"{outcome.reason}; fix the cause, or raise the limit (0 = no limit)"
-            )
+        self.loop.failure_limit.record(outcome.status == "failed" and not outcome.empty, outcome.reason)
 
     def _trace(self, replayed: Replayed, outcome: Outcome) -> None:
         setup, index = self.loop.setup, self.loop.clock.fragment_of(outcome.slot)
@@ -317,7 +312,7 @@ class Gateway:
         sent, counted = self._sent.pop(index), self.loop.setup.island in outcome.participants
         sent.submitted.result()
         self.transport.forget(sent.header.slot)
-        self.loop.wire.settle(index, outcome.slot, counted, counted)
+        self.session.wire.settle(index, outcome.slot, counted, counted)
         header, state = sent.header, self.outer.states[index]
         self.loop.token_account.settle(index, header.slot, counted, state.version, state.lineage)
         if counted and state.version - header.version <= ON_TIME:

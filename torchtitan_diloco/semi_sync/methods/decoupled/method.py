@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import msgspec
 import torch
 
 from torchtitan_diloco.errors import Resumable
@@ -16,13 +15,13 @@ from torchtitan_diloco.exchange.transport import Joined
 from torchtitan_diloco.island.data_path import gathered
 from torchtitan_diloco.island.routing import Shards
 from torchtitan_diloco.outer.digest import is_finite
-from torchtitan_diloco.semi_sync import healing
 from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
 from torchtitan_diloco.semi_sync.methods.decoupled.replay import ReplayGateway
-from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import Fate, RestoredDeltas, SavedDelta, fates
-from torchtitan_diloco.semi_sync.outer_loop import POLL_S, OuterLoop
+from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import Fate, SavedDelta, SavedProgress
+from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.session import POLL_S
 
 logger = logging.getLogger(__name__)
 
@@ -53,20 +52,13 @@ class Decoupled(OuterLoop):
         self._references: list[Shards] = [{} for _ in self.fragments]  # each rank keeps its own shards
         self._in_flight: dict[int, Callable[[], Shards]] = {}  # the outstanding deltas
         self._off_anchor: set[int] = set()  # fragments whose reference is not their anchor
-        self._saved: list[SavedDelta] | None = None  # from a stop until the next incarnation has joined
-        self._saved_tensors: dict[str, torch.Tensor] = {}
-        self._saved_by, self._is_first_resume = 0, False
-        self._restored = RestoredDeltas(setup.trace.folder)
-        self._fates: list[Fate] = []
+        self._saved = SavedProgress(setup.trace.folder)
         self._hub_keeps_deltas = False
 
     # ---- training --------------------------------------------------------------------------------------------------
 
     def after_inner_step(self, step: int, tokens: int) -> int:
-        self.steps = [steps + 1 for steps in self.steps]
-        self.tokens = [seen + tokens for seen in self.tokens]
-        self.token_account.train(tokens)
-        self.data.stepped(self.outer)
+        self._count_step(tokens)
         if self.gateway:
             self.gateway.stepped(self.now())
         return self.exchange(step)
@@ -81,11 +73,11 @@ class Decoupled(OuterLoop):
 
     def turn(self, step: int) -> int:
         """Carry out the gateway's next plan on all ranks. Return the step to continue from."""
-        plan: Plan = self._wait(partial(self._plan, step), self._stop_waiting, "offer")
+        plan: Plan = self._wait(partial(self.gateway.plan, step) if self.gateway else None, "offer")
         began = time.monotonic()
         self.next_slot = plan.next_slot
         self._follow(plan.amendments)
-        self.data.weigh(self.amending.weights(self.next_slot))
+        self.data.weigh(self.live_config.weights(self.next_slot))
         self._in_flight = {index: self._in_flight[index] for index in plan.in_flight}
         alpha = 0.0 if self.complete() or plan.rewind is not None else self.setup.config.mix_alpha
         with self.setup.drain.during("apply"):
@@ -112,10 +104,6 @@ class Decoupled(OuterLoop):
         self._references[index] = anchor
         self._off_anchor.discard(index)
 
-    def _plan(self, step: int) -> Plan | None:
-        assert self.gateway is not None
-        return self.gateway.plan(step)
-
     def _send(self, index: int, step: int) -> None:
         fragment, path = self.fragments[index], self.data_path
         local = self.parameters.stage_for_rebase(fragment)
@@ -129,18 +117,18 @@ class Decoupled(OuterLoop):
         self._references[index] = local
         self._off_anchor.add(index)
         if self.gateway:
-            self._restored.sending(index, self.gateway.number(index))
+            self._saved.sending(index, self.gateway.number(index))
             self.gateway.send(index, delta, finite, step, **gathers)
-        self.steps[index] = self.tokens[index] = 0
+        self.counters.reset(index)
         if not finite:
-            healing.reset_non_finite(self)
+            self.reset_non_finite()
             self.data.discard(self.outer)
 
     def begin_at_anchor(self, index: int, alpha: float = 0.0) -> None:
         self._references[index] = self.fetch_anchor(index)
         self._off_anchor.discard(index)
         self.parameters.load(self.fragments[index], self._references[index], alpha)
-        self.steps[index] = self.tokens[index] = 0
+        self.counters.reset(index)
         if self.gateway:
             self.gateway.restart(index)
 
@@ -148,93 +136,82 @@ class Decoupled(OuterLoop):
         self.begin_at_anchor(flight.fragment)
 
     def unmerged_tokens(self, index: int) -> int:
-        return self.tokens[index] + self.token_account.in_flight(index)
+        return self.counters.tokens[index] + self.token_account.in_flight(index)
 
     # ---- joining ---------------------------------------------------------------------------------------------------
 
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
         super().restore(description, tensors)
         own = description["own"]
-        if "unmerged" in own and self.group.is_gateway and not self.dealt_anew:
-            self._saved_by, latest = own["joins"], self.token_account.joins
-            # Another incarnation may have resumed from this checkpoint, and sent its deltas.
-            restored = self._restored.read(self._saved_by, latest)
-            self._is_first_resume = restored is None and latest in (0, self._saved_by)
-            self._saved = (
-                msgspec.convert(own["unmerged"], list[SavedDelta]) if self._is_first_resume else restored
-            )
-            self._saved_tensors = {
-                d.tensor_name: tensors[d.tensor_name] for d in self._saved or () if d.in_flight
-            }
+        if self.session and not self.data.redistributed:
+            self._saved.restore(own, tensors, self.token_account.joins)
 
     def _resume(self, step: int) -> int:
         """Restart from the run's anchors and data positions, plus the checkpoint's deltas that can still be merged."""
-        saved = self.group.broadcast(self._saved) or []
+        saved = self._ask(lambda _: self._saved.deltas) or []
         values = [self._saved_values(delta) for delta in saved]
-        residuals = self.wire.residuals() if self._is_first_resume else {}
-        positions, self.dealt_anew = self.data.positions(), True
+        residuals = self.session.wire.residuals() if self.session and self._saved.is_first_resume else {}
+        positions = self.data.positions()
+        self.data.redistribute()
         step = super()._resume(step)
-        outcomes, self._saved = self.group.broadcast(self._fates), None
-        if residuals:
-            self.wire.restore(residuals)
+        outcomes = self._ask(lambda _: self._saved.fates)
+        if self.session and residuals:
+            self.session.wire.restore(residuals)
         feedback = self.group.broadcast(bool(residuals))
         del residuals
         for delta, fate in zip(saved, outcomes, strict=True):
             self._restore_delta(delta, fate, values.pop(0), feedback)
-        if kept := [delta for delta, fate in zip(saved, outcomes, strict=True) if fate == "kept"]:
-            self._restored.begin(self._saved_by, self.token_account.joins + 1, kept)
-            if positions:
-                self.data.seek(self.outer, positions)
+        self._saved.resumed(self.token_account.joins + 1)
+        if "kept" in outcomes and positions:
+            self.data.seek(self.outer, positions)
         return step
 
     def _saved_values(self, delta: SavedDelta) -> Shards:
         fragment = self.fragments[delta.fragment]
         if delta.in_flight:
-            return self.data_path.fetch(fragment, self._saved_tensors.pop(delta.tensor_name, None))
+            return self.data_path.fetch(fragment, self._saved.tensors.pop(delta.tensor_name, None))
         return _progress(self.fetch_anchor(delta.fragment), self.parameters.stage(fragment))
 
     def _restore_delta(self, delta: SavedDelta, fate: Fate, values: Shards, feedback: bool) -> None:
         index, fragment = delta.fragment, self.fragments[delta.fragment]
         if fate == "kept":
             self.parameters.load(fragment, _progress(self.parameters.stage(fragment), values))
-            self.steps[index] += delta.steps
-            self.tokens[index] += delta.tokens
+            self.counters.add(index, delta.steps, delta.tokens)
             if self.gateway:
                 self.gateway.resume(delta)
         elif fate == "merged" and feedback:
             # Encoding is deterministic, so this recovers the residual of the merged payload.
             gather = self.data_path.gather(fragment, values.copy)
             moments = self.moments.capture(index, index)
-            if self.gateway:
+            if self.session:
                 assert delta.number is not None
-                self.wire.encode(
-                    index, delta.number, gather(), **{n: gathered(m) for n, m in moments.items()}
-                )
-                self.wire.settle(index, delta.number, False, True)
-        elif fate == "lost" and self.gateway:
-            self.wire.reset(index)
+                flat = {name: gathered(moment) for name, moment in moments.items()}
+                self.session.wire.encode(index, delta.number, gather(), **flat)
+                self.session.wire.settle(index, delta.number, False, True)
+        elif fate == "lost" and self.session:
+            self.session.wire.reset(index)
 
     def _enter(self, step: int, finished: bool = False) -> Joined:
-        assert self.outer is not None
-        before, options = self.outer.describe(), self.setup.config.decoupled
-        if self._saved is None and self.begun is None and not finished:
-            step = min(step, self.clock.due(self.outer.slot - 1))  # the later steps are lost
+        assert self.session is not None
+        outer, options = self.session.state, self.setup.config.decoupled
+        before = outer.describe()
+        if self._saved.deltas is None and self.begun is None and not finished:
+            step = min(step, self.clock.due(outer.slot - 1))  # the later steps are lost
         joined = super()._enter(step, finished)
-        assert isinstance(self.transport, HubTransport)
+        transport = self.session.transport
+        assert isinstance(transport, HubTransport)
         if finished:
             return joined
         self._hub_keeps_deltas = joined.receipts is not None
-        self._fates = fates(
-            self._saved or (), before, self.outer.describe(), joined.receipts, options.max_staleness
-        )
-        if "kept" in self._fates or set(self._fates) == {"merged"}:
+        outcomes = self._saved.decide(before, outer.describe(), joined.receipts, options.max_staleness)
+        if "kept" in outcomes or set(outcomes) == {"merged"}:
             # The hub announces slots one step ahead, so a lead of one step is no reason to skip it.
             joined = (
                 joined
-                if joined.step > step + 1 or self.outer.slot >= self.clock.slots
+                if joined.step > step + 1 or outer.slot >= self.clock.slots
                 else replace(joined, step=step)
             )
-        self.gateway = (ReplayGateway if options.replay else Gateway)(self, self.transport, joined.step)
+        self.gateway = (ReplayGateway if options.replay else Gateway)(self, transport, joined.step)
         return joined
 
     # ---- stopping --------------------------------------------------------------------------------------------------
@@ -242,28 +219,25 @@ class Decoupled(OuterLoop):
     def pause(self) -> None:
         """Prepare a checkpoint of the unmerged deltas, in which the weights are the anchors plus the unsent progress."""
         step, gateway = self.setup.trace.step, self.gateway
-        if not self.group.broadcast(gateway is not None and self._saved is None):
+        if not self._ask(lambda _: gateway is not None and self._saved.deltas is None):
             return
-        self._saved = self.group.broadcast(gateway and gateway.stop(step, self._hub_keeps_deltas))
-        for delta in self._saved or ():
+        self._saved.stop(self._ask(lambda _: gateway.stop(step, self._hub_keeps_deltas) if gateway else []))
+        for delta in self._saved.deltas or ():
             if delta.in_flight:
                 gather = self.data_path.gather(
                     self.fragments[delta.fragment], self._in_flight.pop(delta.fragment)
                 )
                 if gateway:
-                    self._saved_tensors[delta.tensor_name] = gathered(gather)
+                    self._saved.tensors[delta.tensor_name] = gathered(gather)
         for index in sorted(self._off_anchor):
             self._rebase(index, 0.0)
         self.taken += 1  # a periodic checkpoint of this step lacks the deltas
 
     def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
         description, tensors = super().state()
-        if self.gateway and self._saved is not None:
-            description["own"] |= {
-                "unmerged": msgspec.to_builtins(self._saved),
-                "joins": self.token_account.joins,
-            }
-            tensors |= self._saved_tensors
+        if self.gateway and self._saved.deltas is not None:
+            description["own"] |= self._saved.state(self.token_account.joins)
+            tensors |= self._saved.tensors
         return description, tensors
 
     def save_and_leave(self, save: Callable[[], None], deadline: float | None = None) -> None:
@@ -277,9 +251,9 @@ class Decoupled(OuterLoop):
 
     def _flush(self, deadline: float | None) -> None:
         """Send the unsent progress, and wait until the hub has all deltas or stops receiving them."""
-        self._saved_tensors = {}
+        self._saved.tensors.clear()
         with self.setup.drain.during("offer"):
-            for delta in self._saved or ():
+            for delta in self._saved.deltas or ():
                 if delta.number is not None and not delta.in_flight:
                     self._send(delta.fragment, self.setup.trace.step)
                     self._in_flight.clear()
@@ -300,7 +274,7 @@ class Decoupled(OuterLoop):
                 )
             return True
 
-        self._wait(poll, lambda: None, "offer")
+        self._wait(poll, "offer", on_drain=lambda _: None)
 
     def leave(self, reason: str) -> None:
         super().leave(reason)

@@ -10,7 +10,8 @@ from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.observe.tape import read_tape
 from torchtitan_diloco.outer.amendments import Changes
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
-from torchtitan_diloco.semi_sync.outer_loop import POLL_S, OuterLoop
+from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
+from torchtitan_diloco.semi_sync.session import POLL_S
 
 
 class ReplayGateway(Gateway):

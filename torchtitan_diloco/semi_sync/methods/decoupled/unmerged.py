@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
+import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -78,26 +79,64 @@ class _Restored(Struct):
     deltas: list[SavedDelta]
 
 
-class RestoredDeltas:
-    """Records the numbers under which restored deltas are sent again, so that a crash does not invalidate the checkpoint.
+class SavedProgress:
+    """The unmerged deltas, from a stop until the next incarnation has joined. Only the gateway's has tensors and a folder.
 
-    Incarnations are identified by ``TokenAccount.joins``. Without a folder, nothing is recorded.
+    A file records the numbers under which restored deltas are sent again, so that a crash does not invalidate the checkpoint.
+    Incarnations are identified by ``TokenAccount.joins``.
+
+    Attributes:
+        deltas: None while the island trains, and if its checkpoint has none that it may use.
+        is_first_resume: Whether no other incarnation has joined since the checkpoint.
     """
 
     def __init__(self, folder: Path | None) -> None:
         self._path, self._record = folder and folder / FILE, _Restored(0, 0, [])
+        self.deltas: list[SavedDelta] | None = None
+        self.tensors: dict[str, torch.Tensor] = {}
+        self.fates: list[Fate] = []
+        self._saved_by, self.is_first_resume = 0, False
 
-    def read(self, saved_by: int, latest: int) -> list[SavedDelta] | None:
-        """Return the deltas of a checkpoint that the latest incarnation has restored, or None if it has not."""
+    def stop(self, deltas: list[SavedDelta]) -> None:
+        self.deltas = deltas
+
+    def state(self, joins: int) -> dict[str, Any]:
+        return {"unmerged": msgspec.to_builtins(self.deltas), "joins": joins}
+
+    def restore(self, state: Mapping[str, Any], tensors: Mapping[str, torch.Tensor], latest: int) -> None:
+        """Load the result of ``state``, if the checkpoint has one. ``latest`` is the newest incarnation that has joined."""
+        if "unmerged" not in state:
+            return
+        self._saved_by = state["joins"]
+        # Another incarnation may have resumed from this checkpoint, and sent its deltas.
         with suppress(OSError, ValueError):
             record = msgspec.json.decode(self._path.read_bytes() if self._path else b"", type=_Restored)
-            if record.saved_by == saved_by != latest == record.restored_by:
-                return record.deltas
-        return None
+            if record.saved_by == self._saved_by != latest == record.restored_by:
+                self.deltas = record.deltas
+        self.is_first_resume = self.deltas is None and latest in (0, self._saved_by)
+        if self.is_first_resume:
+            self.deltas = msgspec.convert(state["unmerged"], list[SavedDelta])
+        self.tensors = {d.tensor_name: tensors[d.tensor_name] for d in self.deltas or () if d.in_flight}
 
-    def begin(self, saved_by: int, restored_by: int, deltas: Sequence[SavedDelta]) -> None:
-        self._record = _Restored(saved_by, restored_by, [replace(delta, number=None) for delta in deltas])
-        self._write()
+    def decide(
+        self,
+        saved: Mapping[str, Any],
+        current: Mapping[str, Any],
+        receipts: Receipts | None,
+        max_staleness: int,
+    ) -> list[Fate]:
+        self.fates = fates(self.deltas or (), saved, current, receipts, max_staleness)
+        return self.fates
+
+    def resumed(self, incarnation: int) -> None:
+        """Record that the kept deltas are part of this incarnation's unsent progress."""
+        kept = [d for d, fate in zip(self.deltas or (), self.fates, strict=True) if fate == "kept"]
+        self.deltas = None
+        if kept:
+            self._record = _Restored(
+                self._saved_by, incarnation, [replace(delta, number=None) for delta in kept]
+            )
+            self._write()
 
     def sending(self, fragment: int, number: int) -> None:
         deltas = self._record.deltas

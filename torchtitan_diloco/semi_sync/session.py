@@ -1,0 +1,161 @@
+"""The gateway's session with the run: the outer state, the transport and the compressor. Other ranks have none."""
+
+import logging
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import wait
+from dataclasses import replace
+from typing import Any
+
+from torchtitan_diloco.exchange.transport import Hello, Joined, LineageSuperseded, Transport, Waiting
+from torchtitan_diloco.outer.fragments import Fragment, fingerprint
+from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.outer.state import ARITHMETIC, OuterState
+from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.compression import Compressor
+from torchtitan_diloco.semi_sync.counters import WorkCounters
+from torchtitan_diloco.semi_sync.forks import Saved, join_preserving_fork
+from torchtitan_diloco.semi_sync.healing import StateChange, find_change
+from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.token_account import TokenAccount
+from torchtitan_diloco.semi_sync.waiting import in_background
+
+logger = logging.getLogger(__name__)
+
+POLL_S = 0.5
+
+Loaded = tuple[Joined, StateChange]
+
+
+class Session:
+    """No method is a collective: each returns a value that the outer loop broadcasts or acts on.
+
+    Attributes:
+        outer: None until the state is restored or bootstrapped.
+        transport: None while the island is not a member.
+        rejoins: How often this process has entered the run again.
+    """
+
+    def __init__(
+        self, setup: Setup, fragments: Sequence[Fragment], wire: Compressor, account: TokenAccount
+    ) -> None:
+        self._setup, self._fragments, self._account = setup, fragments, account
+        self.wire = wire
+        self.outer: OuterState | None = None
+        self.transport: Transport | None = None
+        self.rejoins = -1
+
+    @property
+    def state(self) -> OuterState:
+        assert self.outer is not None
+        return self.outer
+
+    def adopt(self, state: OuterState) -> None:
+        self.outer = state
+
+    # ---- joining and healing ---------------------------------------------------------------------------------------
+
+    def enter(self, clock: SlotClock, step: int, finished: bool) -> Joined:
+        """Become a member through a new transport. Blocks."""
+        setup = self._setup
+        self.transport = setup.make_transport(self.wire.merge)
+        self.transport.awake = setup.group.awake
+        self.rejoins += 1
+        hello = Hello(
+            island=setup.island,
+            incarnation=f"{setup.incarnation}{'+' * self.rejoins}",
+            started=setup.started,
+            run_id=setup.run_id,
+            num_islands=setup.config.num_islands,
+            settings={
+                **setup.settings,
+                "the model's parameters": fingerprint(self._fragments),
+                "the arithmetic of slots, which torchtitan-diloco's version decides": ARITHMETIC,
+            },
+            step=clock.progress(step),
+            finished=finished,
+            found=setup.config.found,
+            clock=clock,
+        )
+        return replace(self.transport.join(hello, self.state), new_member=True)
+
+    def heal(self, clock: SlotClock, step: int) -> Joined:
+        """Download the newest state, or enter again if the run has abandoned this island's history. Blocks."""
+        assert self.transport is not None
+        try:
+            return self.transport.heal(self.state)
+        except LineageSuperseded as reason:
+            logger.warning("this island joins the run again: %s", reason)
+            self.transport.leave("drain")
+            return self.enter(clock, step, finished=False)
+
+    def start(self, call: Callable[..., Joined], *arguments: Any) -> Callable[[], Joined | None]:
+        """Make a blocking call in the background, and return a function that polls it."""
+        future = in_background(call, *arguments)
+        return lambda: future.result() if wait([future], timeout=POLL_S).done else None
+
+    def start_loading(
+        self,
+        enter: Callable[[int], Joined],
+        step: int,
+        checkpoint: Callable[[], Saved],
+        sent: Mapping[int, PendingSync],
+        restart_all: bool,
+    ) -> Callable[[], Loaded | None]:
+        """Start a join or heal, and return a function that polls for its effect on the outer state.
+
+        If the island's history has diverged from the run's, its ``checkpoint`` is saved first.
+        """
+        outer, before = self.state, self.state.describe()
+        poll_join = self.start(join_preserving_fork, enter, step, outer, checkpoint, self._setup.trace)
+
+        def poll() -> Loaded | None:
+            if (joined := poll_join()) is None:
+                return None
+            self._account.reconcile(outer, joined.receipts, math.inf if joined.new_member else outer.slot)
+            return joined, find_change(outer, before, sent, restart_all)
+
+        return poll
+
+    def discard(self, fragments: Iterable[int], flights: Iterable[PendingSync]) -> None:
+        """Drop the error feedback of the fragments and pending syncs that a loaded state has replaced."""
+        for index in fragments:
+            self.wire.reset(index)
+        for flight in flights:
+            self.wire.settle(flight.fragment, flight.slot, committed=False, counted=False)
+        self.state.storage.release()  # a heal needs more buffers at once than a slot
+
+    # ---- membership ------------------------------------------------------------------------------------------------
+
+    def header(self, index: int, slot: int, counters: WorkCounters, **fields: Any) -> Header:
+        """Describe a delta from the fragment's anchor. ``fields`` are the remaining ones, and may override the others."""
+        state = self.state.states[index]
+        known: dict[str, Any] = {
+            "version": state.version,
+            "digest": state.digest,
+            "lineage": state.lineage,
+            "tokens_total": state.tokens,
+            "steps": counters.steps[index],
+            "tokens": counters.tokens[index],
+        }
+        return Header(island=self._setup.island, slot=slot, fragment=index, **known | fields)
+
+    def drain_if_offline(self) -> None:
+        if isinstance(self.transport, Transport) and (reason := self.transport.offline_reason()):
+            self._setup.drain.request(reason)
+
+    def waiting(self) -> Waiting | None:
+        return self.transport.waiting() if self.transport else None
+
+    def stop_waiting(self) -> None:
+        if self.transport:
+            self.transport.stop()
+
+    def leave(self, reason: str) -> None:
+        if self.transport is not None:
+            if ends := self.transport.leave(reason):
+                logger.warning("%s", ends)
+                self._setup.trace.event("error", kind="fork", message=ends)
+            self._setup.trace.event("leave", reason=reason)
+            self.transport = None
