@@ -83,8 +83,9 @@ class IslandParameters:
         self._boxes = {group.rank: reports[group.rank].box_table()}  # gateways add the other ranks on demand
         self._routes: dict[tuple[Fragment, tuple[Extent, ...], bool], Route] = {}
         self._shards_of: dict[tuple[Fragment, int, bool], list[Shard]] = {}
-        devices = {tensor.source.device for tensor in self._local.values()}
-        self._staging = Staging(devices.pop() if len(devices) == 1 else torch.device("cpu"))
+        # With CPU offload, trained buffers remain on the accelerator.
+        devices = (tensor.source.device for tensor in self._local.values() if not tensor.source.is_cpu)
+        self._staging = Staging(next(devices, torch.device("cpu")))
         self._copies = DeviceCopies(sum(spec.numel for spec in self.specs.values()))
 
     def omitted_shards(self) -> Iterator[tuple[str, torch.Tensor]]:

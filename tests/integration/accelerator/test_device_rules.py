@@ -182,3 +182,23 @@ def test_a_rebase_uploads_only_the_anchor_if_the_sent_values_stayed_on_the_devic
         run_cases(tmp_path, cases)
     for name, expected in zip(cases, uploads.values(), strict=True):
         assert facts(tmp_path, name) == [{"same bits": True, "kept": expected.count(1), "uploads": expected}]
+
+
+def devices_of_an_offloaded_model() -> list[str]:
+    """With CPU offload, parameters are on the host, but trained buffers such as the expert bias are on the device."""
+    model = nn.Linear(2, 2, bias=False)
+    model.register_buffer("expert_bias", torch.ones(2, device="sim"))
+    parameters = IslandParameters([model], IslandGroup())
+    (fragment,) = balanced([*parameters.specs.values()], 1)
+    parameters.scatter(fragment, torch.arange(6.0))
+    parts = [part for _, part in parameters.present(fragment).parts(slice(0, 6))]
+    assert torch.cat([part.cpu() for part in parts]).tolist() == [0, 1, 2, 3, 4, 5]
+    return sorted({part.device.type for part in parts})
+
+
+def test_the_outer_loop_gets_host_tensors_from_an_offloaded_model(
+    simulator: dict[str, str], tmp_path: Path
+) -> None:
+    with mock.patch.dict(os.environ, simulator):
+        run_cases(tmp_path, {"case": {"size": 1, "call": f"{HERE}:devices_of_an_offloaded_model"}})
+    assert facts(tmp_path, "case") == [["cpu"]]
