@@ -14,6 +14,7 @@ from torchtitan_diloco.exchange.hub_client.retry import RetryPolicy
 from torchtitan_diloco.exchange.transport import (
     Waiting,
 )
+from torchtitan_diloco.net.hub_protocol import Ranges
 from torchtitan_diloco.net.receive_buffer import Upload
 
 
@@ -52,11 +53,11 @@ class Connection:
         return answer
 
     def put(
-        self, path: str, data: torch.Tensor, ranges: Any, moved: Callable[[int], None] | None = None, **query: int
+        self, path: str, data: torch.Tensor, ranges: Ranges, moved: Callable[[int], None] | None = None, **query: int
     ) -> None:  # fmt: skip
         """Upload byte ranges. Without ``moved``, they count as progress of a state transfer."""
         assert self.link is not None
-        self.link.put(path, data, [(int(a), int(b)) for a, b in ranges], moved or self._state_moved, **query)
+        self.link.put(path, data, ranges, moved or self._state_moved, **query)
 
     def get(self, path: str, into: Upload, moved: Callable[[int], None] | None = None) -> None:
         """Download the missing ranges, which count as in ``put``."""

@@ -9,6 +9,7 @@ import torch
 
 from torchtitan_diloco.exchange.hub_client.catch_up import LogReader, Replayed
 from torchtitan_diloco.exchange.transport import Heal
+from torchtitan_diloco.net.hub_protocol import Announcement, PollLog, PollRounds
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.state import OuterState
 
@@ -91,16 +92,15 @@ class Follower:
             self._changed.notify_all()
 
     def _poll_announcement(self) -> None:
-        reply = self._transport.long_poll("/rounds", {"open": list(self._view.open)})
-        self._update(
-            lambda view: replace(view, step=max(view.step, reply["step"]), open=tuple(reply["open"]))
-        )
+        request = PollRounds(list(self._view.open)).to_json()
+        reply = Announcement.from_json(self._transport.long_poll("/rounds", request))
+        self._update(lambda view: replace(view, step=max(view.step, reply.step), open=tuple(reply.open)))
 
     def _poll_results(self) -> None:
         if self._paused and not self._is_allowed(0):
             return
         transport, state = self._transport, self._view.state.copy()
-        entries = transport.long_poll("/log", {"from": state_key(state.describe())})["entries"]
+        entries = transport.long_poll("/log", PollLog(state_key(state.describe())).to_json())["entries"]
         for entry in entries or ():
             if not self._is_allowed(entry["record"]["slot"]):
                 return

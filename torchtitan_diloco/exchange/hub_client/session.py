@@ -5,7 +5,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import torch
 
@@ -20,8 +20,20 @@ from torchtitan_diloco.exchange.transport import (
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.net.hub_protocol import (
+    Admit,
+    Admitted,
+    Alive,
+    Heartbeat,
+    Join,
+    JoinReply,
+    Leave,
+    SendState,
+    TakeState,
+)
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterState
 
 logger = logging.getLogger(__name__)
@@ -65,18 +77,18 @@ class Session:
         threading.Thread(target=self._send_heartbeats, daemon=True, name="hub-beat").start()
         self.retry(lambda: self._enter(state, deadline), deadline)
 
-    def admit(self, slot: int, **options: bool) -> dict[str, Any]:
+    def admit(self, slot: int, warming: bool = False) -> Admitted:
         """Ask to participate from ``slot`` on. Raises Unreachable or RequestError."""
-        reply = self._connection.ask("POST", "/admit", {"slot": slot, **options})
+        reply = self._connection.ask("POST", "/admit", Admit(slot, warming).to_json())
         self.admitted = True
-        return reply
+        return Admitted.from_json(reply)
 
     def leave(self, reason: str, submissions: list[int]) -> None:
         """Close the connection. The hub keeps the ``submissions`` for later slots."""
         self._connection.closed.set()
         self._heartbeat_due.set()
         if (link := self._connection.link) is not None:
-            body = {"reason": reason, **({"submissions": submissions} if submissions else {})}
+            body = Leave(reason, submissions).to_json()
             notify_leave(lambda: self._connection.ask("POST", "/leave", body), f"the hub at {link.url}")
             link.close()
 
@@ -125,23 +137,24 @@ class Session:
         """Repeat the join request until the hub's state is ready, uploading this island's state if the run starts from it."""
         began, uploaded = time.time(), float("inf")
         while True:
-            reply = self._connection.ask("POST", "/join", self._join_request(state))
-            if reply["status"] == "take":
+            request = Join(self._spec.to_json(), self._step, state.describe(), self._overdue, self._amend)
+            reply: JoinReply = convert(self._connection.ask("POST", "/join", request.to_json()), JoinReply)
+            if isinstance(reply, TakeState):
                 return
-            if reply["status"] == "upload":
+            if isinstance(reply, SendState):
                 tensors = state.tensors()
-                for name, ranges in reply["missing"].items():
-                    path = reply.get("at", {}).get(name) or f"/state/{name}"
+                for name, ranges in reply.missing.items():
+                    path = reply.at.get(name) or f"/state/{name}"
                     self._connection.put(path, tensors[name].view(torch.uint8), ranges)
                 continue
-            self._connection.show(Waiting(str(reply["why"]), began, "reported by the hub"))
-            if reply.get("uploaded", 0) > uploaded:  # by the island that this one waits for
+            self._connection.show(Waiting(reply.why, began, "reported by the hub"))
+            if (reply.uploaded or 0) > uploaded:  # by the island that this one waits for
                 self._connection.set_progress(time.monotonic())
-            uploaded = reply.get("uploaded", 0)
+            uploaded = reply.uploaded or 0
             if deadline.expired:
-                if not self._can_request_bootstrap(reply.get("founders")):
+                if not self._can_request_bootstrap(reply.present):
                     raise Resumable(
-                        f"waited {self._connection.patience_s:g} s (lighthouse.patience_s) for {reply['why']}"
+                        f"waited {self._connection.patience_s:g} s (lighthouse.patience_s) for {reply.why}"
                     )
                 self._overdue = True
                 deadline.restart()
@@ -158,20 +171,11 @@ class Session:
         fewer = hello.found != "wait_all" and may_bootstrap(hello.found, hello.num_islands, present, True)
         return fewer and not self._overdue
 
-    def _join_request(self, state: OuterState) -> dict[str, Any]:
-        return {
-            "terms": self._spec.to_json(),
-            "step": self._step,
-            "state": state.describe(),
-            "overdue": self._overdue,
-            "amend": self._amend,
-        }
-
     def rejoin(self) -> None:
         """Rejoin after the hub has restarted or evicted this island."""
         with self._joining:
             with contextlib.suppress(RequestError):
-                if self.heartbeat()["member"]:
+                if self.heartbeat().member:
                     return
             self._connection.raise_if_closed()  # leaving makes the hub reject the polls that are still open
             logger.warning("joining the hub again")
@@ -198,18 +202,18 @@ class Session:
                     with contextlib.suppress(Unreachable, RequestError, Resumable):
                         self.rejoin()
 
-    def heartbeat(self) -> dict[str, Any]:
+    def heartbeat(self) -> Alive:
         assert self._connection.link is not None
         if not self._awake():
             raise Unreachable("requests to the hub are paused while a rank of this island is stalled")
         idle = max(0.0, time.monotonic() - self._connection.last_alive)
-        body = {"step": self._step, "slot": self.published.slot, "idle_s": idle, "step_s": self._step_s}
+        body = Heartbeat(self._step, self.published.slot, idle, self._step_s).to_json()
         try:
-            answer = self._connection.link.beat(body)
+            answer = Alive.from_json(self._connection.link.beat(body))
         except (Unreachable, RequestError) as error:
             drop_tracebacks(error)
             raise
-        self._last_response, self._settling = time.monotonic(), answer.get("settling") is True
+        self._last_response, self._settling = time.monotonic(), answer.settling
         return answer
 
     @property

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, replace
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 
@@ -19,9 +19,11 @@ from torchtitan_diloco.exchange.transport import Merge, Outcome, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import SlotRecord
+from torchtitan_diloco.net.hub_protocol import Behind, Consumed, Pending, SlotReply, Unknown, Withdrawn
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterStep
 
 POLL_S = 2.0  # long-poll duration for an outcome
@@ -38,6 +40,13 @@ class Offer:
     merged: Upload | None = None  # possibly incomplete
     retrying: bool = False  # a request failed, so the hub may not have the header
     uploaded: bool = False  # the hub, or the spool, has the whole payload
+
+
+class Finalized(NamedTuple):
+    """A slot's record, and its result's URL if a worker serves it."""
+
+    record: SlotRecord
+    place: str
 
 
 class SlotExchange:
@@ -138,46 +147,54 @@ class SlotExchange:
     def _exchange(self, offer: Offer) -> Outcome:
         """Send the header and missing payload ranges until the hub finalizes the slot. Idempotent."""
         slot = offer.header.slot
-        reply: dict[str, Any] = {"status": "unknown"}
+        reply: SlotReply | Finalized = Unknown()
         since = time.time()
         while True:
-            if offer.withdrawn and reply["status"] in ("unknown", "open"):
-                reply = self._connection.ask("POST", f"/slots/{slot}/withdraw")
-                if reply["status"] == "unknown":
-                    reply = {"status": "withdrawn"}
+            if offer.withdrawn and isinstance(reply, Unknown | Pending):
+                reply = self._ask("POST", f"/slots/{slot}/withdraw")
+                if isinstance(reply, Unknown):
+                    reply = Withdrawn()
                 offer.withdrawn = False
-            elif reply["status"] == "unknown":
+            elif isinstance(reply, Unknown):
                 if self._is_forgotten(offer):
                     return Outcome(slot, "withdrawn")
                 if self._would_overtake(offer):
                     self._connection.raise_if_closed()
                     self._connection.pause(RETRY_S)
                     continue
-                reply = self._connection.ask("POST", f"/slots/{slot}/header", offer.header.to_json())
+                reply = self._ask("POST", f"/slots/{slot}/header", offer.header.to_json())
                 offer.retrying = False
-            elif reply["status"] == "open":
-                target = tuple(int(i) for i in reply["islands"]) or "the hub"
-                why = f"{reply['phase']} of slot {slot}, through the hub at {self._connection.url}"
+            elif isinstance(reply, Pending):
+                target = tuple(reply.islands) or "the hub"
+                why = f"{reply.phase} of slot {slot}, through the hub at {self._connection.url}"
                 self._connection.show(Waiting(target, since, why, slot))
                 with self._changed:
-                    offer.uploaded = not reply["missing"]
+                    offer.uploaded = not reply.missing
                     self._changed.notify_all()
-                if reply["missing"]:
-                    self.traffic.expect(slot, sum(stop - start for start, stop in reply["missing"]))
-                    path = reply.get("at") or f"/slots/{slot}/payload"
+                if reply.missing:
+                    self.traffic.expect(slot, sum(stop - start for start, stop in reply.missing))
+                    path = reply.at or f"/slots/{slot}/payload"
                     sent = partial(self._moved, slot, "sent")
                     try:
                         self._connection.put(
-                            path, offer.payload, reply["missing"], sent, of=offer.payload.nbytes
+                            path, offer.payload, reply.missing, sent, of=offer.payload.nbytes
                         )
                     except RequestError as error:
                         if error.kind != "gone":  # "gone": the upload is complete or the slot is finalized
                             raise
                 # A stopping island is waiting for the hub to confirm its submission.
                 wait_s = 0.0 if offer.outer_step is None and not offer.uploaded else POLL_S
-                reply = self._connection.ask("GET", f"/slots/{slot}/outcome", wait_s=wait_s, wait=int(wait_s))
+                reply = self._ask("GET", f"/slots/{slot}/outcome", wait_s=wait_s, wait=int(wait_s))
             else:
                 return self._outcome(offer, reply)
+
+    def _ask(self, *request: Any, **options: Any) -> SlotReply | Finalized:
+        data = self._connection.ask(*request, **options)
+        if data["status"] in ("committed", "failed"):
+            place = data.pop("at", "")
+            return Finalized(SlotRecord.from_json(data), place)
+        reply: SlotReply = convert(data, SlotReply)
+        return reply
 
     def _would_overtake(self, offer: Offer) -> bool:
         """Whether an earlier slot is backing off. A restarted hub would skip it if this one committed first."""
@@ -189,16 +206,16 @@ class SlotExchange:
     def _is_forgotten(self, offer: Offer) -> bool:
         return offer.outer_step is None and offer.header.slot not in self._offers
 
-    def _outcome(self, offer: Offer, reply: dict[str, Any]) -> Outcome:
+    def _outcome(self, offer: Offer, reply: Withdrawn | Behind | Consumed | Finalized) -> Outcome:
         slot = offer.header.slot
-        if reply["status"] == "withdrawn":
+        if isinstance(reply, Withdrawn):
             return Outcome(slot, "withdrawn", reason="asked to stop")
-        if reply["status"] == "behind":
-            return Outcome(slot, "behind", reason=str(reply["reason"]))
-        if offer.outer_step is None:
-            return Outcome(int(reply["slot"]), "committed", tuple(reply["participants"]))
-        place = reply.pop("at", "")
-        record = SlotRecord.from_json(reply)
+        if isinstance(reply, Behind):
+            return Outcome(slot, "behind", reason=reply.reason)
+        if isinstance(reply, Consumed):
+            return Outcome(reply.slot, "committed", reply.participants)
+        assert offer.outer_step is not None
+        record, place = reply
         if record.status == "failed":
             return Outcome(slot, "failed", reason=record.reason, present=record.present)
         if offer.merged is None:

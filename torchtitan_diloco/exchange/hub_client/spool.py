@@ -23,6 +23,16 @@ from torchtitan_diloco.exchange.transport import Hello, Merge, register_transpor
 from torchtitan_diloco.net.auth_tokens import digest, read_token
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.net.hub_protocol import (
+    Admit,
+    Admitted,
+    Alive,
+    HubNote,
+    Pending,
+    Problem,
+    Unknown,
+    Wait,
+)
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.spool_files import NOTE, Damaged, Inbox, Message, Name, Outbox, folders, read_into
 from torchtitan_diloco.net.state_key import state_key
@@ -194,7 +204,7 @@ class SpoolLink:
                 self._send(request, self._brought)
         message = self._await(request, ASK_S)
         if message is None:
-            return {"status": "wait", "why": self._why or "the hub's answer, by way of the spool"}
+            return Wait(self._why or "the hub's answer, by way of the spool").to_json()
         with self._lock:
             self._brought, self._brought_as = {}, -1
             answer = self._consume("join", message)
@@ -209,9 +219,9 @@ class SpoolLink:
             if self._offer is None:
                 raise Unreachable("the state of the run is no longer held")
             offer = offered(self._offer)
-            self._admission = {"slot": body["slot"]}
+            self._admission = Admit(body["slot"]).to_json()
             self._send(Request("admit", self._next(), self._admission))
-            return {"step": offer["step"], "present": sorted({*offer["present"], self._member.island})}
+            return Admitted(offer["step"], sorted({*offer["present"], self._member.island})).to_json()
 
     def _leave(self, body: dict[str, Any]) -> Answer:
         with self._lock:
@@ -230,7 +240,7 @@ class SpoolLink:
                 self._note()
             if self._stranger:
                 raise RequestError("stranger", self._stranger)
-        return {"member": True}
+        return Alive(member=True).to_json()
 
     def _note(self) -> None:
         """Write a heartbeat that lists consumed and corrupt files, replacing the previous one."""
@@ -339,12 +349,12 @@ class SpoolLink:
         with self._lock:
             request = self._requests.get(kind)
         if request is None:
-            return {"status": "unknown"}
+            return Unknown().to_json()
         message = self._await(request, wait_s)
         with self._lock:
             if request.lost:
                 self._drop(kind)
-                return {"status": "unknown"}
+                return Unknown().to_json()
             if message is None:
                 return self._open([])
             answer = self._consume(kind, message)
@@ -362,7 +372,7 @@ class SpoolLink:
             contribution = self._requests.get(kind)
             if contribution is None or not contribution.sent:
                 self._drop(kind)
-                return {"status": "unknown"}
+                return Unknown().to_json()
             request = self._requests.get(withdrawal)
             if request is None or request.lost:
                 self._drop(withdrawal)
@@ -386,7 +396,7 @@ class SpoolLink:
 
     @staticmethod
     def _open(missing: list[tuple[int, int]]) -> Answer:
-        return {"status": "open", "phase": "by way of the spool, outcome", "islands": [], "missing": missing}
+        return Pending("by way of the spool, outcome", [], missing).to_json()
 
     # ---- files -----------------------------------------------------------------------------------------------------
 
@@ -415,12 +425,12 @@ class SpoolLink:
         """Complete the request. Raises RequestError."""
         sequence = message.name.sequence
         self._drop(kind)
-        refusal = message.body.get("refusal")
-        if refusal is not None:
+        if message.body.get("refusal") is not None:
+            problem = Problem.from_json(message.body["refusal"])
             self._done(message)
-            if refusal["kind"] == "stranger" and sequence > self._joined_as:
-                self._stranger = str(refusal["error"])
-            raise RequestError(refusal["kind"], str(refusal["error"]))
+            if problem.kind == "stranger" and sequence > self._joined_as:
+                self._stranger = str(problem.error)
+            raise RequestError(problem.kind, str(problem.error))
         return dict(message.body["reply"])
 
     def _drop(self, *kinds: str) -> None:
@@ -447,7 +457,7 @@ class SpoolLink:
             if name.kind == NOTE:
                 if name.sequence > self._note_seen:
                     self._note_seen = name.sequence
-                    self._take_note(message.body)
+                    self._take_note(HubNote.from_json(message.body))
                 continue
             request = self._requests.get(name.kind)
             if request is None or request.sequence != name.sequence or request.answer is not None:
@@ -458,16 +468,16 @@ class SpoolLink:
         if self._inbox.refused and self._looked_at - self._noted_at >= self._notes_s:
             self._note()
 
-    def _take_note(self, note: Mapping[str, Any]) -> None:
-        read, refused = set(note["read"]), {n for n in note["refused"] if not self._outbox.intact(n)}
+    def _take_note(self, note: HubNote) -> None:
+        read, refused = set(note.read), {n for n in note.refused if not self._outbox.intact(n)}
         self._outbox.collect(self._member.island, read)
         for name in map(Name.parse, refused):
             for request in self._requests.values():
                 if name is not None and (name.member, name.sequence) == (self._member, request.sequence):
                     request.lost = request.sent
-        self._why = str(note["why"])
-        if note["stranger"] and note["noted"] > self._joined_as:
-            self._stranger = str(note["stranger"])
+        self._why = note.why
+        if note.stranger and note.noted > self._joined_as:
+            self._stranger = note.stranger
 
 
 def offered(message: Message) -> Answer:

@@ -4,16 +4,14 @@ import time
 from dataclasses import dataclass, replace
 from typing import Any
 
-import msgspec
-
 from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.hub_client.catch_up import LogReader, Replayed
 from torchtitan_diloco.exchange.hub_client.connection import Connection
 from torchtitan_diloco.exchange.hub_client.session import RETRY_S, SLOWEST_RETRY_S, Session
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, Merge, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.hub_protocol import Leave, PollLog, StateOffer
 from torchtitan_diloco.net.state_key import state_key
-from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.state import OuterState
 
 HUB_SOURCE = -1
@@ -39,7 +37,7 @@ class StateTransfer:
     def __init__(self, connection: Connection, session: Session, merge: Merge, passes: int) -> None:
         self._connection, self._session, self._passes = connection, session, passes
         self._downloader = StateDownloader()
-        self._offered: dict[str, Any] | None = None  # the snapshot of an interrupted download
+        self._offered: StateOffer | None = None  # the snapshot of an interrupted download
         self.log = LogReader(merge, connection.get)
         self.replayed: list[Replayed] = []
         self._replayed_bytes = 0  # not reported yet
@@ -64,8 +62,7 @@ class StateTransfer:
             self._connection.pause(RETRY_S)
         self._done()
         heals = tuple(heal for each in passes for heal in each.joined.heals)
-        late = admitted.get("late", False)  # unknown over a spool
-        joined = replace(passes[-1].joined, step=int(admitted["step"]), heals=heals, late=late)
+        joined = replace(passes[-1].joined, step=admitted.step, heals=heals, late=admitted.late)
         return replace(joined, heals=(joined.as_one_heal(),)) if heals else joined
 
     def heal(self, state: OuterState) -> Joined:
@@ -80,7 +77,7 @@ class StateTransfer:
         self._done()
         if state_key(state.describe()) != downloaded.key:
             # The hub lost commits that this island holds. It adopts a longer history only from a joiner.
-            self._connection.ask("POST", "/leave", {"reason": "rejoining with a longer history"})
+            self._connection.ask("POST", "/leave", Leave("rejoining with a longer history").to_json())
             self._connection.pause(SLOWEST_RETRY_S)
         return downloaded.joined.heals
 
@@ -88,34 +85,34 @@ class StateTransfer:
         """Copy the hub's state into ``state``; a member needs only the newer fragments."""
         began = time.monotonic()
         self._connection.show(Waiting(f"the hub at {self._connection.url}", time.time(), "its state"))
-        offered, self._offered = self._offered or self._connection.ask("GET", "/state"), None
-        places = offered.get("at", {})
-        get = lambda name, to: self._connection.get(places.get(name) or f"/state/{offered['key']}/{name}", to)
+        offered = self._offered or StateOffer.from_json(self._connection.ask("GET", "/state"))
+        self._offered = None
+        get = lambda name, to: self._connection.get(
+            offered.at.get(name) or f"/state/{offered.key}/{name}", to
+        )
         last_progress = self._connection.last_progress
-        has_log = offered.get("log")
         try:
-            received = self._replay(state, state_key(offered["state"]), joining) if has_log else 0
-            if state.describe() != offered["state"]:
-                received += self._downloader.take(state, offered, get, joining, self._clock)
+            received = self._replay(state, state_key(offered.state), joining) if offered.log else 0
+            if state.describe() != offered.state:
+                received += self._downloader.take(state, offered.to_json(), get, joining, self._clock)
         except ValueError as error:
             self._connection.set_progress(last_progress)  # a corrupt state is discarded, so it is no progress
             raise Unreachable(f"the hub's state arrived damaged: {error}") from error
         except Unreachable:
-            if has_log and self._passes > 1 and self._connection.last_progress > last_progress:
+            if offered.log and self._passes > 1 and self._connection.last_progress > last_progress:
                 self._offered = offered  # finish this snapshot instead of starting on a newer one
             raise
         self._publish(state)
         heal = Heal(HUB_SOURCE, received, time.monotonic() - began, max(s.version for s in state.states))
-        present = tuple(int(i) for i in offered["present"])
-        receipts = msgspec.convert(offered.get("receipts"), Receipts | None)  # earlier hubs send none
-        joined = Joined(int(offered["step"]), (heal,) if received else (), present, receipts=receipts)
-        return DownloadedState(joined, bool(offered["settled"]), state_key(offered["state"]))
+        heals = (heal,) if received else ()
+        joined = Joined(offered.step, heals, tuple(offered.present), receipts=offered.receipts)
+        return DownloadedState(joined, offered.settled, state_key(offered.state))
 
     def _replay(self, state: OuterState, target: str, joining: bool) -> int:
         """Bring ``state`` to the one named ``target`` if the result log reaches back far enough. Return the bytes."""
 
         def request(start: str) -> Any:
-            return self._connection.ask("POST", "/log", {"from": start, "to": target}, wait=0)["entries"]
+            return self._connection.ask("POST", "/log", PollLog(start, target).to_json(), wait=0)["entries"]
 
         if not joining:
             return sum(each.outcome.bytes_received for each in self.log.catch_up(state, target, request))

@@ -98,7 +98,7 @@ class HubTransport(Transport):
 
     def reached(self) -> int:
         with contextlib.suppress(Unreachable, RequestError):
-            return int(self._session.admit(self._session.published.slot)["step"])
+            return self._session.admit(self._session.published.slot).step
         return 0
 
     def offer(self, header: Header, payload: torch.Tensor, outer_step: OuterStep) -> None:
