@@ -354,6 +354,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "Awake": "ActiveClock",
         "Timeouts.patience_s": "header_timeout_s",
     },
+    "hub.http.auth": {"Access.proves(said)": "data"},
     "hub.http.limits": {"PatientProtocol": "TimeoutProtocol", "Bounds": "RequestLimits"},
     "hub.http.listener": {"Door": "ListeningSocket"},
     "hub.http.routes": {"require_room": "require_memory"},
@@ -410,6 +411,7 @@ RENAMED: dict[str, dict[str, str]] = {
     "launcher.folder": {"Earlier": "PreviousRun"},
     "launcher.launch": {"Companion": "RunHooks", "Edges": "Dependencies"},
     "launcher.rendezvous": {"Meeting": "Rendezvous", "meeting_place": "rendezvous_of"},
+    "net.auth_tokens": {"proof_of(said)": "data"},
     "net.errors": {"Refusal": "RequestError"},
     "net.http_client": {"way_to": "route_to"},
     "net.hub_messages": {

@@ -26,9 +26,9 @@ def digest(token: str) -> bytes:
     return hashlib.sha256(token.encode("utf-8", "replace")).digest()
 
 
-def proof_of(key: bytes, said: bytes) -> str:
+def proof_of(key: bytes, data: bytes) -> str:
     """Return proof that a message's author knows the token whose digest is ``key``."""
-    return hmac.new(key, said, "sha256").hexdigest()
+    return hmac.new(key, data, "sha256").hexdigest()
 
 
 def read_tokens(path: str) -> dict[str, bytes]:

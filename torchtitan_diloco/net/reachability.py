@@ -82,15 +82,15 @@ def await_lighthouse(
         return
     address = config.lighthouse.address
     limit_s = min(WAIT_S, config.lighthouse.patience_s)
-    deadline, said = now() + limit_s, False
+    deadline, reported = now() + limit_s, False
     while why := why_unreachable(address):
         if now() > deadline:
             raise Unanswered(
                 f"lighthouse.address = {address}: no Lighthouse answers there within {limit_s:g} s ({why}); start one with "
                 "`torchtitan-diloco lighthouse` or correct the address"
             )
-        if not said:
-            said = True
+        if not reported:
+            reported = True
             say(f"waiting at most {limit_s:g} s for the Lighthouse at {address} (lighthouse.address): {why}")
         sleep(RETRY_S)
 

@@ -236,8 +236,8 @@ class Inbox:
         try:
             content = json.loads(data)
             proof = str(content.pop(PROOF, ""))
-            words = signed_data(self._folder, name.kind, name.member, name.sequence, content)
-            proven = self._proves(name.member.island, words, proof)
+            signed = signed_data(self._folder, name.kind, name.member, name.sequence, content)
+            proven = self._proves(name.member.island, signed, proof)
             if content["format"] != FORMAT:
                 raise ValueError(f"it has format {content['format']!r}, this version reads {FORMAT}")
             manifest: _Manifest = convert(content, _Manifest)

@@ -65,12 +65,12 @@ class Access:
             )
             raise RequestError("forbidden", f"this is the token of {name}, who may not {asked}")
 
-    def proves(self, island: int, said: bytes, proof: str) -> bool:
+    def proves(self, island: int, data: bytes, proof: str) -> bool:
         """Verify that a spool message's sender knows the island's token, which is never written to the spool."""
         if self._tokens is None:
             return True
         key = self._tokens.get(f"island-{island}")
-        return key is not None and hmac.compare_digest(proof_of(key, said).encode(), proof.encode())
+        return key is not None and hmac.compare_digest(proof_of(key, data).encode(), proof.encode())
 
     def _count(self, source: str) -> None:
         """Count a wrong token. Raises Busy above the limit."""

@@ -13,6 +13,7 @@ from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.schema import convert
 
 FILE = "incarnations.json"
 REMEMBERED = 1000  # incarnations per island
@@ -32,9 +33,8 @@ class IncarnationLog:
         self._over: dict[str, dict[str, bool]] = {}  # island -> incarnation -> whether it is over
         if folder is not None and (folder / FILE).exists():
             try:
-                read = json.loads((folder / FILE).read_bytes())
-                self._over = {island: dict(incarnations) for island, incarnations in read.items()}
-            except (ValueError, TypeError, AttributeError):
+                self._over = convert(json.loads((folder / FILE).read_bytes()), dict[str, dict[str, bool]])
+            except ValueError:
                 raise UserError(
                     f"{folder / FILE} is damaged; remove it, and make sure that each island runs only once"
                 ) from None
