@@ -20,6 +20,7 @@ _HUB_CLIENT = tuple(
     f"exchange.hub_client.{name}"
     for name in ("transport", "connection", "session", "slots", "state_transfer")
 )
+_GLOO_PARTS = ("exchange.gloo.connection", "exchange.gloo.slot_exchange", "exchange.gloo.state_transfer")
 
 MOVED: dict[str, tuple[str, ...]] = {
     "checkpoint.choosing": ("checkpoint.selection",),
@@ -127,7 +128,8 @@ MOVED: dict[str, tuple[str, ...]] = {
     "exchange.doubt": ("exchange.hub_client.shutdown",),
     "exchange.entry": ("exchange.gloo.rendezvous",),
     "exchange.front": ("exchange.gloo.published_state",),
-    "exchange.gloo": ("exchange.gloo.transport",),
+    "exchange.gloo": ("exchange.gloo.transport", *_GLOO_PARTS),
+    "exchange.gloo.transport": _GLOO_PARTS,
     "exchange.groups": ("exchange.gloo.process_group",),
     "exchange.hedge": ("net.hedging",),
     "exchange.hub": _HUB_CLIENT,

@@ -47,7 +47,8 @@ class CountedTransport(GlooTransport):
 
     def join(self, *arguments: Any) -> Any:
         joined = super().join(*arguments)
-        send, deliver = self._outbox.send, self._server._deliver  # type: ignore[union-attr]
+        outbox, server = self._slots._outbox, self._states.server
+        send, deliver = outbox.send, server._deliver
 
         def sending(*words: Any) -> None:
             self.messages += 1
@@ -57,8 +58,8 @@ class CountedTransport(GlooTransport):
             self.messages += 1
             deliver(*words)
 
-        self._outbox.send = sending  # type: ignore[method-assign]
-        self._server._deliver = delivered  # type: ignore[union-attr]
+        outbox.send = sending
+        server._deliver = delivered
         return joined
 
 

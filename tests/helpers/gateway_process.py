@@ -224,15 +224,12 @@ def watch_traffic(method: Any, path: Path) -> None:
     def watch() -> None:
         while True:
             time.sleep(0.02)
-            transport = method.transport
-            for slot, (sent, received) in list(getattr(transport, "_traffic", _Nothing)._open.items()):
+            if method.transport is None:
+                continue
+            for slot, (sent, received) in list(method.transport._slots.traffic._open.items()):
                 path.write_text(json.dumps([slot, sent, received]))
 
     threading.Thread(target=watch, daemon=True).start()
-
-
-class _Nothing:
-    _open: dict[int, list[int]] = {}
 
 
 if __name__ == "__main__":

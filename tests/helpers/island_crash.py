@@ -17,13 +17,14 @@ def kill(transport: Transport) -> None:
         transport._connection.closed.set()
         return
     assert isinstance(transport, GlooTransport)
-    if transport._members is not None:
-        transport._members._stop.set()
-        transport._members._kick.set()
-    transport._left = True
-    transport._pulse.stop()
-    if transport._server is not None:
-        transport._server.close()
+    connection = transport._connection
+    if connection.is_open:
+        connection.membership._stop.set()
+        connection.membership._kick.set()
+    transport._left = transport._slots._stopped = True
+    connection._pauses.stop()
+    if server := getattr(transport._states, "server", None):
+        server.close()
 
 
 @contextmanager

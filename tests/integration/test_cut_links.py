@@ -100,13 +100,13 @@ class CutIsland:
             offer(header, payload, outer_step)
 
         transport.offer = noted  # type: ignore[method-assign]
-        exchange = transport._bulk.exchange
+        exchange = transport._slots.data_plane.exchange
 
         def counted(me: Any, effect: Transfer, store: str) -> Any:
             self.bulks[effect.attempt[0]] += 1
             return exchange(me, effect, store)
 
-        transport._bulk.exchange = counted  # type: ignore[method-assign]
+        transport._slots.data_plane.exchange = counted  # type: ignore[method-assign]
 
     @property
     def transport(self) -> GlooTransport:
@@ -158,7 +158,7 @@ def cut_bulk(times: int) -> tuple[Callable[[list[CutIsland]], None], list[int]]:
     cuts: list[int] = []
 
     def plant(islands: list[CutIsland]) -> None:
-        sender = islands[0].transport._bulk
+        sender = islands[0].transport._slots.data_plane
         add, chunks = sender._traffic.add, 0
 
         def noted(slot: int, sent: int = 0, received: int = 0) -> None:
@@ -214,13 +214,13 @@ def test_an_interrupted_confirmation_has_the_same_outcome_on_both_islands(
     cut = threading.Event()
 
     def plant(islands: list[CutIsland]) -> None:
-        first, second = (island.transport._protocol for island in islands)
+        first, second = (island.transport._slots._protocol for island in islands)
         done, others_done = first.bulk_done, second.bulk_done
 
         def cut_first(attempt: tuple[int, str], payloads: Any) -> Any:
             if attempt[0] == SLOT:
                 for i in sides:
-                    server = islands[i].transport._server
+                    server = islands[i].transport._states.server
                     assert isinstance(server, ProxiedServer)
                     server.proxy.cut(2.0)
                 cut.set()

@@ -207,8 +207,7 @@ def test_a_state_that_is_being_read_stays_however_often_the_run_commits(
 ) -> None:
     (a,) = founded(patient_lighthouse, 1)
     commit(a)
-    assert a.transport._server is not None
-    with control_plane.PeerClient(a.transport._server.url, "run", 5.0) as client:
+    with control_plane.PeerClient(a.transport._states.server.url, "run", 5.0) as client:
         first = client.state()
         for _ in range(4):
             commit(a)
@@ -216,7 +215,7 @@ def test_a_state_that_is_being_read_stays_however_often_the_run_commits(
             client.fetch(first["key"], "anchor.0", into)
             assert into.complete
             client.state()  # somebody else begins
-        assert len(a.transport._server._shelf) == control_plane.SHELVED
+        assert len(a.transport._states.server._shelf) == control_plane.SHELVED
     leave(a)
 
 
@@ -248,7 +247,7 @@ def test_a_joiner_need_not_wait_until_the_others_apply_a_slot_that_has_committed
     commit(a)
     a.offer(1.0)
     end = time.monotonic() + 20
-    while a.state.slot not in a.transport._outcomes:
+    while not a.transport._slots.has_result(a.state.slot):
         assert time.monotonic() < end
         time.sleep(0.01)
     joiner = Gateway(patient_lighthouse, 1, value=5.0)

@@ -126,7 +126,7 @@ def test_when_an_owner_dies_in_the_middle_the_other_four_gather_everything(
         assert gateway.settle().status == "committed"
     kept = [gateway.wire.merge.residuals() for gateway in gateways]
     lost = gateways[3]
-    carry = lost.transport._carry
+    carry = lost.transport._slots._transfer
 
     def die(effect: data_plane.Bulk) -> None:
         if effect.stage == stage:
@@ -134,7 +134,7 @@ def test_when_an_owner_dies_in_the_middle_the_other_four_gather_everything(
         else:
             carry(effect)
 
-    lost.transport._carry = die  # type: ignore[method-assign]
+    lost.transport._slots._transfer = die  # type: ignore[method-assign]
     deltas = [gateway.send() for gateway in gateways]
     rest = [gateway for gateway in gateways if gateway is not lost]
     began = time.monotonic()

@@ -153,8 +153,7 @@ def test_whatever_the_host_is_called_peers_are_given_the_advertised_address(
     for gateway in (a, b):
         gateway.offer(1.0)
     assert [gateway.settle().status for gateway in (a, b)] == ["committed"] * 2
-    assert a.transport._members is not None
-    (seen,) = [peer for peer in a.transport._members.peers if peer.island == 1]
+    (seen,) = [peer for peer in a.transport._connection.membership.peers if peer.island == 1]
     assert seen.url.startswith("http://127.0.0.2:") and seen.store.startswith("127.0.0.2:")
     leave(a, b)
 
@@ -235,10 +234,10 @@ def test_an_island_that_stalled_is_met_over_new_connections(
     b.transport.awake = lambda: False
     a.offer(1.0)
     assert a.settle().participants == (0,)
-    gateways[broke].transport._bulk.failed(0)
+    gateways[broke].transport._slots.data_plane.failed(0)
     b.transport.awake = lambda: True
     b.transport.heal(b.state)
-    eventually(lambda: len(a.transport._fellows()) == 2)
+    eventually(lambda: len(a.transport._connection.members()) == 2)
     for gateway in gateways:
         gateway.offer(1.0)
     for gateway in gateways:
@@ -294,7 +293,7 @@ def test_a_fault_in_the_exchange_ends_training_instead_of_leaving_it_waiting(
     def fault(*_: object) -> None:
         raise ZeroDivisionError("of a merge rule")
 
-    a.transport._protocol.merge = fault  # type: ignore[assignment]
+    a.transport._slots._protocol.merge = fault  # type: ignore[assignment]
     a.offer(1.0)
     b.offer(2.0)
     with pytest.raises(RuntimeError, match="the exchange thread has ended: of a merge rule"):
@@ -328,7 +327,7 @@ def test_finished_islands_that_come_back_together_wait_for_nobody(lighthouse: Li
 def test_a_finished_island_waits_for_the_others_as_long_as_its_timeout(lighthouse: LighthouseConfig) -> None:
     a, _ = started_again(lighthouse, 2, slots=1)
     # Longer than the lost one may still count as alive.
-    a.transport._lighthouse = replace(lighthouse, patience_s=3.0)
+    a.transport._connection.config = replace(lighthouse, patience_s=3.0)
     with pytest.raises(
         Resumable,
         match=r"waited 3 s \(lighthouse.patience_s\) for islands that have not finished; islands present: 0",
@@ -475,7 +474,7 @@ def test_an_island_that_was_replaced_while_it_stalled_ends_when_it_moves_again(
 
 
 def test_no_lighthouse_is_reported_in_one_sentence_within_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("torchtitan_diloco.exchange.gloo.transport.REACH_S", 1.0)
+    monkeypatch.setattr("torchtitan_diloco.exchange.gloo.connection.REACH_S", 1.0)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"http://127.0.0.1:{closed.getsockname()[1]}"

@@ -5,8 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from torchtitan_diloco.exchange.gloo import transport as gloo
-from torchtitan_diloco.exchange.gloo.transport import GlooTransport
+from torchtitan_diloco.config.schema.diloco import LighthouseConfig
+from torchtitan_diloco.exchange.gloo import state_transfer
+from torchtitan_diloco.exchange.gloo.connection import Connection
+from torchtitan_diloco.exchange.gloo.state_transfer import StateTransfer
 from torchtitan_diloco.semi_sync.methods.sync import quorum
 from torchtitan_diloco.semi_sync.methods.sync.quorum import Quorum
 
@@ -15,27 +17,23 @@ SAID = "this island has finished; it waits, at most 0.3 s, for islands [1], whic
 
 @pytest.fixture(autouse=True)
 def short(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr(gloo, "LINGER_S", 0.3)
+    monkeypatch.setattr(state_transfer, "LINGER_S", 0.3)
     monkeypatch.setattr(quorum, "LINGER_S", 0.3)
     caplog.set_level(logging.INFO)
 
 
-def gateway(known: set[int], monkeypatch: pytest.MonkeyPatch) -> GlooTransport:
-    transport = GlooTransport.__new__(GlooTransport)
-    monkeypatch.setattr(transport, "_members", SimpleNamespace(peers=[]), raising=False)
-    monkeypatch.setattr(transport, "_stop", SimpleNamespace(is_set=lambda: False), raising=False)
-    monkeypatch.setattr(transport, "_note", lambda waiting: None, raising=False)
-    monkeypatch.setattr(transport, "_server", SimpleNamespace(last_served=0.0), raising=False)
-    transport._known, transport._departed, transport._held = known, set(), (5, 0)
-    return transport
+def gateway(known: set[int]) -> StateTransfer:
+    connection = Connection(LighthouseConfig(), lambda: True)
+    connection.membership, connection.known = SimpleNamespace(peers=[]), known
+    states = StateTransfer(connection, lambda waiting: None)
+    states.server = SimpleNamespace(last_served=0.0)
+    return states
 
 
-def test_gloo_reports_once_whom_it_stays_for(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    gateway(set(), monkeypatch)._linger()
+def test_gloo_reports_once_whom_it_stays_for(caplog: pytest.LogCaptureFixture) -> None:
+    gateway(set()).finish()
     assert not caplog.messages
-    gateway({1}, monkeypatch)._linger()
+    gateway({1}).finish()
     assert len(caplog.messages) == 1 and caplog.messages[0].startswith(SAID)
 
 

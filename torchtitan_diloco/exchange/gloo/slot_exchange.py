@@ -1,0 +1,248 @@
+"""Run the slot protocol in one thread, and execute its effects on the control plane and the data plane."""
+
+import logging
+import queue
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import replace
+from functools import partial
+
+import torch
+
+from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.exchange.gloo.connection import Connection
+from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, Outbox
+from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
+from torchtitan_diloco.exchange.gloo.membership import Peer
+from torchtitan_diloco.exchange.peer.effects import Abandon, Effect, Finished, Renew, Send, Transfer
+from torchtitan_diloco.exchange.peer.messages import Epoch, Message
+from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
+from torchtitan_diloco.exchange.traffic import Traffic
+from torchtitan_diloco.exchange.transport import Hello, Merge, Outcome, Waiting
+from torchtitan_diloco.outer.quorum import Header, Member
+from torchtitan_diloco.outer.sharded import unsharded
+from torchtitan_diloco.outer.state import OuterStep
+
+logger = logging.getLogger(__name__)
+
+TICK_S = 1.0  # retransmission interval
+
+
+class SlotExchange:
+    """Exchanges slots with peers. Only the exchange thread runs the protocol; other threads post events and poll.
+
+    Attributes:
+        waiting: The island's current wait.
+        confirming: Whether the oldest open slot awaits only confirmations.
+    """
+
+    def __init__(self, host: str, config: TransportConfig, merge: Merge, connection: Connection) -> None:
+        self._merge = merge
+        self._connection = connection
+        self.traffic = Traffic()
+        self.data_plane = GlooDataPlane(
+            host,
+            config.exchange_timeout_s,
+            config.max_rate * 1e6 / 8,
+            self.traffic,
+            config.streams or 1,
+            connection.is_stalled,
+        )
+        self._outbox: Outbox | None = None
+        self._events: queue.SimpleQueue[Callable[[], list[Effect]]] = queue.SimpleQueue()
+        self._offered: dict[int, tuple[float, Header]] = {}
+        self._outcomes: dict[int, Outcome] = {}
+        self._fault: Exception | None = None
+        self._changed = threading.Condition()
+        self._interruption = ""  # why the others may have continued without this island
+        self._stopped = False
+        self.waiting: Waiting | None = None
+        self.confirming = False
+
+    def open(self, hello: Hello, on_outcome: Callable[[Header, Outcome], None]) -> None:
+        """Accept events, which queue until ``start``. ``on_outcome`` sees each outcome before ``result`` returns it."""
+        self._me, self._on_outcome = hello.member, on_outcome
+        self._protocol = SlotProtocol(self._me, self._merge)
+        self._outbox = Outbox(self._me, hello.run_id, PEER_TIMEOUT_S)
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, daemon=True, name="exchange").start()
+
+    def flush(self) -> None:
+        """Wait until the queued control messages are sent."""
+        if self._outbox is not None:
+            self._outbox.flush(PEER_TIMEOUT_S)
+
+    def stop(self) -> None:
+        """End the exchange thread and the control connections. The data plane stays open."""
+        self._stopped = True
+        if self._outbox is not None:
+            self._outbox.close()
+
+    # ---- called by the training thread -----------------------------------------------------------------------------
+
+    def offer(self, header: Header, payload: torch.Tensor, outer_step: OuterStep) -> None:
+        self._offered[header.slot] = time.monotonic(), header
+        self.traffic.open(header.slot)
+        self._events.put(partial(self._protocol.offer, header, unsharded(payload), outer_step))
+
+    def has_result(self, slot: int) -> bool:
+        return slot in self._outcomes
+
+    def result(self, slot: int, timeout_s: float) -> Outcome | None:
+        with self._changed:
+            self._changed.wait_for(lambda: self.has_result(slot) or self._fault is not None, timeout_s)
+            if self._fault is not None:
+                raise self._fault
+            return self._outcomes.pop(slot, None)
+
+    def withdraw(self) -> None:
+        self._events.put(self._protocol.withdraw)
+
+    def skip_to(self, slot: int) -> None:
+        self._events.put(partial(self._protocol.skip_to, slot))
+
+    def report_wait(self, waiting: Waiting | None) -> None:
+        """Report a wait outside of slots, or its end."""
+        self.waiting = waiting
+
+    # ---- called by the control server ------------------------------------------------------------------------------
+
+    def deliver(self, sender: Member, message: Message) -> None:
+        self._events.put(partial(self._protocol.receive, sender, message))
+
+    def first_with(self, member: Member) -> Future[int | None]:
+        """Query the exchange thread after any queued membership changes. Return None if ``member`` is not admitted yet."""
+        answer: Future[int | None] = Future()
+
+        def look() -> list[Effect]:
+            epoch = self._protocol.epoch
+            if answer.set_running_or_notify_cancel():
+                known = epoch is not None and member in epoch.members
+                answer.set_result(self._protocol.first_with(member) if known else None)
+            return []
+
+        self._events.put(look)
+        return answer
+
+    # ---- called by the connection ----------------------------------------------------------------------------------
+
+    def enter(self, epoch: Epoch) -> None:
+        self._events.put(partial(self._protocol.enter, epoch))
+
+    def interrupt(self, why: str) -> None:
+        """Abort transfers after peers continued without this island; they would only waste the peers' bandwidth."""
+        logger.warning("%s; aborting its open exchanges", why)
+        self.data_plane.interrupt()
+        self._interruption = why
+        self._events.put(list)
+
+    def fail(self, fault: Exception) -> None:
+        """Make ``result`` raise ``fault``."""
+        with self._changed:
+            self._fault = fault
+            self._changed.notify_all()
+
+    # ---- exchange thread -------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        """Run the exchange thread. A failure also ends training, which would otherwise wait forever."""
+        try:
+            self._process_events()
+        except BaseException as error:
+            logger.exception("the exchange has ended")
+            fault = RuntimeError(f"the exchange thread has ended: {error}")
+            fault.__cause__ = error
+            self.fail(fault)
+
+    def _process_events(self) -> None:
+        """Feed events to the protocol and execute its effects."""
+        due = time.monotonic() + TICK_S
+        while not self._stopped:
+            try:
+                event = self._events.get(timeout=max(0.0, due - time.monotonic()))
+            except queue.Empty:
+                event, due = self._protocol.tick, time.monotonic() + TICK_S
+            self._handle_interruption()
+            for effect in event():
+                self._perform(effect)
+            event = effect = None  # type: ignore[assignment]  # they hold payloads, and the next may take a second
+            self._update_waiting()
+        # This object is part of reference cycles, and the island may join again with a new one.
+        self._protocol.offers.clear()
+        self._outcomes.clear()
+
+    def _handle_interruption(self) -> None:
+        """Handle a stall before other events, which may refer to attempts that peers have aborted."""
+        while self._connection.is_stalled():  # the detector thread is about to report it
+            time.sleep(0.01)
+        if self._interruption:
+            why, self._interruption = self._interruption, ""
+            for effect in self._protocol.lost_touch(why):
+                self._perform(effect)
+
+    def _update_waiting(self) -> None:
+        waited = self._protocol.waiting_for()
+        self.confirming = waited is not None and waited[0].confirming
+        if waited is None:
+            return
+        offer, islands = waited
+        target = tuple(islands) or "membership"
+        before = self.waiting
+        since = (
+            before.since if before and (before.target, before.slot) == (target, offer.slot) else time.time()
+        )
+        peers = self._connection.membership.peers
+        addresses = ", ".join(f"island {p.island} is {p.url}" for p in peers if p.island in islands)
+        waiting = Waiting(target, since, f"{offer.phase.value} of slot {offer.slot}", offer.slot)
+        self.waiting = waiting.more(addresses)
+
+    def _peer(self, member: Member) -> Peer | None:
+        return next((p for p in self._connection.membership.peers if p.member == member), None)
+
+    def _perform(self, effect: Effect) -> None:
+        assert self._outbox is not None
+        if isinstance(effect, Send):
+            if (peer := self._peer(effect.to)) is not None:
+                self._outbox.send(effect.to, peer.url, effect.message)
+        elif isinstance(effect, Transfer):
+            self.traffic.expect(effect.attempt[0], sum(effect.traffic(self._me)))
+            threading.Thread(target=self._transfer, args=(effect,), daemon=True, name="bulk").start()
+        elif isinstance(effect, Abandon):
+            # Its thread ends before its next message, or with its connections; its result is ignored.
+            self.data_plane.abandon(effect.attempt)
+        elif isinstance(effect, Renew):
+            self._connection.membership.renew()
+        elif isinstance(effect, Finished):
+            self._finish(effect.outcome)
+
+    def _finish(self, outcome: Outcome) -> None:
+        self.waiting = None
+        self.data_plane.settled(outcome.slot)
+        if outcome.status in ("failed", "withdrawn"):
+            self.data_plane.failed(outcome.slot)
+        sent, received = self.traffic.close(outcome.slot)
+        began, header = self._offered.pop(outcome.slot)
+        self._on_outcome(header, outcome)
+        outcome = replace(
+            outcome, exchange_s=time.monotonic() - began, bytes_sent=sent, bytes_received=received
+        )
+        with self._changed:
+            self._outcomes[outcome.slot] = outcome
+            self._changed.notify_all()
+
+    def _transfer(self, transfer: Transfer) -> None:
+        """Run one transfer stage in its own thread, because a stalled peer blocks gloo for the whole timeout."""
+        try:
+            first = transfer.members[0]
+            if (peer := self._peer(first)) is None:
+                raise RuntimeError(f"island {first.island} is gone")
+            payloads = self.data_plane.exchange(self._me, transfer, peer.store)
+        except RuntimeError as error:
+            reason = str(error).splitlines()[0]
+            logger.warning("payload transfer of slot %d failed: %s", transfer.attempt[0], reason)
+            self._events.put(partial(self._protocol.bulk_failed, transfer.attempt, reason))
+        else:
+            self._events.put(partial(self._protocol.bulk_done, transfer.attempt, payloads))

@@ -1,0 +1,109 @@
+"""Serve an island's outer state to its peers, and download theirs when it joins or heals."""
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+
+from torchtitan_diloco.exchange.deadline import Deadline
+from torchtitan_diloco.exchange.gloo.connection import Connection
+from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
+from torchtitan_diloco.exchange.gloo.published_state import PublishedState
+from torchtitan_diloco.exchange.gloo.rendezvous import Rendezvous
+from torchtitan_diloco.exchange.transport import Hello, Joined, Outcome, Waiting
+from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.state import OuterState
+
+logger = logging.getLogger(__name__)
+
+LINGER_S = 60.0  # how long a finished island stays for one that was lost and may be back soon
+
+
+class StateTransfer:
+    """Transfers state in both directions.
+
+    Args:
+        report_wait: Called with the reason for waiting.
+
+    Attributes:
+        server: Set by ``serve``.
+        rendezvous: Set by ``join``.
+    """
+
+    def __init__(self, connection: Connection, report_wait: Callable[[Waiting | None], None]) -> None:
+        self._connection = connection
+        self._report_wait = report_wait
+        self._stop = threading.Event()
+        self._published: OuterState | None = None
+        self._committed: PublishedState | None = None
+
+    def serve(self, server: ControlServer, state: OuterState, step: int) -> None:
+        """Take ownership of ``server`` and offer the initial state through it."""
+        self.server = server
+        self.progress(step)
+        self._committed = PublishedState(server.publish)
+        self._committed.hold(state)
+
+    def join(self, hello: Hello, state: OuterState, adopted: Callable[[OuterState, int], None]) -> Joined:
+        """Implement ``Transport.join``. ``adopted`` is called with each state and step that the island continues from."""
+        connection = self._connection
+        self.rendezvous = Rendezvous(
+            hello,
+            connection.membership,
+            connection.config.patience_s,
+            self._stop,
+            adopted,
+            self._report_wait,
+            self._last_served,
+        )
+        if hello.finished:
+            return self.rendezvous.serve(lambda: connection.behind(range(hello.num_islands)))
+        return self.rendezvous.join(state)
+
+    def progress(self, step: int) -> None:
+        self.server.step = step
+
+    def publish(self, state: OuterState) -> None:
+        assert self._committed is not None
+        self._published = state
+        self._committed.hold(state)
+
+    def record(self, header: Header, outcome: Outcome) -> None:
+        """Add a finalized slot to the served state, before training applies it."""
+        assert self._committed is not None
+        self._committed.settle(header, outcome)
+
+    def finish(self) -> str:
+        """Serve the final state to late islands. Return a warning if a peer holds a different lineage, else ""."""
+        self._linger()
+        return self.rendezvous.several_ends(self._published) if self._published is not None else ""
+
+    def stop(self) -> None:
+        """End the current and all later waits."""
+        self._stop.set()
+
+    def close(self) -> None:
+        if self._committed is not None:
+            self._committed.close()
+            self.server.close()
+
+    def _last_served(self) -> float:
+        return self.server.last_served
+
+    def _linger(self) -> None:
+        """At the end of the run, stay for an island that has just been lost: it can only finish with this state."""
+        deadline, began = Deadline(LINGER_S, self._last_served), time.time()
+        logged = False
+        while not deadline.expired and not self._stop.is_set():
+            if not (behind := self._connection.behind(self._connection.known)):
+                return
+            if not logged:
+                logged = True
+                logger.info(
+                    "this island has finished; it waits, at most %g s, for islands %s, which have not and can take the "
+                    "final state only from one that has",
+                    LINGER_S,
+                    behind,
+                )
+            self._report_wait(Waiting(tuple(behind), began, "they have not finished"))
+            time.sleep(0.1)
