@@ -15,11 +15,17 @@ from dataclasses import asdict, fields
 from functools import partial
 from typing import Any
 
-from torchtitan_diloco.config.schema.catalog import ADDITIONS, TABLE, is_user_base, text_models
 from torchtitan_diloco.config.schema.fields import get, keys, sections
-from torchtitan_diloco.config.schema.run import ModelConfig, ParallelismConfig, RunConfig
-from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS
+from torchtitan_diloco.config.schema.run import ParallelismConfig, RunConfig
+from torchtitan_diloco.config.schema.titan_names import (
+    ADDITIONS,
+    TABLE,
+    TEXT_MODELS,
+    is_user_base,
+    text_models,
+)
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.model_registry import comm_backend, families, flavors, spec_builder
 from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
 
 _SECTIONS = {"profiling": "profiler", "validation": "validator"}
@@ -29,15 +35,6 @@ _OWN = {"debug.pace_step_seconds", "debug.dump_sends", "debug.inject_faults"}
 
 def _v04() -> Any:
     return importlib.import_module("torchtitan_diloco.titan.v04.bases")
-
-
-def families() -> list[str]:
-    """Names of the installed TorchTitan's models."""
-    from torchtitan import models
-
-    return sorted(
-        {module.name for module in pkgutil.iter_modules(models.__path__) if module.ispkg} - {"base", "common"}
-    )
 
 
 def base_functions() -> dict[str, Callable[[], Any]]:
@@ -165,22 +162,6 @@ def optimizer_values(group: Any) -> dict[str, Any]:
     }
 
 
-def comm_backend(spec: Any) -> str:
-    """Return the value of parallelism.expert_parallel_comm_backend for a model spec."""
-    if V04:
-        return _v04().comm_backend(spec)
-    from torchtitan.models.common import token_dispatcher as dispatch
-
-    backends = {
-        dispatch.DeepEPTokenDispatcher.Config: "deepep",
-        dispatch.HybridEPTokenDispatcher.Config: "hybridep",
-        dispatch.MinimalAsyncEPTokenDispatcher.Config: "minimal_async_ep",
-    }
-    for _, found, *_ in spec.traverse(tuple(backends)):
-        return next(name for kind, name in backends.items() if isinstance(found, kind))
-    return "standard"
-
-
 def _ac_mode(section: Any) -> str:
     from torchtitan.distributed.activation_checkpoint import FullAC, MemoryBudgetAC, SelectiveAC
 
@@ -222,17 +203,14 @@ def make_table() -> dict[str, Any]:
     from torchtitan_diloco.titan import cpu
 
     cpu.install()
-    from torchtitan_diloco.titan.model import flavors, model_spec
     from torchtitan_diloco.titan.shape import shape_of
 
-    models = {
-        name: flavors(importlib.import_module(f"torchtitan.models.{name}")) if name in text_models() else []
-        for name in families()
-    }
-    shapes = {
-        name: {f: asdict(shape_of(model_spec(ModelConfig(name=name, flavor=f)).model)) for f in models[name]}
-        for name in text_models()
-    }
+    shapes = {}
+    for name in text_models():
+        module = importlib.import_module(f"torchtitan.models.{name}")
+        build = spec_builder(module, ParallelismConfig())
+        shapes[name] = {flavor: asdict(shape_of(build(flavor).model)) for flavor in flavors(module)}
+    models = {name: list(shapes.get(name, ())) for name in families()}
     version = importlib.metadata.version("torchtitan")
     if V04:
         shared = json.loads(TABLE.read_text(encoding="utf-8"))["models"]

@@ -1,7 +1,6 @@
 """TorchTitan's model spec from our [model], [quantize] and the expert-parallel backend. Imports TorchTitan lazily."""
 
 import importlib
-from functools import partial
 from typing import Any
 
 from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES, flavor_shape, text_models
@@ -10,7 +9,8 @@ from torchtitan_diloco.config.schema.shape import configured_shape, custom_keys
 from torchtitan_diloco.config.validation.titan_version import removed_models
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
-from torchtitan_diloco.titan.generate_catalog import base_config, comm_backend, families
+from torchtitan_diloco.titan.generate_catalog import base_config
+from torchtitan_diloco.titan.model_registry import comm_backend, families, flavors, spec_builder
 from torchtitan_diloco.titan.version import V04
 
 
@@ -65,12 +65,6 @@ def model_spec(
             f'model.name: TorchTitan\'s "{model.name}" needs the package "{e.name}"; install it'
         ) from e
     parallelism = parallelism or ParallelismConfig()
-    if V04:
-        from torchtitan_diloco.titan.v04.model import build_flavor
-
-        registry = partial(build_flavor, model.name, parallelism)
-    else:
-        registry = module.model_registry
     known = flavors(module)
     flavor = model.flavor
     options: dict[str, Any] = {}
@@ -95,7 +89,7 @@ def model_spec(
     if conversions and not custom_keys(model):
         options["converters"] = conversions
     with refused_by_torchtitan("model.converters" if conversions else "model"):
-        spec = registry(flavor, **options)
+        spec = spec_builder(module, parallelism)(flavor, **options)
     if not isinstance(spec.model, Decoder.Config):
         raise UserError(f'model.name: "{model.name}" is not a decoder language model')
     if custom_keys(model):
@@ -158,18 +152,6 @@ def converters(config: RunConfig) -> list[Any]:
         ),
     }
     return [made[name]() for name in config.model.converters]
-
-
-def flavors(module: Any) -> list[str]:
-    """Flavors in the registry of one of TorchTitan's model modules."""
-    if V04:
-        return [flavor for flavor in module.MODEL_FLAVORS if not flavor.endswith("_mm")]  # multimodal
-    tables = [
-        v
-        for k, v in vars(module).items()
-        if k.endswith("_configs") and isinstance(v, dict) and all(map(callable, v.values()))
-    ]
-    return [flavor for table in tables for flavor in table]
 
 
 def _sized(spec: Any, model: ModelConfig) -> Any:

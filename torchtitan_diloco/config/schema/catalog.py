@@ -7,21 +7,22 @@ is installed, the catalog is rebuilt at run time, which takes seconds.
 import json
 from collections.abc import Iterator
 from functools import cache
-from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco import assets
 from torchtitan_diloco.config.parsing.suggestions import nearest_choice
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
-from torchtitan_diloco.config.schema.titan_names import NEW_TEXT_MODELS, TEXT_MODELS
+from torchtitan_diloco.config.schema.titan_names import (
+    ADDITIONS,
+    NEW_TEXT_MODELS,
+    TABLE,
+    is_user_base,
+    text_models,
+)
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.version import INSTALL_04, V04, installed
 
-TABLE = Path(assets.__file__).parent / "torchtitan.json"
-ADDITIONS = TABLE.with_name("torchtitan_04.json")
-"""The flavors that 0.4 adds. Everything else means on 0.4 what it does on 0.3."""
 ATTENTION_SUFFIXES = {"_flex_attn": "flex", "_flex": "flex", "_varlen_attn": "varlen", "_varlen": "varlen"}
 """v0.2 named the attention in the flavor; 0.3.0 passes it to the registry."""
 
@@ -42,19 +43,9 @@ def _table() -> dict[str, Any]:
     return table
 
 
-def text_models() -> tuple[str, ...]:
-    """Names that model.name can have with the installed TorchTitan."""
-    return TEXT_MODELS + NEW_TEXT_MODELS if V04 else TEXT_MODELS
-
-
 def bases() -> list[str]:
     """Names that job.base can have."""
     return list(_table()["bases"])
-
-
-def is_user_base(name: str) -> bool:
-    """Whether job.base names a function in the user's module, as "module:function"."""
-    return ":" in name
 
 
 def _user_values(name: str) -> dict[str, Any]:

@@ -1,5 +1,15 @@
 """Names that TorchTitan 0.3 and torch take for some settings, known without importing them; a test compares them."""
 
+from pathlib import Path
+
+from torchtitan_diloco import assets
+from torchtitan_diloco.titan.version import V04
+
+TABLE = Path(assets.__file__).parent / "torchtitan.json"
+"""The catalog of models and config functions; see `catalog`."""
+ADDITIONS = TABLE.with_name("torchtitan_04.json")
+"""The flavors that 0.4 adds. Everything else means on 0.4 what it does on 0.3."""
+
 TEXT_MODELS = ("llama3", "qwen3", "deepseek_v3", "gpt_oss")
 """Modules of `torchtitan.models` that are trained here, and whose config functions can be a base."""
 
@@ -27,6 +37,16 @@ PIPELINE_SCHEDULES = (
     "DualPipeV",
 )
 """Schedule names of torch.distributed.pipelining (case-insensitive)."""
+
+
+def text_models() -> tuple[str, ...]:
+    """Names that model.name can have with the installed TorchTitan."""
+    return TEXT_MODELS + NEW_TEXT_MODELS if V04 else TEXT_MODELS
+
+
+def is_user_base(name: str) -> bool:
+    """Whether job.base names a function in the user's module, as "module:function"."""
+    return ":" in name
 
 
 def is_dataset(name: str) -> bool:

@@ -11,7 +11,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.cpu.device import accelerator_present
 from torchtitan_diloco.titan.cpu.init import make_init_independent_of_sharding
-from torchtitan_diloco.titan.generate_catalog import comm_backend
+from torchtitan_diloco.titan.model_registry import comm_backend
 from torchtitan_diloco.titan.version import V04
 
 if V04:

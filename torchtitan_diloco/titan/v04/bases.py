@@ -17,9 +17,9 @@ from torchtitan.distributed import activation_remat, context_parallel
 from torchtitan.models.common.decoder import Decoder
 from torchtitan.trainer import Trainer
 
-from torchtitan_diloco.config.schema.catalog import text_models
 from torchtitan_diloco.config.schema.fields import keys, sections
 from torchtitan_diloco.config.schema.run import ParallelismConfig
+from torchtitan_diloco.config.schema.titan_names import text_models
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.v04.model import (
     ModelSpec,
