@@ -31,7 +31,7 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     (info / "METADATA").write_text(f"Name: {project['name']}\nVersion: {project['version']}\n")
     (info / "entry_points.txt").write_text(f"[{group}]\n{name} = {module}\n")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(codecs, "_makers", dict(codecs._makers))
+    monkeypatch.setattr(codecs._CODECS, "entries", dict(codecs._CODECS.entries))
     monkeypatch.setitem(names._added, names.WIRE, set(names._added[names.WIRE]))
     yield
     sys.modules.pop(module, None)

@@ -15,7 +15,7 @@ from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.receipts import Receipts
-from torchtitan_diloco.outer.registry import TRANSPORT, add, load_declared
+from torchtitan_diloco.outer.registry import TRANSPORT, Registry
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStep, OuterStepResult
 
@@ -257,15 +257,14 @@ MakeTransport = Callable[..., Transport]
 
 Made = TypeVar("Made", bound=MakeTransport)
 
-_TRANSPORTS: dict[str, MakeTransport] = {}
+_TRANSPORTS: Registry[MakeTransport] = Registry(TRANSPORT, "transport", UserError)
 
 
 def register_transport(name: str) -> Callable[[Made], Made]:
     """Decorator of a class or function: make a transport selectable as ``[transport] kind = "<name>"``."""
 
     def register(make: Made) -> Made:
-        _TRANSPORTS[name] = make
-        add(TRANSPORT, name)
+        _TRANSPORTS.register(name, make)
         return make
 
     return register
@@ -273,10 +272,4 @@ def register_transport(name: str) -> Callable[[Made], Made]:
 
 def transport_class(name: str) -> MakeTransport:
     """Raises UserError, listing what is registered, for an unknown name."""
-    if name not in _TRANSPORTS:
-        load_declared(TRANSPORT, name)
-    if name not in _TRANSPORTS:
-        raise UserError(
-            f'transport.kind: "{name}" is not a transport; registered are {", ".join(sorted(_TRANSPORTS))}'
-        )
-    return _TRANSPORTS[name]
+    return _TRANSPORTS.find(name)

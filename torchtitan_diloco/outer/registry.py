@@ -1,4 +1,4 @@
-"""Valid names for settings such as the method and codec, available without importing torch.
+"""The plug-in registry, and valid names for settings such as the method and codec. Does not import torch.
 
 A third party's name is known once its module has registered it in this process, or where its package declares the module
 as an entry point: group ``torchtitan_diloco.`` + the setting, name = the registered one, for instance in its pyproject.toml
@@ -10,7 +10,7 @@ as an entry point: group ``torchtitan_diloco.`` + the setting, name = the regist
 import sys
 from functools import cache
 from importlib.metadata import entry_points
-from typing import Literal
+from typing import Generic, Literal, TypeVar
 
 METHOD, TRANSPORT, WIRE = "semi_sync.method", "transport.kind", "semi_sync.codec.wire"
 OUTER, MERGE = "semi_sync.outer.name", "semi_sync.merge.method"
@@ -49,8 +49,38 @@ _FREE_IN_0_1 = ("decoupled", "gossip")
 _added: dict[str, set[str]] = {setting: set() for setting in EXTENSIBLE}
 
 
+Entry = TypeVar("Entry")
+
+
+class Registry(Generic[Entry]):
+    """The implementations that one of the ``EXTENSIBLE`` settings selects by name.
+
+    Args:
+        noun: What an entry is called in error messages.
+        error: Raised for an unknown name.
+    """
+
+    def __init__(self, setting: str, noun: str, error: type[Exception] = ValueError) -> None:
+        self._setting, self._noun, self._error = setting, noun, error
+        self.entries: dict[str, Entry] = {}
+
+    def register(self, name: str, entry: Entry, *, built_in: bool = False) -> None:
+        self.entries[name] = entry
+        if not built_in:
+            add(self._setting, name)
+
+    def find(self, name: str) -> Entry:
+        """Return an entry, importing its plug-in if necessary. The error for an unknown name lists the known ones."""
+        if name not in self.entries or (self._setting == METHOD and is_replaced_method(name)):
+            load_declared(self._setting, name)
+        if name not in self.entries:
+            known = ", ".join(sorted(self.entries))
+            raise self._error(f'{self._setting}: "{name}" is not a {self._noun}; registered are {known}')
+        return self.entries[name]
+
+
 def add(setting: str, name: str) -> None:
-    """Record a registered name. Every registry calls this."""
+    """Make a name valid for the setting."""
     _added[setting].add(name)
 
 

@@ -20,7 +20,7 @@ from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.fragments import Fragment
-from torchtitan_diloco.outer.registry import METHOD, add, is_replaced_method, load_declared
+from torchtitan_diloco.outer.registry import METHOD, Registry
 from torchtitan_diloco.semi_sync.data_assignment import SampleFeed
 
 
@@ -161,16 +161,14 @@ class SemiSync(ABC):
         """Leave the run. Idempotent; also called after a training failure."""
 
 
-_METHODS: dict[str, type[SemiSync]] = {}
+_METHODS: Registry[type[SemiSync]] = Registry(METHOD, "method", UserError)
 
 
 def register_semi_sync(name: str) -> Callable[[type[SemiSync]], type[SemiSync]]:
     """Class decorator: make a method selectable as ``[semi_sync] method = "<name>"``."""
 
     def register(cls: type[SemiSync]) -> type[SemiSync]:
-        _METHODS[name] = cls
-        if not cls.__module__.startswith(f"{__package__}."):
-            add(METHOD, name)
+        _METHODS.register(name, cls, built_in=cls.__module__.startswith(f"{__package__}."))
         return cls
 
     return register
@@ -178,13 +176,7 @@ def register_semi_sync(name: str) -> Callable[[type[SemiSync]], type[SemiSync]]:
 
 def method_class(name: str) -> type[SemiSync]:
     """Look up a method. Raises UserError, listing the registered methods, if it is unknown."""
-    if name not in _METHODS or is_replaced_method(name):
-        load_declared(METHOD, name)
-    if name not in _METHODS:
-        raise UserError(
-            f'semi_sync.method: "{name}" is not a method; registered are {", ".join(sorted(_METHODS))}'
-        )
-    return _METHODS[name]
+    return _METHODS.find(name)
 
 
 def make_method(setup: Setup) -> SemiSync:

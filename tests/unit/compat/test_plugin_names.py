@@ -21,7 +21,7 @@ def test_a_plugin_named_gossip_replaces_the_built_in_method(tmp_path, monkeypatc
     (info / "METADATA").write_text("Name: my_gossip\nVersion: 1\n")
     (info / "entry_points.txt").write_text("[torchtitan_diloco.semi_sync.method]\ngossip = my_gossip\n")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(base, "_METHODS", dict(base._METHODS))
+    monkeypatch.setattr(base._METHODS, "entries", dict(base._METHODS.entries))
     monkeypatch.setitem(registry._added, registry.METHOD, set())
     assert method_traits("gossip") == MethodTraits()
     assert base.method_class("gossip").__name__ == "Mine"

@@ -8,21 +8,20 @@ from torchtitan_diloco.outer.codec.fp4 import Fp4E3M0
 from torchtitan_diloco.outer.codec.integer import Int4, Int8
 from torchtitan_diloco.outer.codec.plain import BFloat16, Float32
 from torchtitan_diloco.outer.codec.topk import TopK
-from torchtitan_diloco.outer.registry import WIRE, WIRE_SETTINGS, add, load_declared
+from torchtitan_diloco.outer.registry import WIRE, WIRE_SETTINGS, Registry
 
 Rounding = Literal["nearest", "stochastic"]
 
-_makers: dict[str, tuple[Callable[..., Codec], frozenset[str]]] = {}
+_CODECS: Registry[tuple[Callable[..., Codec], frozenset[str]]] = Registry(WIRE, "codec")
 
 
 def register_codec(wire: str, maker: Callable[..., Codec], settings: tuple[str, ...] = ()) -> None:
     """Register ``maker`` as ``wire``. ``settings`` lists its keywords, out of block, density and stochastic."""
-    _makers[wire] = (maker, frozenset(settings))
-    add(WIRE, wire)
+    _CODECS.register(wire, (maker, frozenset(settings)))
 
 
 def registered() -> tuple[str, ...]:
-    return tuple(_makers)
+    return tuple(_CODECS.entries)
 
 
 def make_codec(
@@ -41,13 +40,9 @@ def make_codec(
         density: Fraction of the values sent (topk).
         rounding: "nearest" or "stochastic". fp32 does not round and accepts both.
     """
-    if wire not in _makers:
-        load_declared(WIRE, wire)
-    if wire not in _makers:
-        raise ValueError(f'wire: "{wire}" is not a codec; there are {", ".join(registered())}')
+    maker, takes = _CODECS.find(wire)
     if rounding not in get_args(Rounding):
         raise ValueError(f'rounding: "{rounding}" is neither "nearest" nor "stochastic"')
-    maker, takes = _makers[wire]
     given: dict[str, Any] = {"block": block, "density": density}
     for name, value in given.items():
         if value is not None and name not in takes:

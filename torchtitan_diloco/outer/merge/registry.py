@@ -8,7 +8,7 @@ import torch
 
 from torchtitan_diloco.outer.merge import rules
 from torchtitan_diloco.outer.merge.rules import MergeContext
-from torchtitan_diloco.outer.registry import MERGE, add, load_declared
+from torchtitan_diloco.outer.registry import MERGE, Registry
 
 RuleFunction = Callable[[Sequence[torch.Tensor], Sequence[float], MergeContext], torch.Tensor]
 
@@ -27,7 +27,8 @@ class MergeRule:
 
 MEAN = MergeRule(rules.mean, elementwise=True)
 
-_RULES = {
+_RULES: Registry[MergeRule] = Registry(MERGE, "merge rule")
+_RULES.entries = {
     "mean": MEAN,
     "rda": MergeRule(rules.rda),
     "iso_c": MergeRule(rules.iso_c),
@@ -48,8 +49,7 @@ def register_merge_rule(
     """
 
     def register(function: RuleFunction) -> RuleFunction:
-        _RULES[name] = MergeRule(function, elementwise, needs_fisher)
-        add(MERGE, name)
+        _RULES.register(name, MergeRule(function, elementwise, needs_fisher))
         return function
 
     return register
@@ -57,13 +57,7 @@ def register_merge_rule(
 
 def merge_rule(name: str) -> MergeRule:
     """Look up a rule. Raises ValueError for an unknown name."""
-    if name not in _RULES:
-        load_declared(MERGE, name)
-    if name not in _RULES:
-        raise ValueError(
-            f'semi_sync.merge.method: "{name}" is not a merge rule; use one of {", ".join(_RULES)}'
-        )
-    return _RULES[name]
+    return _RULES.find(name)
 
 
 def select_rules(

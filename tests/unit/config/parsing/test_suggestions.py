@@ -29,13 +29,13 @@ def test_the_table_holds_what_the_registries_hold() -> None:
     from torchtitan_diloco.semi_sync.base import _METHODS
 
     assert find_transport("gloo")
-    assert set(_METHODS) == set(names.SHIPPED[names.METHOD])
-    assert set(_TRANSPORTS) == set(names.SHIPPED[names.TRANSPORT])
+    assert set(_METHODS.entries) == set(names.SHIPPED[names.METHOD])
+    assert set(_TRANSPORTS.entries) == set(names.SHIPPED[names.TRANSPORT])
     assert set(registered()) == set(names.SHIPPED[names.WIRE]) == names.WIRE_SETTINGS.keys()
-    assert {wire: set(takes) for wire, (_, takes) in registry._makers.items()} == {
+    assert {wire: set(takes) for wire, (_, takes) in registry._CODECS.entries.items()} == {
         wire: set(takes) for wire, takes in names.WIRE_SETTINGS.items()
     }
-    assert set(names.SHIPPED[names.MERGE]) == set(_RULES)
+    assert set(names.SHIPPED[names.MERGE]) == set(_RULES.entries)
 
 
 @pytest.mark.parametrize("setting", names.SHIPPED)

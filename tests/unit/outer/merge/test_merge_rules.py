@@ -166,7 +166,7 @@ def test_consensus_matches_numpy_and_leaves_the_mean_unchanged():
 
 
 def test_a_registered_rule_applies_to_its_group(monkeypatch):
-    monkeypatch.setattr(registry, "_RULES", dict(registry._RULES))
+    monkeypatch.setattr(registry._RULES, "entries", dict(registry._RULES.entries))
     monkeypatch.setitem(names._added, names.MERGE, set())
     registry.register_merge_rule("last")(lambda deltas, weights, context: deltas[-1])
     assert names.is_known(names.MERGE, "last")
