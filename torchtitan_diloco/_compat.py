@@ -198,6 +198,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "island.watchdog": ("island.lifecycle.watchdog",),
     "net.hub_messages": ("outer.amendments",),
     "net.outer_factory": ("outer_factory",),
+    "observe.views.tables": ("units",),
     "outer.account": ("semi_sync.methods.sync.progress",),
     "outer.buffers": ("outer.kernels.buffer_pool",),
     "outer.compiled": ("outer.kernels.jit",),

@@ -44,6 +44,7 @@ RANK = {
     "durable": 1,
     "errors": 1,
     "process": 1,
+    "units": 1,
     "__init__": 1,
     "_compat": 0,
 }

@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 
 from torchtitan_diloco.checkpoint.commit_marker import checkpoints
+from torchtitan_diloco.units import size
 
 
 def space_shortage(folder: Path, nbytes: int, keep: int, free: int | None = None) -> str:
@@ -27,11 +28,3 @@ def space_shortage(folder: Path, nbytes: int, keep: int, free: int | None = None
         f"written) take {size(count * nbytes)}, and there are {size(free)} free for {folder}, and {size(held)} in it "
         "already; free some space, or keep fewer"
     )
-
-
-def size(nbytes: float) -> str:
-    """Format a byte count with three significant digits."""
-    for unit, name in ((1e12, "TB"), (1e9, "GB"), (1e6, "MB")):
-        if nbytes >= unit:
-            return f"{nbytes / unit:.3g} {name}"
-    return f"{nbytes:.0f} bytes"

@@ -11,6 +11,7 @@ from typing import Annotated, Any
 
 import tyro
 
+from torchtitan_diloco import units
 from torchtitan_diloco.cli.overrides import merge_repeated
 from torchtitan_diloco.data.auditing.run_audit import audit_run, describe
 from torchtitan_diloco.data.megatron import is_megatron, read_index
@@ -94,7 +95,7 @@ class Push:
     def _push(self, files: Files, place: Place) -> None:
         size, began, moved = sum(files.names.values()), time.monotonic(), [0]
         print(
-            f"{files.root}: {len(files.names)} files, {size / 1e9:.3g} GB, to {place.folder}{files.below}",
+            f"{files.root}: {len(files.names)} files, {units.size(size)}, to {place.folder}{files.below}",
             flush=True,
         )
         with _bar("copying") as update:
@@ -106,7 +107,7 @@ class Push:
 
             Transfer(files, place, self.streams).push(count)
         rate = sum(moved) / 1e6 / (time.monotonic() - began)
-        print(f"transfer complete; {sum(moved) / 1e9:.3g} GB copied, {rate:.3g} MB/s")
+        print(f"transfer complete; {units.size(sum(moved))} copied, {rate:.3g} MB/s")
 
 
 @dataclass(kw_only=True, slots=True)

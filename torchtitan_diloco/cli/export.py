@@ -10,6 +10,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
+from torchtitan_diloco.units import size
 
 FORMATS = {
     "dcp": 'load it in TorchTitan with: checkpoint.initial_load_path = "{}"',
@@ -72,9 +73,7 @@ def main(argv: list[str]) -> int:
     print(f"reading step {chosen.step} of island {chosen.island}", flush=True)
     with interruptible():
         done = export(chosen, config, to, options.format, options.dtype)
-    print(
-        f"{to}: {done.bytes / 1e9:.3g} GB, {options.dtype}; {FORMATS[options.format].format(to.absolute())}"
-    )
+    print(f"{to}: {size(done.bytes)}, {options.dtype}; {FORMATS[options.format].format(to.absolute())}")
     if done.for_transformers:
         print(f'transformers: AutoModelForCausalLM.from_pretrained("{to.absolute()}")')
     for note in done.notes:

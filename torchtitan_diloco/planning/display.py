@@ -6,27 +6,27 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
-from torchtitan_diloco.checkpoint.disk_space import size
 from torchtitan_diloco.planning.estimate import Estimate
 from torchtitan_diloco.planning.failures import Availability
 from torchtitan_diloco.planning.recommend import Recommendation
 from torchtitan_diloco.planning.resources import Bytes
+from torchtitan_diloco.units import duration, size
 
 
 def show_plan(plan: Estimate, advice: Recommendation, console: Console) -> None:
     causes = ", ".join(
-        f"{cause} {_duration(seconds)}" for cause, seconds in plan.exchange_s.items() if seconds
+        f"{cause} {duration(seconds)}" for cause, seconds in plan.exchange_s.items() if seconds
     )
     summary = Table.grid(padding=(0, 2))
     for row in {
         "Model": f"{plan.parameters:,} parameters",
         "Utilization": f"{plan.utilization:.1%}",
         "Bottleneck": plan.bottleneck,
-        "Sync interval": _duration(plan.interval_s),
-        "One exchange": causes and f"{_duration(sum(plan.exchange_s.values()))}: {causes}",
+        "Sync interval": duration(plan.interval_s),
+        "One exchange": causes and f"{duration(sum(plan.exchange_s.values()))}: {causes}",
         "Traffic": f"{size(plan.bytes_sent)} sent and {size(plan.bytes_received)} received per island and sync "
         f"interval, {size(plan.total_bytes)} in total",
-        "Run": f"{_duration(plan.wall_s)}, {plan.node_hours:,.1f} node-hours",
+        "Run": f"{duration(plan.wall_s)}, {plan.node_hours:,.1f} node-hours",
         "Hub memory": _itemized(plan.hub_memory),
         "Hub disk": _itemized(plan.hub_disk),
     }.items():
@@ -84,11 +84,11 @@ def _islands(plan: Estimate) -> Table:
         table.add_row(
             f"{island.id} {island.site}",
             f"{island.nodes} x {island.ranks}",
-            _duration(island.step_s),
+            duration(island.step_s),
             f"{island.utilization:.1%}",
             f"{island.tokens:.3g}",
             f"{island.node_hours:,.0f}",
-            _duration(island.rejoin_s),
+            duration(island.rejoin_s),
             size(sum(island.host_memory.values())),
             size(sum(island.disk.values())),
         )
@@ -98,10 +98,3 @@ def _islands(plan: Estimate) -> Table:
 def _itemized(items: Bytes) -> str:
     parts = ", ".join(f"{name} {size(nbytes)}" for name, nbytes in items.items())
     return parts and f"{size(sum(items.values()))} ({parts})"
-
-
-def _duration(seconds: float) -> str:
-    for unit, name in ((86400, "days"), (3600, "h"), (60, "min")):
-        if seconds >= 2 * unit:
-            return f"{seconds / unit:,.1f} {name}"
-    return f"{seconds:.3g} s" if seconds >= 0.1 else f"{seconds * 1e3:.2g} ms"

@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from torchtitan_diloco.checkpoint.disk_space import size
 from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
 from torchtitan_diloco.planning import resources
@@ -14,6 +13,7 @@ from torchtitan_diloco.planning.scenario import Island, Scenario
 from torchtitan_diloco.planning.timing import Timing, predict, rejoin_s
 from torchtitan_diloco.planning.traffic import merge_rules, traffic
 from torchtitan_diloco.sites.network import kind_at
+from torchtitan_diloco.units import size
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

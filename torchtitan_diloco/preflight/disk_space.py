@@ -8,7 +8,7 @@ from pathlib import Path
 
 import psutil
 
-from torchtitan_diloco.checkpoint.disk_space import size, space_shortage
+from torchtitan_diloco.checkpoint.disk_space import space_shortage
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.planning.model_size import parameter_count
@@ -17,6 +17,7 @@ from torchtitan_diloco.preflight.paths import nearest_there
 from torchtitan_diloco.preflight.rows import Probe, Row, output_of
 from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.sites.schema import Folder, Site
+from torchtitan_diloco.units import size
 
 BYTES_A_PARAMETER = 20
 """Kept for programs written against release 0.1; use `planning.resources.checkpoint_size`."""

@@ -5,12 +5,12 @@ import os
 
 import psutil
 
-from torchtitan_diloco.checkpoint.disk_space import size
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.planning.model_size import parameter_count
 from torchtitan_diloco.planning.resources import LESS_MEMORY, Bytes, job_memory, node_memory
 from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.slurm.job import Job
+from torchtitan_diloco.units import size
 
 
 def slurm_number(name: str) -> int:

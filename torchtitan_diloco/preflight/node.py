@@ -11,7 +11,6 @@ from xml.etree import ElementTree
 
 import psutil
 
-from torchtitan_diloco.checkpoint.disk_space import size
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.island.lifecycle.lease import outlives_its_job
@@ -20,6 +19,7 @@ from torchtitan_diloco.preflight.memory import node_memory_probe, slurm_number
 from torchtitan_diloco.preflight.paths import nearest_there, why_not_written
 from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.preflight.software import inspect
+from torchtitan_diloco.units import size
 
 OUTER_BYTES = {True: 32, False: 18}
 """Kept for programs written against release 0.1; use `planning.resources.gateway_memory`."""

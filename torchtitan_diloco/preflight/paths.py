@@ -6,12 +6,12 @@ from pathlib import Path
 from tempfile import mkstemp
 
 from torchtitan_diloco.assets import PREFIX
-from torchtitan_diloco.checkpoint.disk_space import size
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan_names import TEST_SET, is_dataset
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.preflight.rows import Probe, Row
+from torchtitan_diloco.units import size
 
 BRING = "copy it here (`torchtitan-diloco data push`), or correct the path"
 

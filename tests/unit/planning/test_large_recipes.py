@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.checkpoint.disk_space import size
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.planning.estimate import estimate
 from torchtitan_diloco.planning.link import parse_link
 from torchtitan_diloco.planning.model_size import parameter_count
 from torchtitan_diloco.planning.scenario import build_scenario
+from torchtitan_diloco.units import size
 
 REPO = Path(__file__).parents[3]
 RECIPES = [

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from torchtitan_diloco.checkpoint.disk_space import size
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 from torchtitan_diloco.island.lifecycle.lease import OVER, Lease
@@ -14,6 +13,7 @@ from torchtitan_diloco.planning.resources import node_memory
 from torchtitan_diloco.preflight import node
 from torchtitan_diloco.preflight.job import job_rows
 from torchtitan_diloco.preflight.rows import Row, look
+from torchtitan_diloco.units import size
 
 GPU = """<gpu id="0"><fb_memory_usage><total>81559 MiB</total><used>{used} MiB</used></fb_memory_usage>
 <remapped_rows><remapped_row_pending>{pending}</remapped_row_pending><remapped_row_failure>No</remapped_row_failure>

@@ -17,6 +17,7 @@ from torchtitan_diloco.config.schema.diloco import WalltimeConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.process import LAUNCHER_PID
+from torchtitan_diloco.units import size
 
 logger = logging.getLogger(__name__)
 
@@ -89,9 +90,9 @@ class Walltime:
         self._first_save_s = max(self._first_save_s, min(estimate_s, limit_s))
         if estimate_s > self._margin_s():
             logger.warning(
-                "the first checkpoint (about %.3g GB) may take %.0f s to save, but this short job reserves only %.0f s; "
+                "the first checkpoint (about %s) may take %.0f s to save, but this short job reserves only %.0f s; "
                 "request more time or set walltime.margin_s",
-                nbytes / 1e9,
+                size(nbytes),
                 estimate_s,
                 self._margin_s(),
             )

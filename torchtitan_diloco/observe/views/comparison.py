@@ -15,14 +15,12 @@ from torchtitan_diloco.observe.views.tables import (
     Row,
     Table,
     count,
-    duration,
     loss,
     percent,
-    size,
-    time_unit,
     to_csv,
 )
 from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields
+from torchtitan_diloco.units import duration, size, time_unit
 
 DECISION = (
     Column("run", "run"),

@@ -16,7 +16,7 @@ from torchtitan_diloco.observe.views.status import (
     timeline_of,
     token_table,
 )
-from torchtitan_diloco.observe.views.tables import time_unit
+from torchtitan_diloco.units import time_unit
 
 STATE_COLORS = {"training": "#4cb389", "waiting": "#f2b134", "healing": "#2f6fde", "down": "#d95454"}
 CAUSE_COLORS = {

@@ -10,7 +10,8 @@ from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, IslandReport
 from torchtitan_diloco.observe.summary.series import Timeline
 from torchtitan_diloco.observe.views import tokens
 from torchtitan_diloco.observe.views.alerts import alerts_of
-from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, duration, loss, percent
+from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, percent
+from torchtitan_diloco.units import duration
 
 SILENT_S = 60.0
 """An island is silent after this long plus three logging intervals without an event."""

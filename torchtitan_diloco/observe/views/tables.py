@@ -7,8 +7,6 @@ from typing import Any, NamedTuple
 
 Row = Mapping[str, Any]
 
-TIME_UNITS = ((86400, "d"), (3600, "h"), (60, "min"), (1, "s"))
-
 
 class Column(NamedTuple):
     key: str
@@ -34,21 +32,6 @@ class Table(NamedTuple):
 count = "{:,.0f}".format
 loss = "{:.4f}".format
 percent = "{:.1%}".format
-
-
-def time_unit(seconds: float) -> tuple[int, str]:
-    """Return the length and symbol of a suitable unit."""
-    return next((unit for unit in TIME_UNITS if seconds >= 3 * unit[0]), TIME_UNITS[-1])
-
-
-def duration(seconds: float) -> str:
-    length, symbol = time_unit(seconds)
-    return f"{seconds / length:.1f} {symbol}"
-
-
-def size(nbytes: float) -> str:
-    power = sum(nbytes >= 1000**exponent for exponent in range(1, 6))
-    return f"{nbytes / 1000**power:.1f} {' kMGTP'[power]}B" if power else f"{nbytes:.0f} B"
 
 
 def printable(text: str) -> str:

@@ -1,0 +1,31 @@
+"""Format sizes and durations for people."""
+
+SIZE_UNITS = ((1e15, "PB"), (1e12, "TB"), (1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
+TIME_UNITS = ((86400, "days"), (3600, "h"), (60, "min"), (1, "s"))
+
+
+def size(nbytes: float) -> str:
+    """Format a byte count with three significant digits."""
+    rounded = _significant(nbytes, 3)
+    for unit, symbol in SIZE_UNITS:
+        if rounded >= unit:
+            return f"{rounded / unit:g} {symbol}"
+    return f"{nbytes:.0f} bytes"
+
+
+def time_unit(seconds: float) -> tuple[int, str]:
+    """Return the length and symbol of a suitable unit."""
+    return next((unit for unit in TIME_UNITS if seconds >= 2 * unit[0]), TIME_UNITS[-1])
+
+
+def duration(seconds: float) -> str:
+    length, symbol = time_unit(seconds)
+    if length > 1:
+        return f"{seconds / length:,.1f} {symbol}"
+    if 0 < seconds < 0.1:
+        return f"{_significant(seconds * 1e3, 2):g} ms"
+    return f"{_significant(seconds, 3):g} s"
+
+
+def _significant(value: float, digits: int) -> float:
+    return float(f"{value:.{digits}g}")
