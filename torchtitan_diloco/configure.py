@@ -7,6 +7,7 @@ from torchtitan_diloco.config.hf_config import ROPE_KEYS
 from torchtitan_diloco.config.load import Resolved
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
+from torchtitan_diloco.planning.resources import checkpoint_size
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.version import V04
 
@@ -83,6 +84,7 @@ def trainer_config(resolved: Resolved) -> Any:
         **replaced,
     )
     trainer.checkpoint.chosen_rope = [key for key in ROPE_KEYS if getattr(config.model, key)]
+    trainer.checkpoint.bytes_per_parameter = sum(checkpoint_size(config, 1).values())
     if config.validation.enable and (held_out := HeldOutSet.of(config)):
         # Report a wrong corpus now, before the island joins the run.
         held_out.open(trainer.hf_assets_path, config.training.seq_len, spec.model.vocab_size)

@@ -100,13 +100,10 @@ class DiLoCoTrainer(Trainer):
         return trace
 
     def _watch_walltime(self, folder: Path) -> Walltime:
-        # In float32: the weights and Adam's two moments, plus the anchor and the outer momentum.
-        config, parameters = self.config, self._exchanged
-        copies = 5 if config.semi_sync.traits.has_slots else 3
-        nbytes = 4 * copies * sum(spec.numel for spec in (parameters.specs | parameters.omitted).values())
-        walltime = Walltime(
-            config.walltime, folder, checkpoint_bytes=nbytes if config.checkpoint.enable else 0
-        )
+        checkpoint, specs = self.config.checkpoint, self._exchanged.specs | self._exchanged.omitted
+        each = getattr(checkpoint, "bytes_per_parameter", 20) if checkpoint.enable else 0
+        nbytes = int(each * sum(spec.numel for spec in specs.values()))
+        walltime = Walltime(self.config.walltime, folder, checkpoint_bytes=nbytes)
         self.trace.listener, self.drain.due = walltime.learn, walltime.due
         return walltime
 

@@ -59,6 +59,9 @@ class IslandCheckpointManager(WarmStart):
         slow_save_s: float = 300.0
         """Seconds after which an unfinished save is reported, with the ranks that are still writing."""
 
+        bytes_per_parameter: float = 20.0
+        """Expected size of a checkpoint; see `planning.resources.checkpoint_size`."""
+
     _config: Config
 
     def __init__(self, config: Config, **arguments: Any) -> None:
@@ -250,11 +253,9 @@ class IslandCheckpointManager(WarmStart):
         if choice.seal is not None and choice.seal.step > 0:
             self.exclude_from_loading += self._missing_states(choice.seal.step, choice.seal.states)
         if self._ranks.rank == 0 and not self.load_only:
-            weights = sum(
-                p.numel() * p.element_size() for part in self.states[MODEL].model for p in part.parameters()
-            )
-            # Five copies: the weights, two moments, the anchor and the outer momentum.
-            if words := space_shortage(folder, 5 * weights, self.keep_latest_k):
+            parameters = sum(p.numel() for part in self.states[MODEL].model for p in part.parameters())
+            nbytes = int(parameters * self._config.bytes_per_parameter)
+            if words := space_shortage(folder, nbytes, self.keep_latest_k):
                 logger.warning("%s", words)
         loaded = bool(super()._load(-1))
         optimizers = self.states[OPTIMIZER].optimizers
