@@ -47,7 +47,7 @@ if "XDG_CACHE_HOME" not in os.environ:
     CACHE = tempfile.TemporaryDirectory(prefix="tests-cache-")
     os.environ["XDG_CACHE_HOME"] = CACHE.name
 
-TIMEOUTS_S = {"unit": 180, "exhaustive": 600, "integration": 600, "slurm": 600}
+TIMEOUTS_S = {"unit": 600, "exhaustive": 600, "integration": 600, "slurm": 600}
 """Folder below tests/ (also a marker) -> default timeout. It catches hangs and says nothing about speed."""
 
 FULL_TIER = ("integration", "slurm")

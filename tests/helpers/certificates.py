@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
+
 DOCS = Path(__file__).parents[2] / "docs" / "hub.md"
 HOST = "hub.example.org"
 
@@ -28,7 +30,7 @@ def make_certificates(folder: Path, host: str = HOST) -> tuple[str, str, str]:
     kind = "IP" if host[0].isdigit() or ":" in host else "DNS"
     script = script.replace(f"NAME=DNS:{HOST}", f"NAME={kind}:{host}")
     done = subprocess.run(
-        ["bash", "-euc", script], cwd=folder, capture_output=True, text=True, timeout=60, check=False
+        ["bash", "-euc", script], cwd=folder, capture_output=True, text=True, timeout=HANG_S, check=False
     )
     assert done.returncode == 0, done.stderr
     return tuple(str(folder / name) for name in ("ca.pem", "hub.pem", "hub.key"))  # type: ignore[return-value]

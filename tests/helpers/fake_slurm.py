@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
+from tests.helpers.timeouts import HANG_S
+
 REPO = Path(__file__).parents[2]
 JOB = {
     "SLURM_JOB_ID": "40123",
@@ -115,7 +117,7 @@ class FakeSlurm:
     def run(self, *arguments: str, rank: str = "state done", **settings: str) -> tuple[int, str]:
         """Run the script and return (exit code, output)."""
         job = self.start(*arguments, rank=rank, **settings)
-        said = job.communicate(timeout=50)[1]
+        said = job.communicate(timeout=HANG_S)[1]
         return job.returncode, said
 
     def calls(self, command: str) -> list[str]:

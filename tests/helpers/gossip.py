@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.gossip import GossipConfig
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
@@ -96,5 +97,5 @@ def islands_of(
 
 def run_all(islands: Sequence[Island], until: int | None = None) -> Sequence[Island]:
     for future in [in_background(island.run, until) for island in islands]:
-        future.result(timeout=120)
+        future.result(timeout=HANG_S)
     return islands

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import Random
 
+from tests.helpers.timeouts import HANG_S
+
 FAULTS = ("drop before", "drop after", "cut request", "cut answer", "duplicate", "delay", "late copy")
 REFUSED = "refused"
 """The proxy itself rejects the request, as some do with large payloads."""
@@ -65,12 +67,12 @@ class HubProxy:
             target=lambda: loop.run_until_complete(serve()), daemon=True, name="hub-proxy"
         )
         thread.start()
-        assert up.wait(10)
+        assert up.wait(HANG_S)
         try:
             yield self
         finally:
             loop.call_soon_threadsafe(over.set)
-            thread.join(10)
+            thread.join(HANG_S)
             loop.close()
 
     @property

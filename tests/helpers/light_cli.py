@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.helpers.timeouts import HANG_S
+
 CODE = """
 import sys
 from torchtitan_diloco.cli import dispatch
@@ -22,5 +24,5 @@ def validate(file: Path, cpu_s: int = 2) -> "subprocess.CompletedProcess[str]":
         file=str(file)
     )
     return subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=120, check=False
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False
     )

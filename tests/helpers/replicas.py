@@ -18,6 +18,7 @@ from torch import nn
 from torchft.coordination import LighthouseServer
 
 from benchmarks.harness.ports import free_port
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.exchange.gloo.data_plane import serve_store
@@ -62,7 +63,7 @@ class LighthouseProcess:
         self._process = subprocess.Popen([sys.executable, *command], cwd=REPO)
 
     def until_it_answers(self) -> None:
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + HANG_S
         while True:
             with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port), timeout=1):
                 return
@@ -258,7 +259,7 @@ def lose(learner: Learner) -> None:
     raise Gone
 
 
-def run_all(*learners: Learner, within_s: float = 40) -> None:
+def run_all(*learners: Learner, within_s: float = HANG_S) -> None:
     """Run all learners to completion. A learner that does not finish is drained and fails the test."""
     threads = [threading.Thread(target=learner.run, daemon=True) for learner in learners]
     for thread in threads:

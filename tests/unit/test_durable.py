@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.durable import write_whole
 
 
@@ -30,9 +31,9 @@ def test_of_two_that_write_one_file_at_once_with_the_same_pid_each_writes_it_who
 
     def write(value: bytes) -> None:
         def pieces() -> Iterator[bytes]:
-            both.wait(10)  # both files are open
+            both.wait(HANG_S)  # both files are open
             yield value
-            both.wait(10)
+            both.wait(HANG_S)
 
         write_whole(path, pieces())
         read.append(path.read_bytes())
@@ -41,6 +42,6 @@ def test_of_two_that_write_one_file_at_once_with_the_same_pid_each_writes_it_who
     for writer in writers:
         writer.start()
     for writer in writers:
-        writer.join(10)
+        writer.join(HANG_S)
     assert len(read) == 2 and set(read) <= {b"first", b"the second"}
     assert [p.name for p in tmp_path.iterdir()] == ["lease.json"]

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from tests.helpers import tiny
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import train
 from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.observe.reading import read_state
@@ -24,7 +25,7 @@ def test_without_torchrun_it_gives_the_command(tmp_path: Path) -> None:
     arguments = ["--job.config_file", str(QUICKSTART), "--training.steps", "3"]
     done = subprocess.run(
         [sys.executable, "-m", "torchtitan_diloco.train", *arguments],
-        cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60, check=False,
+        cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=HANG_S, check=False,
     )  # fmt: skip
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()

@@ -17,7 +17,7 @@ SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "30"))
 @pytest.mark.parametrize(
     "schedules",
     [
-        pytest.param(SCHEDULES, marks=pytest.mark.timeout(max(300, SCHEDULES // 4))),
+        pytest.param(SCHEDULES, marks=pytest.mark.timeout(max(600, SCHEDULES // 4))),
         pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.timeout(1500)]),
     ],
 )

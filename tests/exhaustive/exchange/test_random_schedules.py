@@ -19,7 +19,7 @@ from tests.helpers.seeds import SEED, run_seeds
 SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "60"))
 
 
-@pytest.mark.timeout(max(300, SCHEDULES // 20))
+@pytest.mark.timeout(max(600, SCHEDULES // 20))
 @pytest.mark.parametrize("schedules", [SCHEDULES, pytest.param(1000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("draw, share", [(drawn, 1), (drawn_with_owners, 10)], ids=["few", "owners"])
 def test_random_schedules_of_faults(
@@ -47,7 +47,6 @@ def test_random_schedules_of_faults(
         assert afterwards > schedules // 3
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_fault_at_every_boundary_between_owners(kind: str) -> None:
     """Headers, both stages of the bulk, and confirmations of a slot of five islands."""

@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from tests.helpers.codecs import WIRES, awkward, heavy_tailed, name_of
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.outer.codec import make_codec
 
 NUMEL = 140_001  # a full piece and a partial one
@@ -53,7 +54,7 @@ def digests_in(capability: str, threads: int) -> str:
         "print(torch.backends.cpu.get_cpu_capability(), torch.get_num_threads()); print(digests())"
     )
     done = subprocess.run(
-        [sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=50
+        [sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=HANG_S
     )
     assert done.returncode == 0, done.stderr
     first, rest = done.stdout.split("\n", 1)

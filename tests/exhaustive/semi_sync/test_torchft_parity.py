@@ -22,6 +22,7 @@ from torchft.manager import Manager
 from torchft.work import _DummyWork
 
 from tests.golden.turns import Turns, TurnsTransport
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import MergeConfig, OuterConfig, SemiSyncConfig
 from torchtitan_diloco.exchange.memory import MemoryNet
 from torchtitan_diloco.island.group import IslandGroup
@@ -125,7 +126,7 @@ class Average:
 
     def __init__(self, islands: int) -> None:
         self.tensors: dict[int, torch.Tensor] = {}
-        self.barrier = threading.Barrier(islands, timeout=20)
+        self.barrier = threading.Barrier(islands, timeout=HANG_S)
 
     def __call__(self, island: int, tensor: torch.Tensor, should_quantize: bool = False) -> _DummyWork:
         self.tensors[island] = tensor
@@ -203,7 +204,7 @@ def run_threads(calls: Sequence[Callable[[], None]], errors: list[BaseException]
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(timeout=30)
+        thread.join(timeout=HANG_S)
 
 
 NESTEROV, PLAIN = OuterConfig(), OuterConfig(lr=1.0, momentum=0.0, nesterov=False)

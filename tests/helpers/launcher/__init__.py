@@ -13,6 +13,8 @@ from typing import Any
 
 import psutil
 
+from tests.helpers.timeouts import HANG_S
+
 HERE = Path(__file__).parent
 CONFIG = """
 [job]
@@ -54,7 +56,7 @@ class Run:
 
     def end(self) -> int:
         """Wait for the process, store its `output` and return its exit code."""
-        self.output += self.process.communicate(timeout=20)[0]
+        self.output += self.process.communicate(timeout=HANG_S)[0]
         return self.process.returncode
 
     def signal(self, number: int = signal.SIGTERM) -> None:
@@ -86,7 +88,7 @@ class Run:
         eventually(lambda: all(any(e["step"] >= step for e in self.events(i)) for i in islands))
 
 
-def eventually(holds: Callable[[], object], within_s: float = 10.0) -> None:
+def eventually(holds: Callable[[], object], within_s: float = HANG_S) -> None:
     """Wait until `holds` is true; fail after `within_s`."""
     deadline = time.monotonic() + within_s
     while not holds():

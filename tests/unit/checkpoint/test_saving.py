@@ -14,6 +14,7 @@ import torch
 from benchmarks.harness.events import events
 from tests.helpers.checkpointed_island import steps_trained, train
 from tests.helpers.disks import fill, make, small_disk
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.checkpoint import saving as saving_module
 from torchtitan_diloco.checkpoint.commit_marker import (
     CommitMarker,
@@ -176,7 +177,7 @@ def test_an_async_save_is_durable_when_it_is_reported_and_a_slow_one_is_reported
 
     def slow(path: Path) -> tuple[int, str]:
         with open(path, "rb"):
-            assert reported.wait(30)
+            assert reported.wait(HANG_S)
         return hashed(path)
 
     def look() -> None:

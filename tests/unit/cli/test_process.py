@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from tests.helpers.launcher import eventually
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.process import LAUNCHER_PID
 
 PARENT = """
@@ -40,7 +41,7 @@ def test_a_child_dies_with_its_parent_even_if_it_ignores_sigterm(tmp_path: Path,
         eventually(ready.exists)
         parent.send_signal(number)
         parent.wait()
-    eventually(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, within_s=3)
+    eventually(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, within_s=30)
 
 
 def test_a_process_whose_launcher_is_gone_before_it_looks_ends_itself(tmp_path: Path) -> None:
@@ -48,7 +49,10 @@ def test_a_process_whose_launcher_is_gone_before_it_looks_ends_itself(tmp_path: 
     gone.wait()
     code = CHILD.format(ready=str(tmp_path / "ready"), ignore="")
     orphan = subprocess.run(
-        [sys.executable, "-c", code], env={**os.environ, LAUNCHER_PID: str(gone.pid)}, timeout=20, check=False
+        [sys.executable, "-c", code],
+        env={**os.environ, LAUNCHER_PID: str(gone.pid)},
+        timeout=HANG_S,
+        check=False,
     )
     assert orphan.returncode == -signal.SIGKILL
     assert not (tmp_path / "ready").exists()
@@ -58,5 +62,6 @@ def test_a_process_whose_launcher_is_an_ancestor_lives_on() -> None:
     code = "from torchtitan_diloco.process import die_with_parent; die_with_parent()"
     environment = {**os.environ, LAUNCHER_PID: str(os.getppid())}
     assert (
-        subprocess.run([sys.executable, "-c", code], env=environment, timeout=20, check=False).returncode == 0
+        subprocess.run([sys.executable, "-c", code], env=environment, timeout=HANG_S, check=False).returncode
+        == 0
     )

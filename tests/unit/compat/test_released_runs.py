@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED, RELEASES, plain, recorded
 from torchtitan_diloco.cli.local.earlier import Plan, decide, require_same_data
@@ -78,7 +79,7 @@ def test_a_hub_answers_stored_spool_messages_with_the_same_results() -> None:
                 message = manifest.name.rsplit(".", 2)[0]
                 for file in [*manifest.parent.glob(f"{message}.*.bin"), manifest]:
                     file.rename(up / file.name)
-                deadline = time.monotonic() + 30
+                deadline = time.monotonic() + HANG_S
                 while kind != "admit" and not any(down.glob(f"{message}.*.json")):
                     assert time.monotonic() < deadline, f"no answer to {message}"
                     time.sleep(0.02)

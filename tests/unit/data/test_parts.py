@@ -14,6 +14,7 @@ import pytest
 from datasets import Dataset
 
 from tests.helpers.documents import numbered_documents
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.data.preparing import chunks as chunks_module
 from torchtitan_diloco.data.preparing import prepare as prepare_module
 from torchtitan_diloco.data.preparing.chunks import cut
@@ -59,7 +60,6 @@ def test_chunks_hold_every_document_once_and_in_order(tmp_path: Path, kind: str,
     assert sum(chunk.bytes for chunk in found) == pytest.approx(file.stat().st_size, abs=len(found))
 
 
-@pytest.mark.timeout(120)
 def test_workers_make_the_same_corpus_from_every_format(
     tokenizer_dir: Path, tmp_path: Path, small_chunks: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,7 +112,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.timeout(120)
 def test_after_a_kill_finished_parts_are_used_again(
     tokenizer_dir: Path, tmp_path: Path, small_chunks: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,7 +121,7 @@ def test_after_a_kill_finished_parts_are_used_again(
         [sys.executable, str(tmp_path / "slow.py"), str(file), str(tokenizer_dir), str(output)]
     )
     folder = tmp_path / ".corpus.parts"
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_S
     while len(list(folder.glob("part-*.npy"))) < 5 and time.monotonic() < deadline and child.poll() is None:
         time.sleep(0.01)
     child.send_signal(signal.SIGKILL)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from tests.helpers.gossip import H, Island, config_of, islands_of, run_all
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange.gossip.mailbox import MemoryMailbox
 from torchtitan_diloco.net.chunks import Unreachable
@@ -25,7 +26,7 @@ def agree(islands):
 
 
 def until(condition):
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + HANG_S
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.01)
@@ -111,7 +112,7 @@ def test_a_joiner_takes_a_partners_state(round_):
     leaver.run(until=1)
     until(lambda: all(island.step == step for island in others))
     joiner.run()
-    running.result(60)
+    running.result(HANG_S)
     assert joiner.events("heal")[0]["version"] == round_ and joiner.events("join")[0]["slot"] == round_ + 1
     assert not missed(joiner) and agree([*others, joiner])
 
@@ -147,7 +148,7 @@ def test_a_drain_during_a_mix_leaves_the_round_open():
     running = in_background(slow.run, 1)
     with pytest.raises(Resumable):
         waiting.run()
-    running.result(60)
+    running.result(HANG_S)
     restore(resumed[0], waiting)
     restore(resumed[1], slow)
     assert agree([*run_all(whole), *run_all(resumed)])

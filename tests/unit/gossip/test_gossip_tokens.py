@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from tests.helpers.gossip import H, Island, config_of, islands_of, run_all
+from tests.helpers.timeouts import HANG_S
 from tests.unit.compat.scenario import hub
 from tests.unit.gossip.test_gossip_life_cycle import restore, until
 from torchtitan_diloco.config.load import load_config
@@ -46,7 +47,7 @@ def test_an_island_that_stops_alone_loses_what_it_had_not_shared(gossip, lost):
     stays, leaves = islands_of(config_of(2, mix1="none", **gossip), 5 * H)
     running = in_background(stays.run, 4 * H)
     leaves.run(H + 1)
-    running.result(60)
+    running.result(HANG_S)
     stays, leaves = resume([stays, leaves], 5 * H)
     assert account(stays) == (5 * H, 5 * H, {})
     assert account(leaves) == (2 * H + 1, 2 * H + 1 - lost, {"stop": lost})
@@ -57,11 +58,11 @@ def test_an_island_that_falls_behind_loses_only_the_rounds_that_it_trained_alone
     fast, slow = islands_of(config, 7 * H)
 
     def stop_waiting():
-        fast.method._mix1.result(60)  # which shares round 0
+        fast.method._mix1.result(HANG_S)  # which shares round 0
         config.gossip.wait_s = 0.0
 
     def wake():
-        fast.method._mix1.result(60)
+        fast.method._mix1.result(HANG_S)
         config.gossip.wait_s = 60.0
         woken.set()
         until(lambda: len(slow.events("heal")) == 2)
@@ -77,7 +78,7 @@ def test_a_round_with_a_nan_is_lost_and_a_missing_island_is_an_alert():
     island.hooks[H + 1] = lambda: island.flat.fill_(math.nan)
     running = in_background(leaves.run, 1)
     island.run()
-    running.result(60)
+    running.result(HANG_S)
     assert account(island) == (3 * H, 2 * H, {"non_finite": H})
     assert "lacks islands [1]" in island.events("alert")[0]["message"]
 

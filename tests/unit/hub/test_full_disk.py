@@ -12,6 +12,7 @@ import torch
 from benchmarks.harness.hub_islands import RUN, HubIsland
 from tests.helpers.hub_requests import a_hub, a_run, commit
 from tests.helpers.island_crash import kill
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
@@ -59,7 +60,7 @@ def test_a_hub_that_cannot_write_ends_with_that_sentence(tmp_path: Path) -> None
     assert isinstance(server.store, FileStore)
     fill(server.store)
     island.offer(0)
-    thread.join(30)
+    thread.join(HANG_S)
     kill(island.transport)
     (error,) = raised
     assert isinstance(error, UserError) and "the disk is full; free some space" in str(error)
@@ -95,7 +96,7 @@ def test_a_state_that_could_not_be_saved_is_forgotten_once_a_later_one_is(
 
     monkeypatch.setattr(store._parts, "write", once)
     commit(hub, talkers, 0)
-    assert failed.wait(10)
+    assert failed.wait(HANG_S)
     commit(hub, talkers, 1)
     store.close()
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.launcher.folder import DataIdentity
 from torchtitan_diloco.launcher.launch import Dependencies, Request, launch
@@ -108,7 +109,7 @@ def test_one_that_the_preparation_loses_ends_it_afterwards(tmp_path: Path) -> No
 def test_the_command_counts_from_before_its_imports(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", LOST_IN_AN_IMPORT, str(QUICKSTART)],
-        cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False,
+        cwd=tmp_path, capture_output=True, text=True, timeout=HANG_S, check=False,
     )  # fmt: skip
     assert (done.returncode, done.stdout, done.stderr) == (130, "", "interrupted\n")
     assert not list(tmp_path.iterdir())

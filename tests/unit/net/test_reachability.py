@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net import reachability
@@ -110,7 +111,7 @@ def test_the_trainer_refuses_before_it_imports_anything_slow(tmp_path: Path, sta
     arguments = ["--job.name", "trial", "--lighthouse.address", "http://127.0.0.1:9"]
     done = subprocess.run(
         [sys.executable, "-c", program, str(QUICKSTART), *arguments, "--lighthouse.patience_s", "0.6"],
-        cwd=tmp_path, env={**os.environ, "RANK": "0"}, capture_output=True, text=True, timeout=60, check=True,
+        cwd=tmp_path, env={**os.environ, "RANK": "0"}, capture_output=True, text=True, timeout=HANG_S, check=True,
     )  # fmt: skip
     refused = ["lighthouse.address = http://127.0.0.1:9: no Lighthouse answers there within 0.6 s"]
     lines = done.stdout.splitlines()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.observe.stacks import StackWriter
 
 
@@ -67,7 +68,7 @@ def test_a_full_disk_does_not_end_the_looking(tmp_path: Path) -> None:
     time.sleep(0.2)
     (tmp_path / "logs").unlink()
     touch(tmp_path, 1001)
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + HANG_S
     while not (tmp_path / "logs" / "stacks-rank-0.txt").exists():
         assert time.monotonic() < deadline
         time.sleep(0.01)

@@ -32,7 +32,6 @@ def test_they_fit_nodes_quotas_and_a_2_gbit_link(recipe, site):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_they_build_on_64_fake_ranks(tmp_path):
     environment = os.environ | {"PYTHONPATH": str(REPO), "LOCAL_RANK": "0", "WORLD_SIZE": "64", "FAST": ""}
     command = [sys.executable, "-m", "tests.helpers.meta_build", *RECIPES]

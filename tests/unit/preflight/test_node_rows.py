@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
 from torchtitan_diloco.island.lifecycle.lease import OVER, Lease
@@ -31,12 +32,12 @@ def gpu(used: int = 4, pending: str = "No", action: str = "None") -> str:
     return GPU.format(used=used, pending=pending, action=action)
 
 
-def rows_of(config: RunConfig | None = None, within_s: float = 5) -> dict[str, Row]:
+def rows_of(config: RunConfig | None = None) -> dict[str, Row]:
     config = config or RunConfig()
     config.semi_sync.method, config.semi_sync.num_islands = "none", 1
     config.model.hf_assets_path = "bundled:bpe2048"
     config.training.dataset_path = config.training.dataset_path or "."
-    return {row.name: row for row in job_rows(config, config, time.monotonic() + within_s)}
+    return {row.name: row for row in job_rows(config, config, time.monotonic() + HANG_S)}
 
 
 @pytest.fixture(autouse=True)
@@ -191,7 +192,7 @@ def test_other_nodes_check_the_hub_if_they_have_gateways(gateways, monkeypatch: 
 
 def test_a_file_without_corpora_gets_torchtitans_test_set_which_is_seldom_there(tmp_path: Path) -> None:
     config = RunConfig()
-    look = lambda: {row.name: row for row in job_rows(config, config, time.monotonic() + 5)}["dataset"]
+    look = lambda: {row.name: row for row in job_rows(config, config, time.monotonic() + HANG_S)}["dataset"]
     row = look()
     assert row.outcome == "fail" and "[[data.sources]]" in row.remedy
     (tmp_path / "tests/assets/c4_test").mkdir(parents=True)

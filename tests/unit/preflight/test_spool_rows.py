@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.preflight.network import network_rows
@@ -71,4 +72,4 @@ def test_a_defect_in_a_probe_is_no_row() -> None:
         raise ZeroDivisionError
 
     with pytest.raises(ZeroDivisionError):
-        look([Probe("a", "out", "x", "", broken)], time.monotonic() + 5)
+        look([Probe("a", "out", "x", "", broken)], time.monotonic() + HANG_S)

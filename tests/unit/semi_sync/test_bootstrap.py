@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from tests.helpers.methods import method_of
+from tests.helpers.timeouts import HANG_S
 from tests.unit.semi_sync.test_field_cases import Bare
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import Resumable, UserError
@@ -53,7 +54,7 @@ def come(*joins: tuple[float, DiLoCo, int]) -> list[int]:
         for delay, method, step in joins:
             time.sleep(delay)
             futures.append(pool.submit(method.join, step))
-        return [future.result(timeout=20) for future in futures]
+        return [future.result(timeout=HANG_S) for future in futures]
 
 
 def values(method: DiLoCo) -> list[float]:
@@ -109,7 +110,7 @@ def test_after_the_timeout_the_rule_decides_whether_who_is_there_bootstraps_the_
     with ThreadPoolExecutor(present) as pool:
         futures = [pool.submit(way) for way in ways]
         if founded:
-            assert [future.result(timeout=20) for future in futures] == [0] * present
+            assert [future.result(timeout=HANG_S) for future in futures] == [0] * present
             assert net.now >= 20.0
             assert all(values(method) == [0.0] for method in methods)
         else:
@@ -117,7 +118,7 @@ def test_after_the_timeout_the_rule_decides_whether_who_is_there_bootstraps_the_
                 with pytest.raises(
                     Resumable, match=rf"waited 20 s \(lighthouse.patience_s\) for {islands} islands"
                 ):
-                    future.result(timeout=20)
+                    future.result(timeout=HANG_S)
             assert not net.nodes
 
 

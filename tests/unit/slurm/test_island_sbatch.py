@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.fake_slurm import REPO, FakeSlurm, options
+from tests.helpers.timeouts import HANG_S
 
 SCRIPT = REPO / "slurm" / "island.sbatch"
 LISTENS = "exec listens"
@@ -25,7 +26,7 @@ def job(tmp_path: Path) -> FakeSlurm:
 
 def until(path: Path, size: int = 0) -> None:
     """size: bytes that it has to have."""
-    deadline = time.monotonic() + 40
+    deadline = time.monotonic() + HANG_S
     while not (path.exists() and path.stat().st_size >= size):
         assert time.monotonic() < deadline
         time.sleep(0.02)
@@ -259,7 +260,7 @@ def test_a_warning_may_come_at_any_moment(job: FakeSlurm) -> None:
         while process.poll() is None:
             process.send_signal(signal.SIGUSR1)
             time.sleep(0.001)
-        said = process.communicate(timeout=40)[1]
+        said = process.communicate(timeout=HANG_S)[1]
         assert "EOF" not in said and "ended at step 0" in said, said
         (job.island / "starts").unlink()
 
@@ -333,7 +334,7 @@ def test_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: str) -> 
             time.sleep(0.2)
             assert process.poll() is None
             process.send_signal(signal.SIGUSR1)
-    said = process.communicate(timeout=40)[1]
+    said = process.communicate(timeout=HANG_S)[1]
     assert process.returncode == 75, said
     assert job.state()["state"] == "resume" and "ended at step 5" in said
 
@@ -356,7 +357,7 @@ def test_a_job_requeues_itself_exactly_once(
     until(job.island / "ready")
     for number in signals:
         process.send_signal(number)
-    process.communicate(timeout=40)
+    process.communicate(timeout=HANG_S)
     assert process.returncode == 75
     assert job.calls("scontrol").count("requeue 40123") == requeued
 

@@ -94,7 +94,6 @@ def test_sharded_updates_equal_those_of_whole_matrices(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_every_layout_learns(tmp_path: Path) -> None:
     experts = ["--model.name=deepseek_v3"]
     layouts = {

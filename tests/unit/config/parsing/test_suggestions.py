@@ -8,6 +8,7 @@ import pytest
 
 from tests.helpers.config_errors import problems
 from tests.helpers.light_cli import validate
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.outer import registry as names
 
@@ -135,6 +136,6 @@ def test_a_name_that_an_installed_package_declares_is_known_before_and_loaded_wh
         "print(method_class('custom').__name__)\n"
     )
     done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=False
     )
     assert done.stdout == "Custom\n", done.stderr

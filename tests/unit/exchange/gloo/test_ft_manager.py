@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from tests.helpers.replicas import TIMEOUT_S, lighthouse
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
 from torchtitan_diloco.exchange.gloo.data_plane import serve_store
 from torchtitan_diloco.exchange.gloo.ft_manager import DeferredGroup, ManagedLockstep
@@ -27,7 +28,7 @@ def together(*calls: Callable[[], object]) -> list[object]:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(40)
+        thread.join(HANG_S)
         assert not thread.is_alive()
     return results
 

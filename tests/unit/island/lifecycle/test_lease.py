@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import durable
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.lease import LEASE, OVER, Lease, LeaseHeld
@@ -131,7 +132,7 @@ def test_a_late_heartbeat_does_not_undo_a_takeover(tmp_path: Path) -> None:
     mine = lease(tmp_path, "mine", stale_s=0.1)
     mine.take(lambda words: None)
     elsewhere(tmp_path, beats=1)
-    end = time.monotonic() + 10
+    end = time.monotonic() + HANG_S
     while holder(tmp_path)["incarnation"] != "mine":
         assert time.monotonic() < end
         time.sleep(0.01)
@@ -150,7 +151,7 @@ def test_a_zombie_holds_nothing(tmp_path: Path) -> None:
     with pytest.raises(LeaseHeld):
         lease(tmp_path, "second").take(never)
     child.kill()
-    end = time.monotonic() + 10
+    end = time.monotonic() + HANG_S
     while Path(f"/proc/{child.pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z":
         assert time.monotonic() < end
         time.sleep(0.01)
@@ -201,7 +202,7 @@ def test_after_a_crash_on_this_machine_nobody_waits(tmp_path: Path, reused: bool
         "import os, sys; from pathlib import Path; from torchtitan_diloco.island.lifecycle.lease import Lease\n"
         "Lease(Path(sys.argv[1]), 3, 'crashed', print, print).take(print); os._exit(1)"
     )
-    subprocess.run([sys.executable, "-c", code, str(tmp_path)], check=False, timeout=30)
+    subprocess.run([sys.executable, "-c", code, str(tmp_path)], check=False, timeout=HANG_S)
     left = holder(tmp_path)
     assert left["incarnation"] == "crashed" and left["born"]
     if reused:
@@ -218,12 +219,12 @@ def test_the_holder_sends_heartbeats_and_exits_after_a_takeover(tmp_path: Path) 
     over = threading.Event()
     mine = lease(tmp_path, "mine", lambda reason: (lost.append(reason), over.set())[0])  # type: ignore[func-returns-value]
     mine.take(never)
-    end = time.monotonic() + 10
+    end = time.monotonic() + HANG_S
     while int(str(holder(tmp_path)["beats"])) < 3:
         assert time.monotonic() < end
         time.sleep(0.01)
     elsewhere(tmp_path)
-    assert over.wait(10)
+    assert over.wait(HANG_S)
     mine.release()
     time.sleep(0.2)
     assert holder(tmp_path)["incarnation"] == "theirs"
@@ -242,9 +243,9 @@ def test_a_holder_that_outlives_its_job_drains_before_the_takeover(
     second = lease(tmp_path, "second")
     taking = threading.Thread(target=second.take, args=(said.append,))
     taking.start()
-    assert asked.wait(10) and holder(tmp_path)["incarnation"] == "first"  # which saves now
+    assert asked.wait(HANG_S) and holder(tmp_path)["incarnation"] == "first"  # which saves now
     first.release()
-    taking.join(10)
+    taking.join(HANG_S)
     assert holder(tmp_path)["incarnation"] == "second" and len(list(tmp_path.iterdir())) == 1
     assert (
         len(said) == 1
@@ -263,7 +264,7 @@ def test_who_lives_on_and_cannot_leave_ends_when_the_island_is_taken_over(
     monkeypatch.setenv(OVER, "first")
     second = lease(tmp_path, "second", save_s=0.3)
     second.take(lambda words: None)
-    assert over.wait(10) and "was taken over by" in lost[0]
+    assert over.wait(HANG_S) and "was taken over by" in lost[0]
     assert holder(tmp_path)["incarnation"] == "second"
     second.release()
 
@@ -280,7 +281,7 @@ def test_a_heartbeat_written_despite_an_io_error_keeps_the_lease(
 
     monkeypatch.setattr(durable, "sync", complain)
     for _ in range(3):
-        assert complaints.acquire(timeout=10)
+        assert complaints.acquire(timeout=HANG_S)
     mine.release()
     assert list(tmp_path.iterdir()) == []
 
@@ -289,7 +290,7 @@ def test_a_folder_that_is_taken_away_gets_its_lease_back(tmp_path: Path) -> None
     mine = lease(tmp_path, "mine")
     mine.take(never)
     (tmp_path / LEASE).unlink()
-    end = time.monotonic() + 10
+    end = time.monotonic() + HANG_S
     while not (tmp_path / LEASE).exists():
         assert time.monotonic() < end
         time.sleep(0.01)

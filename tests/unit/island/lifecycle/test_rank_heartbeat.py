@@ -7,6 +7,7 @@ import pytest
 import torch.distributed as dist
 
 from tests.helpers.gateway_process import until
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.island.lifecycle import rank_heartbeat
 from torchtitan_diloco.island.lifecycle.rank_heartbeat import RankHeartbeat
 
@@ -41,9 +42,9 @@ def test_the_gateway_detects_a_stalled_rank(victim: int, monkeypatch: pytest.Mon
         rank.roll.start()
     assert gateway.awake()
     ranks[victim].runs.clear()
-    until("a rank that stands still", lambda: not gateway.awake(), 20)
+    until("a rank that stands still", lambda: not gateway.awake(), HANG_S)
     ranks[victim].runs.set()
-    until("all ranks awake", gateway.awake, 20)
+    until("all ranks awake", gateway.awake, HANG_S)
     for rank in ranks[1:]:
         rank.roll.leave()
     time.sleep(1.5)  # longer than any of them may be silent

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import WalltimeConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
@@ -67,7 +68,7 @@ def test_without_a_known_end_only_a_signal_makes_it_leave(tmp_path: Path) -> Non
 def test_slurm_is_queried_if_the_end_time_is_unknown(tmp_path: Path) -> None:
     """Slurm 22.05 sets no SLURM_JOB_END_TIME."""
     limit, _ = walltime(tmp_path, {"SLURM_JOB_ID": "7"}, asked=START + 50, margin_s=100.0)
-    deadline = time.monotonic() + 30
+    deadline = time.monotonic() + HANG_S
     while not (why := limit.due(False)):  # the answer comes in a thread
         assert time.monotonic() < deadline
         time.sleep(0.01)

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag, Phase
 from torchtitan_diloco.island.lifecycle.watchdog import LOOK_S, Watchdog
 
@@ -120,7 +121,7 @@ with watchdog.watched(flag, 0.1, folder, Trace(folder, 3, "a")):
 
 def test_a_stalled_process_dumps_its_stacks_and_exits(tmp_path: Path) -> None:
     ended = subprocess.run(
-        [sys.executable, "-c", STUCK, str(tmp_path)], capture_output=True, text=True, timeout=50
+        [sys.executable, "-c", STUCK, str(tmp_path)], capture_output=True, text=True, timeout=HANG_S
     )
     assert ended.returncode == 1
     assert "training has stalled" in ended.stderr and "Traceback" not in ended.stderr

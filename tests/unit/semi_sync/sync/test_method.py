@@ -23,6 +23,7 @@ from tests.helpers.replicas import (
     make_model,
     run_all,
 )
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.observe.reading import EventTail
@@ -151,7 +152,7 @@ def test_a_lost_island_comes_back_with_parameters_and_moments_of_the_others(addr
     survivor = Learner(0, address, tmp_path, steps=40, at={7: restart})
     victim = Learner(1, address, tmp_path, steps=40, at={4: lose})
     run_all(survivor, victim)
-    thread.join(20)
+    thread.join(HANG_S)
     assert not thread.is_alive() and alone.is_set()
     assert isinstance(victim.raised, Gone) and survivor.raised is None and back.raised is None
     assert survivor.made == list(range(1, 41)) and victim.made == [1, 2, 3]
@@ -193,7 +194,7 @@ def test_whatever_is_lost_on_the_way_the_bits_are_those_of_a_run_without_a_fault
         for i in range(3)
     ]
     assert any(learner.lost_votes or learner.deaf for learner in learners)
-    run_all(*learners, within_s=50)
+    run_all(*learners)
     assert [learner.raised for learner in learners] == [None] * 3
     assert {learner.method.account.step for learner in learners} == {STEPS}
     assert equal(*learners, *three)
@@ -217,7 +218,7 @@ def test_no_sample_is_trained_on_twice_or_passed_over_whatever_is_lost_on_the_wa
         Learner(1, address, tmp_path, feed=Feed(), steps=steps, deaf={3}, at={8: lose}),
     ]
     run_all(*fits)
-    thread.join(20)
+    thread.join(HANG_S)
     assert not thread.is_alive() and fits[0].raised is None and back.raised is None
     assert equal(fits[0], back) and back.made
     report = audit_run([tmp_path])
@@ -299,7 +300,7 @@ def test_an_island_that_does_not_fit_is_refused_and_the_others_train_on(
     assert re.match(sentence, str(misfit.raised)), misfit.raised
     assert "\n" not in str(misfit.raised) and misfit.made == []
     run_all(fits[1])
-    alone.join(20)
+    alone.join(HANG_S)
     assert [learner.raised for learner in fits] == [None, None]
     assert equal(*fits, *undisturbed)
 
@@ -342,7 +343,7 @@ def ended_by_one(address, tmp_path, monkeypatch) -> list[Learner]:
     ]
     run_all(*first)
     assert first[0].method.account.step == STEPS > first[1].method.account.step
-    second = [Learner(i, address, tmp_path, incarnation="second", patience_s=20) for i in (0, 1)]
+    second = [Learner(i, address, tmp_path, incarnation="second", patience_s=HANG_S) for i in (0, 1)]
     for before, after in zip(first, second, strict=True):
         after.model.load_state_dict(before.model.state_dict())
         after.optimizer.load_state_dict(before.optimizer.state_dict())
@@ -351,7 +352,7 @@ def ended_by_one(address, tmp_path, monkeypatch) -> list[Learner]:
 
 
 def test_an_island_that_has_finished_comes_back_for_one_that_has_not(ended_by_one):
-    run_all(*ended_by_one, within_s=15)
+    run_all(*ended_by_one)
     assert [learner.raised for learner in ended_by_one] == [None, None]
     assert [learner.made for learner in ended_by_one] == [[], []]
     assert events(ended_by_one[1], "heal")[-1]["version"] == STEPS
@@ -362,7 +363,7 @@ def test_an_island_that_has_finished_comes_back_for_one_that_has_not(ended_by_on
 def test_an_island_that_has_finished_does_not_wait_for_ever(address, ended_by_one, caplog):
     island, _ = ended_by_one
     island.method.setup.make_lockstep = partial(_with_patience, island.method.setup.make_lockstep, 1.0)
-    run_all(island, within_s=15)
+    run_all(island)
     assert island.raised is None and island.made == []
     assert "islands [1] have not come within 1 s" in caplog.text
 
@@ -379,7 +380,7 @@ def test_an_island_that_has_finished_is_done_without_a_lighthouse(ended_by_one, 
 
     island, _ = ended_by_one
     island.method.setup.make_lockstep = nobody
-    run_all(island, within_s=15)
+    run_all(island)
     assert island.raised is None
     assert "stops waiting for the others: no Lighthouse answers" in caplog.text
 
@@ -395,7 +396,7 @@ def test_a_run_outlives_its_lighthouse(tmp_path):
 
     learners = [Learner(i, address, tmp_path, steps=12, at={6: kill} if i == 0 else {}) for i in (0, 1)]
     try:
-        run_all(*learners, within_s=50)
+        run_all(*learners)
         assert [learner.raised for learner in learners] == [None, None]
         assert equal(*learners)
         assert [learner.method.account.step for learner in learners] == [12, 12]
