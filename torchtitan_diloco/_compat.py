@@ -130,6 +130,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "exchange.front": ("exchange.gloo.published_state",),
     "exchange.gloo": ("exchange.gloo.transport", *_GLOO_PARTS),
     "exchange.gloo.transport": _GLOO_PARTS,
+    "exchange.transport": ("outer.registry",),
     "exchange.groups": ("exchange.gloo.process_group",),
     "exchange.hedge": ("net.hedging",),
     "exchange.hub": _HUB_CLIENT,
