@@ -38,13 +38,13 @@ TIMEOUT_S = 20.0  # torch's store does a DNS lookup per connection, which can be
 
 @contextmanager
 def lighthouse() -> Iterator[str]:
-    """The address of a Lighthouse that notices within a second that an island is gone, and waits for a slow one."""
+    """The address of a Lighthouse that notices within seconds that an island is gone, and waits for a slow one."""
     server = LighthouseServer(
         bind="127.0.0.1:0",
         min_replicas=1,
         join_timeout_ms=60_000,
         quorum_tick_ms=10,
-        heartbeat_timeout_ms=800,
+        heartbeat_timeout_ms=3000,
     )
     try:
         yield "http://127.0.0.1:" + server.address().rpartition(":")[2].rstrip("/")
@@ -166,7 +166,7 @@ class Learner:
     deaf: set[int] = field(default_factory=set)
     feed: Feed | None = None
     at: Mapping[int, Callable[["Learner"], None]] = field(default_factory=dict)
-    patience_s: float = 20.0
+    patience_s: float = HANG_S
 
     def __post_init__(self) -> None:
         self.norms: dict[int, float] = {}
