@@ -72,7 +72,7 @@ class HubProxy:
             yield self
         finally:
             loop.call_soon_threadsafe(over.set)
-            thread.join(HANG_S)
+            thread.join(10)
             loop.close()
 
     @property

@@ -47,6 +47,7 @@ def no_job(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(node, "AMD", tmp_path / "amd")
+    monkeypatch.setattr(node, "AGAIN_S", HANG_S)  # no second look at an occupied GPU
 
 
 def test_four_free_gpus_are_good(command: Command, tmp_path: Path) -> None:
