@@ -1,7 +1,8 @@
-"""Imports go downwards only, outer/ stays pure, and commands start without torch."""
+"""Imports go downwards only and form no cycle, outer/ stays pure, and commands start without torch."""
 
 import ast
 from dataclasses import dataclass
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -81,7 +82,7 @@ class Import:
 
 
 def imports_of(source: str, module: str) -> list[Import]:
-    """All imports of a module, relative ones resolved; for ``from a import b`` both ``a`` and ``a.b``."""
+    """All imports of a module, relative ones resolved; ``from a import b`` gives ``a.b``."""
     found: list[Import] = []
     package = module.split(".")[:-1]
 
@@ -91,7 +92,6 @@ def imports_of(source: str, module: str) -> list[Import]:
         elif isinstance(node, ast.ImportFrom):
             base = ".".join(package[: len(package) - node.level + 1]) if node.level else ""
             base = ".".join(part for part in (base, node.module) if part)
-            found.append(Import(base, at_start, node.lineno))
             found.extend(Import(f"{base}.{alias.name}", at_start, node.lineno) for alias in node.names)
         elif isinstance(node, ast.If) and "TYPE_CHECKING" in ast.unparse(node.test):
             for child in node.body:
@@ -190,7 +190,12 @@ def test_only_the_adapter_imports_torchtitan():
 
 def test_the_package_uses_no_released_alias():
     aliases = {name for old in MOVED if find_module(name := f"{PACKAGE}.{old}") is None}
-    assert [(m, i.name) for m, items in IMPORTS.items() for i in items if i.name in aliases] == []
+    assert [
+        (m, i.name)
+        for m, items in IMPORTS.items()
+        for i in items
+        if {i.name, i.name.rpartition(".")[0]} & aliases
+    ] == []
 
 
 def test_benchmarks_do_not_import_tests():
@@ -205,6 +210,25 @@ def test_the_parts_of_the_hub_import_downwards():
     assert [(importer, name) for importer, name in edges if rank(name) > rank(importer)] == []
 
 
+def cycle_in(graph: dict[str, set[str]]) -> list[str]:
+    """Return one cycle, in which each node points to the next, or an empty list."""
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return error.args[1][::-1]
+    return []
+
+
+def test_modules_have_no_import_cycle():
+    """Imports in functions and for type checkers count too."""
+    graph = {}
+    for module, items in IMPORTS.items():
+        # `from package import submodule` depends on the submodule, not on the package.
+        targets = {find_module(i.name) or find_module(i.name.rpartition(".")[0]) for i in items}
+        graph[module] = targets - {None, module}
+    assert cycle_in(graph) == []
+
+
 def test_side_layers_have_no_import_cycle_at_start():
     edges = {
         layer: {
@@ -216,12 +240,7 @@ def test_side_layers_have_no_import_cycle_at_start():
         }
         for layer in SIDE
     }
-    while leaves := [layer for layer, targets in edges.items() if not targets]:
-        for leaf in leaves:
-            del edges[leaf]
-        for targets in edges.values():
-            targets.difference_update(leaves)
-    assert edges == {}
+    assert cycle_in(edges) == []
 
 
 @pytest.mark.parametrize("module", [m for m in MODULES if m.split(".")[1] == "outer"])
@@ -252,6 +271,7 @@ def f():
     assert ("torchtitan", False) in seen
     assert ("numpy", True) in seen
     assert ("torchtitan_diloco.exchange.gloo", False) in seen
+    assert cycle_in({"a": {"b"}, "b": {"c"}, "c": {"a"}}) and not cycle_in({"a": {"b", "c"}, "b": {"c"}})
     assert upward("outer", "exchange") and upward("outer", "config") and upward("train", "config_registry")
     assert not upward("exchange", "outer") and not upward("config", "data")
     assert starts_with("torchtitan.trainer", PURE_FORBIDDEN) and not starts_with(
