@@ -55,11 +55,15 @@ class Header:
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "Header":
         """Parse a header. Raises ValueError if a field is missing or has the wrong type."""
-        header: Header = convert(data, cls)
-        for name, position in (*header.positions.items(), *header.skipped.items()):
-            split(name)
-            if not 0 <= position <= header.positions.get(name, 0):
-                raise ValueError(f"the header has position {position} in {name}")
+        try:
+            header: Header = convert(data, cls)
+        except ValueError as error:
+            raise ValueError(f"a header field is invalid: {error}") from None
+        for key, positions in (("positions", header.positions), ("skipped", header.skipped)):
+            for name, position in positions.items():
+                split(name)
+                if not 0 <= position <= header.positions.get(name, 0):
+                    raise ValueError(f"header field {key} has {name}: {position}")
         for ranges in header.holds.values():
             expand(ranges)
         for changes in header.asked.values():
