@@ -1,8 +1,15 @@
-"""Common headers and proxy routing for hub clients. Imports nothing slow."""
+"""Create every HTTP client of the package: through the site's proxy, or direct. Imports nothing slow."""
 
+import select
 import string
+import time
+import weakref
+from collections import deque
 from collections.abc import Mapping, Sequence
-from ssl import SSLContext
+from contextlib import suppress
+from functools import partial
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from ssl import PROTOCOL_TLS_CLIENT, SSLContext
 from typing import Any
 from urllib.parse import quote, urlsplit
 from urllib.request import getproxies, proxy_bypass
@@ -20,20 +27,25 @@ KEPT_S = 60.0
 
 READ = 120 << 10
 """Bytes taken from a connection at a time; from 128 KB on the C library would get fresh memory for each."""
-
-# httpcore 1.0 takes 64 KB, each through five layers of Python: twice as much costs a third less.
-httpcore.HTTP11Connection.READ_NUM_BYTES = READ
+SENT = 64 << 10
+"""Bytes per send. The connect timeout applies to each, so a slow link is not mistaken for a dead one."""
+ROOM, FILLED = "diloco.room", "diloco.filled"
+"""httpx extensions: a request's target buffer for the response body, and the response's flag that it was filled."""
 
 
 class AcyclicClient(httpx.Client):
     """A client whose responses are freed without the garbage collector, which TorchTitan disables.
 
-    In httpx 0.28 a response and its stream refer to each other. That cycle holds both bodies and the request's extensions,
-    which include the target buffer of a download.
+    In httpx 0.28 a response and its stream refer to each other. That cycle holds both bodies.
     """
 
     def send(self, request: httpx.Request, *, stream: bool = False, **options: Any) -> httpx.Response:
-        response = super().send(request, stream=True, **options)
+        try:
+            response = super().send(request, stream=True, **options)
+        finally:
+            room = request.extensions.pop(ROOM, None)  # an exception refers to its request
+        if room is not None and (connection := response.extensions.get("network_stream")):
+            connection.read = partial(_read_more, weakref.proxy(connection), type(connection))
         if not stream:
             try:
                 response.read()
@@ -41,6 +53,103 @@ class AcyclicClient(httpx.Client):
                 response.close()
                 response.stream = httpx.ByteStream(b"")
         return response
+
+
+def _read_more(
+    stream: Any, kind: type[httpcore.NetworkStream], size: int, timeout: float | None = None
+) -> bytes:
+    """Read a payload in larger pieces than httpcore's 64 KB, each of which passes through five layers of Python."""
+    return kind.read(stream, READ, timeout)
+
+
+class DirectTransport(httpx.BaseTransport):
+    """Transport for payloads without a proxy. It receives into the request's ``ROOM``, where httpcore copies repeatedly.
+
+    Args:
+        connections: Number of idle connections that are kept per server.
+    """
+
+    def __init__(self, trusted: SSLContext | None, connections: int) -> None:
+        self._trusted, self._connections = trusted, connections
+        self._idle: dict[tuple[str, bytes], deque[tuple[HTTPConnection, float]]] = {}
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        idle = self._idle.setdefault((request.url.scheme, request.url.netloc), deque())
+        connection = self._reuse(idle) or self._create(request.url)
+        reusable = False
+        try:
+            response = self._exchange(connection, request)
+            # uvicorn closes the connection after an internal error, without announcing it.
+            reusable = (
+                bool(connection.sock) and not response.is_server_error and len(idle) < self._connections
+            )
+            return response
+        except (HTTPException, OSError) as error:
+            raise httpx.TransportError(str(error) or type(error).__name__) from error
+        finally:
+            if reusable:
+                idle.append((connection, time.monotonic()))
+            else:
+                connection.close()
+
+    def _create(self, url: httpx.URL) -> HTTPConnection:
+        if url.scheme == "https":
+            return HTTPSConnection(url.raw_host.decode(), url.port or 443, context=self._trusted)
+        if url.scheme == "http":
+            return HTTPConnection(url.raw_host.decode(), url.port or 80)
+        raise httpx.UnsupportedProtocol(f"{url} is not an HTTP address")
+
+    @staticmethod
+    def _reuse(idle: deque[tuple[HTTPConnection, float]]) -> HTTPConnection | None:
+        """Take the latest connection that the server has not closed and that a middlebox is unlikely to have dropped."""
+        with suppress(IndexError):
+            while True:
+                connection, since = idle.pop()
+                closed = select.poll()
+                closed.register(connection.sock, select.POLLIN)
+                if time.monotonic() - since <= KEPT_S and not closed.poll(0):
+                    return connection
+                connection.close()
+        return None
+
+    @staticmethod
+    def _exchange(connection: HTTPConnection, request: httpx.Request) -> httpx.Response:
+        seconds, room = request.extensions["timeout"], request.extensions.get(ROOM)
+        if connection.sock is None:
+            connection.timeout = seconds["connect"]
+            connection.connect()
+        connection.sock.settimeout(seconds["connect"])
+        body = memoryview(request.read())
+        pieces = [body[at : at + SENT] for at in range(0, len(body), SENT)]
+        with suppress(BrokenPipeError, ConnectionResetError):  # the server may have rejected the body early
+            connection.request(request.method, request.url.raw_path.decode(), pieces or None, request.headers)
+        connection.sock.settimeout(seconds["read"])
+        with connection.getresponse() as answer:
+            headers = httpx.Headers(answer.getheaders(), encoding="latin-1")
+            if room is None or answer.status != httpx.codes.OK or answer.length != len(room):
+                return httpx.Response(answer.status, headers=headers, content=answer.read())
+            if (received := answer.readinto(room)) != len(room):
+                raise HTTPException(f"the response ended after {received} of {len(room)} bytes")
+            return httpx.Response(answer.status, headers=headers, extensions={FILLED: True})
+
+    def close(self) -> None:
+        for idle in list(self._idle.values()):
+            while connection := self._reuse(idle):
+                connection.close()
+
+
+def direct_client(verify: SSLContext | bool | None = None, **options: Any) -> httpx.Client:
+    """Create a client that ignores proxies, for peers, workers and the Lighthouse. ``options`` are those of httpx.
+
+    By default it trusts no certificate, which saves the 30 ms that loading them takes.
+    """
+    trusted = SSLContext(PROTOCOL_TLS_CLIENT) if verify is None else verify
+    return AcyclicClient(verify=trusted, trust_env=False, **options)
+
+
+def direct_async_client(**options: Any) -> httpx.AsyncClient:
+    """Create a client for an event loop that ignores proxies. ``options`` are those of httpx."""
+    return httpx.AsyncClient(trust_env=False, **options)
 
 
 def make_client(
@@ -73,6 +182,11 @@ def make_client(
             f"the environment names a proxy that cannot be used ({error}); correct HTTPS_PROXY, HTTP_PROXY and "
             "ALL_PROXY, or name the hub in NO_PROXY"
         ) from None
+
+
+def is_direct() -> bool:
+    """Whether the environment names no proxy at all."""
+    return not {"http", "https", "all"} & getproxies().keys()
 
 
 def route_to(url: str) -> str:

@@ -55,7 +55,7 @@ def lighthouse() -> Iterator[LighthouseConfig]:
     yield from serve(8.0, 8.0)
 
 
-@pytest.fixture(params=["hub-urllib3", "hub-httpcore", "gloo"])
+@pytest.fixture(params=["hub-direct", "hub-httpcore", "gloo"])
 def download(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Download]:
     download = Download()
     clock = SimpleNamespace(monotonic=download.monotonic, time=time.time, sleep=time.sleep)
@@ -66,7 +66,7 @@ def download(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(chunks, "CHUNK", 500)
     monkeypatch.setattr(chunks, "SMALLEST_CHUNK", 500)
     monkeypatch.setattr(control_plane, "STREAMS", 1)
-    monkeypatch.setattr(http, "is_direct", lambda: request.param == "hub-urllib3")
+    monkeypatch.setattr(http, "is_direct", lambda: request.param == "hub-direct")
     with ExitStack() as stack:
         if request.param == "gloo":
             config = request.getfixturevalue("lighthouse")

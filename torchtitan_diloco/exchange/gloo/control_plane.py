@@ -14,10 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import lru_cache, partial
-from http import HTTPStatus
-from http.client import HTTPConnection, HTTPException
 from typing import Any
-from urllib.parse import urlsplit
 
 import httpx
 import torch
@@ -33,8 +30,16 @@ from torchtitan_diloco.net.chunks import Chunks, Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hedging import LINES
 from torchtitan_diloco.net.http_body import chunk_of
-from torchtitan_diloco.net.http_client import CHECKSUM, AcyclicClient, as_header
+from torchtitan_diloco.net.http_client import (
+    CHECKSUM,
+    FILLED,
+    ROOM,
+    DirectTransport,
+    as_header,
+    direct_client,
+)
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.amendments import amended
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState
@@ -268,13 +273,8 @@ class Outbox:
 
 
 def peer_client(run_id: str, timeout_s: float, **options: Any) -> httpx.Client:
-    """Create a plain HTTP client that connects to peers directly, ignoring proxies.
-
-    It skips loading CA certificates, which costs httpx 30 ms per client.
-    """
-    return AcyclicClient(
-        timeout=timeout_s, trust_env=False, verify=False, headers={RUN_HEADER: as_header(run_id)}, **options
-    )
+    """Create a plain HTTP client for a run's peers. ``options`` are those of ``direct_client``."""
+    return direct_client(timeout=timeout_s, headers={RUN_HEADER: as_header(run_id)}, **options)
 
 
 class PeerClient:
@@ -285,12 +285,7 @@ class PeerClient:
         self._arguments = url, run_id, timeout_s
         self._client = peer_client(run_id, timeout_s, base_url=url)
         self._chunks = Chunks(STREAMS, "heal")
-        # httpx would copy the payload several times, using seven times the CPU time at the expense of training.
-        place = urlsplit(url)
-        self._lines: queue.SimpleQueue[HTTPConnection] = queue.SimpleQueue()
-        for _ in range(STREAMS):
-            self._lines.put(HTTPConnection(place.hostname or "", place.port, timeout=timeout_s))
-        self._headers = {RUN_HEADER: as_header(run_id)}
+        self._payloads = DirectTransport(None, STREAMS)
         self._key = ""
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -306,8 +301,7 @@ class PeerClient:
                 self._client.post(f"/state/{self._key}/done")
         self._chunks.close()
         self._client.close()
-        while not self._lines.empty():
-            self._lines.get().close()
+        self._payloads.close()
 
     def _get(self, path: str, **query: int | str) -> httpx.Response:
         response = self._client.get(path, params=query)
@@ -351,18 +345,21 @@ class PeerClient:
         self._chunks.fetch(path, into, partial(self._get_chunk, path), moved)
 
     def _get_chunk(self, path: str, start: int, room: memoryview) -> str | None:
-        line = self._lines.get()
+        url, run_id, timeout_s = self._arguments
+        # Bypass the client, whose URL merging and cookie handling would cost training CPU time for every chunk.
+        request = httpx.Request(
+            "GET",
+            f"{url}{path}?offset={start}&size={len(room)}",
+            headers={RUN_HEADER: as_header(run_id)},
+            extensions={ROOM: room, "timeout": {"connect": timeout_s, "read": timeout_s}},
+        )
         try:
-            line.request("GET", f"{path}?offset={start}&size={len(room)}", headers=self._headers)
-            response = line.getresponse()
-            if response.status != HTTPStatus.OK or response.readinto(room) != len(room):
-                raise HTTPException(f"{path} returned status {response.status} or a truncated body")
-            return response.headers.get(CHECKSUM)
-        except (HTTPException, OSError) as error:
-            line.close()  # the next request opens it again
-            raise Unreachable(f"{self._client.base_url}: {str(error) or type(error).__name__}") from error
-        finally:
-            self._lines.put(line)
+            response = self._payloads.handle_request(request)
+        except httpx.TransportError as error:
+            raise Unreachable(f"{url}: {error}") from drop_tracebacks(error)
+        if FILLED not in response.extensions:
+            raise Unreachable(f"{url}: {path} returned status {response.status_code} or a truncated body")
+        return str(response.headers.get(CHECKSUM))
 
 
 @lru_cache(maxsize=1)

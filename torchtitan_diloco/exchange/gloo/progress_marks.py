@@ -11,6 +11,7 @@ import re
 import httpx
 
 from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.net.http_client import direct_client
 
 MARK_EVERY_S = 300.0
 TIMEOUT_S = 30.0
@@ -24,9 +25,8 @@ def mark_of(run_id: str, island: int, progress: int) -> str:
 def read_marks(address: str, run_id: str) -> dict[int, int]:
     """Return the latest progress of each island that has left a mark. Raises Resumable."""
     try:
-        page = httpx.get(
-            f"{address.rstrip('/')}/status", timeout=TIMEOUT_S, trust_env=False
-        ).raise_for_status()
+        with direct_client(timeout=TIMEOUT_S, verify=True) as client:
+            page = client.get(f"{address.rstrip('/')}/status").raise_for_status()
     except httpx.HTTPError as error:
         raise Resumable(
             f"lighthouse.address = {address} does not say whether an absent island is ahead ({error})"

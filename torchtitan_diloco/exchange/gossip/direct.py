@@ -1,6 +1,5 @@
 """Mailbox for islands that reach each other. Each gateway serves its own inbox; the Lighthouse only supplies addresses."""
 
-import ssl
 import threading
 import time
 from collections.abc import Callable
@@ -24,7 +23,7 @@ from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import problem
-from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, KEPT_S, RUN, AcyclicClient, as_header
+from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, KEPT_S, RUN, as_header, direct_client
 from torchtitan_diloco.net.inbox import Address, Inbox, Status
 from torchtitan_diloco.net.inbox_routes import Handler, InboxRoutes
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
@@ -50,11 +49,9 @@ class DirectMailbox(HttpMailbox):
         # One client per peer, because httpx scans its whole connection pool for every request.
         self._clients: dict[int, httpx.Client] = {}
         self._make_client = partial(
-            AcyclicClient,
-            verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),  # unused; the default loads all CA certificates
+            direct_client,
             headers={RUN: as_header(run_id), ISLAND: str(status.island), INCARNATION: status.incarnation},
             limits=httpx.Limits(keepalive_expiry=KEPT_S),
-            trust_env=False,
         )
         host = advertised(island.advertise, lighthouse.address)
         listener = bind(host, island.port)

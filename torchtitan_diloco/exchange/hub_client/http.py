@@ -18,11 +18,15 @@ from torchtitan_diloco.net.hedging import LINES, Hedge
 from torchtitan_diloco.net.http_client import (
     CHECKSUM,
     EPOCH,
+    FILLED,
     INCARNATION,
     ISLAND,
+    ROOM,
     RUN,
+    DirectTransport,
     as_header,
     host_of,
+    is_direct,
     make_client,
     route_to,
 )
@@ -30,7 +34,6 @@ from torchtitan_diloco.net.rate_limit import TokenBucket
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tls import client_context, distrust
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
-from torchtitan_diloco.net.urllib3_transport import FILLED, ROOM, DirectTransport, is_direct
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.sharded import visit_bytes
 
@@ -94,7 +97,7 @@ class HubLink:
         self._messages = client(32, REQUEST_S)
         self._beats = [client(1, REQUEST_S) for _ in range(LINES)]
         self._hedge = Hedge(self._beats)
-        direct = DirectTransport(client_context(config.ca_file), streams) if is_direct() else None
+        direct = DirectTransport(trusted, streams) if is_direct() else None
         self._bulk = client(streams, CHUNK_S, direct)
         self._chunks = Chunks(streams, "hub-bulk")
 

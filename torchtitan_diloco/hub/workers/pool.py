@@ -35,7 +35,7 @@ from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
 from torchtitan_diloco.hub.storage.store import Fenced
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.workers.service import FENCED, START
-from torchtitan_diloco.net.http_client import RUN, as_header
+from torchtitan_diloco.net.http_client import RUN, as_header, direct_async_client, direct_client
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.receive_buffer import Upload
@@ -68,8 +68,8 @@ class Worker:
         """Create the client. ``place`` is the URL prefix for islands: a port on the hub's host, or a full address."""
         self.url, self.place, self._process, self._ca = url, place, process, ca
         self._headers = {RUN: as_header(run_id), "authorization": f"Bearer {secret}"}
-        self._thread_client = httpx.Client(verify=trusted, trust_env=False, timeout=REQUEST_S)
-        self._loop_client = httpx.AsyncClient(verify=trusted, trust_env=False, timeout=REQUEST_S)
+        self._thread_client = direct_client(verify=trusted, timeout=REQUEST_S)
+        self._loop_client = direct_async_client(verify=trusted, timeout=REQUEST_S)
         self._lock = asyncio.Lock()
         self._dropped: deque[str] = deque()  # released keys, appended from any thread
         self._leaving: list[str] = []  # released keys that the worker has not acknowledged
