@@ -10,10 +10,11 @@ from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island
-from torchtitan_diloco.config.schema.catalog import flavor_shape, is_user_base
+from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.fields import items, leaves
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape, configured_shape
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT
 from torchtitan_diloco.config.validation.merging import merging_warnings
 from torchtitan_diloco.config.validation.model import shape_problems

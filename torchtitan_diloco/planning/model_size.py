@@ -3,9 +3,10 @@
 import re
 from dataclasses import replace
 
-from torchtitan_diloco.config.schema.catalog import flavor_shape, is_user_base
+from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape, configured_shape
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 
 
 def parameter_count(config: RunConfig) -> int:

@@ -3,9 +3,10 @@
 import importlib
 from typing import Any
 
-from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES, flavor_shape, text_models
+from torchtitan_diloco.config.schema.catalog import ATTENTION_SUFFIXES, flavor_shape
 from torchtitan_diloco.config.schema.run import ModelConfig, ParallelismConfig, RunConfig
 from torchtitan_diloco.config.schema.shape import configured_shape, custom_keys
+from torchtitan_diloco.config.schema.titan_names import text_models
 from torchtitan_diloco.config.validation.titan_version import removed_models
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan

@@ -4,9 +4,10 @@ import json
 import re
 from collections.abc import Iterator
 
-from torchtitan_diloco.config.schema.catalog import flavor_shape, is_user_base
+from torchtitan_diloco.config.schema.catalog import flavor_shape
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.version import V04, needs_03, require_supported_pair
 
