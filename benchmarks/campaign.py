@@ -1,19 +1,22 @@
 """Simulate six weeks on three Slurm sites, and report how much of the training reaches the model.
 
-    python -m benchmarks.campaign [--arms decoupled diloco] [--weeks 6] [--release CHECKOUT]
+    python -m benchmarks.campaign [--arms decoupled diloco] [--weeks 6] [--release]
 
 The hub, its client and the methods are the production code on a virtual clock. As in the 14B recipe, a sync interval takes
 the fastest site three minutes, so a job has 480 of them. It has 24 steps and two fragments instead of 200 and 20.
-`--release` runs the same schedule on another checkout's `decoupled`.
+`--release` adds the `decoupled` of commit 0724af7 on the same schedule, and needs the git history.
 """
 
 import argparse
+import io
 import json
 import logging
 import os
 import random
+import shutil
 import subprocess
 import sys
+import tarfile
 import tempfile
 from collections import Counter
 from collections.abc import Iterator
@@ -36,6 +39,9 @@ STEP_S = (7.5, 22.5, 22.5)
 TRANSFER_S = (1.6, 3.2, 6.4)  # the recipe's fragment of 0.4 GB at 2, 1 and 0.5 Gbit/s
 JOB_S, LONGEST_QUEUE_S, LONGEST_CUT_S = 24 * HOUR_S, 36 * HOUR_S, 2 * HOUR_S
 START_S, SAVE_S, MARGIN_S, HUB_RESTART_S = 300.0, 60.0, 240.0, 300.0
+
+# The harness replaces internals of the hub client, so the release needs the last one that fits them.
+RELEASE = {"torchtitan_diloco": "0724af7", "benchmarks": "0bcf126"}
 
 
 class Learner:
@@ -112,10 +118,13 @@ def simulate(method: str, weeks: float, seed: int) -> Result:
     return Result(possible, sum(site.trained for site in sites), merged, dict(lost))
 
 
-def simulate_release(checkout: Path, weeks: float, seed: int) -> Result:
+def simulate_release(weeks: float, seed: int) -> Result:
     with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "benchmarks").symlink_to(Path(__file__).resolve().parent)
-        Path(folder, "torchtitan_diloco").symlink_to(checkout.resolve() / "torchtitan_diloco")
+        for path, commit in RELEASE.items():
+            archive = subprocess.check_output(["git", "archive", commit, path], cwd=Path(__file__).parents[1])
+            with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+                files.extractall(folder)
+        shutil.copy(__file__, Path(folder, "benchmarks"))
         command = [sys.executable, "-m", "benchmarks.campaign", "--json", "--arms=decoupled"]
         output = subprocess.check_output(
             [*command, f"--weeks={weeks}", f"--seed={seed}"],
@@ -142,15 +151,13 @@ def main() -> None:
     parser.add_argument("--arms", nargs="*", choices=["decoupled", "diloco"], default=None)
     parser.add_argument("--weeks", type=float, default=6.0)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--release", type=Path)
+    parser.add_argument("--release", action="store_true")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
-    if options.release and not (options.release / "torchtitan_diloco").is_dir():
-        parser.error(f"--release: {options.release} has no torchtitan_diloco/; give a checkout")
     logging.disable(logging.WARNING)
     arms = {arm: partial(simulate, arm) for arm in options.arms or ("decoupled", "diloco")}
     if options.release:
-        arms["decoupled (release)"] = partial(simulate_release, options.release)
+        arms["decoupled (release)"] = simulate_release
     for name, run in arms.items():
         result = run(options.weeks, options.seed)
         print(json.dumps({name: asdict(result)}) if options.json else describe(name, result), flush=True)
