@@ -1,0 +1,76 @@
+"""Islands and hubs of the latest release and of this checkout train one run together."""
+
+import io
+import subprocess
+import sys
+import tarfile
+from contextlib import ExitStack
+from unittest import mock
+
+import pytest
+
+from benchmarks.harness import real_run
+from benchmarks.harness.hub_islands import RUN
+from benchmarks.harness.real_run import REPO, HandStarted, offline, write_config
+from tests.helpers import hub_process
+from tests.helpers.hub_process import HubProcess
+
+RELEASE = "0724af7"
+
+pytestmark = pytest.mark.titan03  # the release does not support TorchTitan 0.4
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    """Unpack the release's package from the git history."""
+    try:
+        command = ["git", "archive", RELEASE, "torchtitan_diloco"]
+        archive = subprocess.run(command, cwd=REPO, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs git and a history that includes {RELEASE}")
+    folder = tmp_path_factory.mktemp("released")
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        files.extractall(folder, filter="data")
+    # An installed copy of the package must not take precedence.
+    found = subprocess.check_output(
+        [sys.executable, "-c", "import torchtitan_diloco; print(torchtitan_diloco.__file__)"],
+        cwd=folder.parent,
+        env=offline() | {"PYTHONPATH": str(folder)},
+        text=True,
+    )
+    assert found.startswith(str(folder))
+    return folder
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("method, kind", [("decoupled", "hub"), ("diloco", "hub"), ("diloco", "spool")])
+@pytest.mark.parametrize("hub_version", ["old", "new"])
+def test_an_old_and_a_new_island_end_with_the_same_model(
+    hub_version, method, kind, released, corpus, tmp_path
+):
+    """Island 0 has the hub's version. Island 1 has the other one, and reaches the hub through ``kind``."""
+    sources = (released, REPO) if hub_version == "old" else (REPO, released)
+    config, spool = write_config(tmp_path, corpus), str(tmp_path / "spool")
+    hub = HubProcess(tmp_path, heartbeat_timeout_s=60.0, spools=[spool])
+    with ExitStack() as stack:
+        stack.callback(hub.kill)
+        with mock.patch.object(hub_process, "REPO", sources[0]):
+            hub.start()
+        http = f"--transport.kind=hub --transport.urls={hub.url}"
+        links = http, http if kind == "hub" else f"--transport.kind=spool --transport.dir={spool}"
+        islands = []
+        for island, (source, link) in enumerate(zip(sources, links, strict=True)):
+            settings = (
+                f"--island.id {island} {link} --semi_sync.method={method} --semi_sync.fragments=2 "
+                "--semi_sync.overlap=1 --semi_sync.codec.wire=int8 --model.n_layers=1 --checkpoint.interval=20"
+            )
+            with mock.patch.object(real_run, "REPO", source):
+                islands.append(HandStarted(tmp_path, config, *settings.split(), name=RUN))
+            stack.callback(islands[-1].stop)
+        for island in islands:
+            assert island.end(300) == 0, island.output[-4000:] + hub.log.read_text()[-2000:]
+        assert hub.terminate() == 0
+    run = islands[0]
+    assert max(run.digests(0)) == max(run.digests(1)) == max(run.common_digests())
+    assert {i for event in run.events(0, "round") for i in event["participants"]} == {0, 1}
+    assert "Traceback" not in hub.log.read_text()
