@@ -60,9 +60,9 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
     try:
         with appearing_folder(to, clean=False) as folder, reading(checkpoint):
             if form == "dcp":
-                formats.write_dcp(folder, parts, model.blank, kind)
+                formats.write_dcp(folder, map(model.stored, parts), model.stored(model.blank), kind)
             elif form == "safetensors":
-                formats.write_safetensors(folder, parts)
+                formats.write_safetensors(folder, map(model.stored, parts))
             else:
                 formats.write_safetensors(folder, map(model.adapter().to_hf, parts))
                 source = resolve(config.model.hf_assets_path)

@@ -142,6 +142,9 @@ class Anchors:
                 f"RUN: the outer part of {checkpoint.folder} is damaged ({error}); give another --step or --island"
             ) from error
 
+    def __contains__(self, name: str) -> bool:
+        return name in self._pieces
+
     def _read(self, fragment: int, start: int, stop: int) -> Iterator[torch.Tensor]:
         parts = self._parts[f"anchor.{fragment}"]
         for (first, name), following in zip(parts.items(), [*list(parts)[1:], stop], strict=True):

@@ -41,6 +41,7 @@ class BlankModel:
             from torchtitan_diloco.titan.v04.stored_state import StoredFormat
 
             self._format = StoredFormat([self._model])
+        self._has_integers = not all(t.is_floating_point() for t in self._model.state_dict().values())
         self.frozen = frozen.freeze([self._model], config.model.freeze)
         parameters = list(canonical_tensors([self._model]))
         self.specs = [TensorSpec(name, tuple(tensor.shape), tensor.dtype) for name, tensor in parameters]
@@ -53,6 +54,10 @@ class BlankModel:
             p: [names[id(t.source), t.half] for t in canonical_layout([b])] for p, b in self._blocks()
         }
 
+    def stored(self, part: Part) -> Part:
+        """Return entries of the state dict under the keys of our checkpoints, which are TorchTitan 0.3's."""
+        return self._format.store(part) if V04 else part
+
     def _blocks(self) -> Iterator[tuple[str, nn.Module]]:
         """Yield (prefix, module) for each layer and each other top-level module."""
         for name, child in self._model.named_children():
@@ -64,7 +69,8 @@ class BlankModel:
     def global_parameters(self, checkpoint: Checkpoint) -> Iterator[Part]:
         """Verify a checkpoint and return its global parameters, block by block. Raises UserError."""
         omitted = self.frozen if frozen.MARK in checkpoint.outer else set()
-        if (omitted or not checkpoint.anchors) and (
+        partial = omitted or self._has_integers  # anchors hold floating-point tensors only
+        if (partial or not checkpoint.anchors) and (
             damage := broken(checkpoint.folder, checkpoint.files, checkpoint.files)
         ):
             raise UserError(
@@ -77,21 +83,21 @@ class BlankModel:
                     f"RUN: {checkpoint.folder} was written with another [model], or other [semi_sync] fragments, than the "
                     "configuration specifies; give the one that the run was started with (--config)"
                 )
-            return self.filled(Anchors(checkpoint, fragments), self.loaded(checkpoint) if omitted else None)
+            return self.filled(Anchors(checkpoint, fragments), self.loaded(checkpoint) if partial else None)
         return self.loaded(checkpoint)
 
     @torch.no_grad()
     def filled(self, anchors: Anchors, saved: Iterator[Part] | None = None) -> Iterator[Part]:
         """Yield the global parameters in float32, block by block. TorchTitan's hooks split fused tensors.
 
-        ``saved``, a result of `loaded`, supplies the frozen parameters if the anchors omit them.
+        ``saved``, a result of `loaded`, supplies the tensors that the anchors omit.
         """
         for prefix, block in self._blocks():
             block.to_empty(device="cpu")
             if saved:
                 block.load_state_dict({name.removeprefix(prefix): t for name, t in next(saved).items()})
             for name, tensor in zip(self._names[prefix], canonical_layout([block]), strict=True):
-                if saved and name in self.frozen:
+                if saved and name not in anchors:
                     continue
                 values = tensor.of(tensor.source).contiguous()
                 anchors.read_into(name, values)
@@ -106,7 +112,7 @@ class BlankModel:
             part = {
                 n: torch.empty_like(t, device="cpu") for n, t in self.blank.items() if n.startswith(prefix)
             }
-            stored = self._format.store(part) if V04 else part
+            stored = self.stored(part)
             dcp.load(stored, checkpoint_id=str(checkpoint.folder), no_dist=True)
             yield self._format.restore(stored, part) if V04 else stored
 
@@ -122,4 +128,5 @@ class BlankModel:
         """Parameters, and buffers, that the adapter leaves out."""
         buffers = {name for name, _ in self._model.named_buffers()}
         lost = unknown_to_hf(self.adapter(), self.blank)
-        return [name for name in lost if name not in buffers], [name for name in lost if name in buffers]
+        parameters = self.stored({name: self.blank[name] for name in lost if name not in buffers})
+        return [*parameters], [*self.stored({name: self.blank[name] for name in lost if name in buffers})]

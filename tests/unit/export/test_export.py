@@ -44,6 +44,8 @@ from torchtitan_diloco.titan import cpu, warm_start
 from torchtitan_diloco.titan.api import CheckpointManager, ModelSpec
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.model import run_model
+from torchtitan_diloco.titan.tensors import canonical_layout
+from torchtitan_diloco.titan.version import V04
 
 MODELS = ["llama3", "qwen3"]
 
@@ -134,16 +136,15 @@ def loaded(
 ) -> tuple[dict[str, torch.Tensor], Any, Any]:
     """TorchTitan's own trainer begun with ``folder``: its parameters, its answers, and those with the anchor itself."""
     config = tiny.tiny_trainer_config(
+        model_spec=two_layers(load_config(run.folder / "config.toml").config),
         checkpoint=manager.Config(
             enable=True,
             folder="none",
             initial_load_path=str(folder),
             initial_load_model_only=True,
             **settings,
-        )
+        ),
     )
-    config.model_spec = two_layers(load_config(run.folder / "config.toml").config)
-    cpu.adapt_config(config)
     with tiny.single_rank():
         trainer = tiny.build_trainer(config)
         assert trainer.checkpointer.load()
@@ -153,8 +154,8 @@ def loaded(
         for module in model.modules():
             if isinstance(module, FSDPModule):
                 module.reshard()
-        for name, tensor in canonical_tensors([model]):
-            local_part(tensor).copy_(run.anchor[name])
+        for tensor in canonical_layout([model]):
+            tensor.write(tensor.source, run.anchor[tensor.name])
         return held, mine, layouts.logits(trainer)
 
 
@@ -196,8 +197,9 @@ def test_hugging_faces_names_and_shapes_are_the_adapters_and_lead_back(
     blank = BlankModel(load_config(run.folder / "config.toml").config)
     expected = blank.adapter().to_hf(dict(blank.blank))
     assert {n: t.shape for n, t in exported.items()} == {n: t.shape for n, t in expected.items()}
-    back = blank.adapter().from_hf(exported)
-    assert back.keys() == own.keys() == blank.blank.keys()
+    back = blank.stored(blank.adapter().from_hf(exported))
+    assert back.keys() == own.keys() == blank.stored(blank.blank).keys()
+    assert {"layers.0.feed_forward.w3.weight", "layers.0.attention.qkv_linear.wk.weight"} <= own.keys()
     assert all(torch.equal(back[name], own[name]) for name in own)
     assert (tmp_path / "out" / "tokenizer.json").is_file()
 
@@ -233,7 +235,8 @@ def test_where_islands_keep_no_anchor_it_is_the_parameters_of_the_one_that_is_na
     for island in range(2):
         checkpoint = run.folder / f"island-{island}" / "checkpoint" / "step-12"
         shutil.rmtree(checkpoint, ignore_errors=True)
-        blank = BlankModel(load_config(run.folder / "config.toml").config).blank
+        model = BlankModel(load_config(run.folder / "config.toml").config)
+        blank = model.stored(model.blank)
         state = {name: torch.full(tensor.shape, 1.0 + island) for name, tensor in blank.items()}
         dcp.save(state | {"train_state": {"step": 12}}, checkpoint_id=str(checkpoint), no_dist=True)
         seal(checkpoint, {"__0_0.distcp": hashed(checkpoint / "__0_0.distcp")})
@@ -377,14 +380,15 @@ def test_experts_that_torchtitan_does_not_know_at_hugging_face_are_not_lost_in_s
         config = RunConfig()
         config.model.name, config.model.flavor = name, flavor
         lost[name] = BlankModel(config).without_hf_name()
-    assert "layers.0.moe.routed_experts.inner_experts.mlp1_weight_EGD" in lost["gpt_oss"][0]
+    experts = "layers.0.moe.routed_experts.inner_experts.mlp1_weight_EGD"
+    assert (experts in lost["gpt_oss"][0]) != V04  # 0.4 knows their names
     assert lost["qwen3"] == ([], [f"layers.{layer}.moe.expert_bias_E" for layer in range(2)])
     assert small.export(tmp_path / "hf", "--format", "hf") == 0
     monkeypatch.setattr(warm_start, "unknown_to_hf", lambda adapter, state_dict: ["norm.weight"])
     with pytest.raises(UserError, match=r"does not know what Hugging Face calls norm\.weight of this model"):
         loaded(small, tmp_path / "hf", IslandCheckpointManager, initial_load_in_hf=True)
     capsys.readouterr()
-    monkeypatch.setattr(BlankModel, "without_hf_name", lambda self: lost["gpt_oss"])
+    monkeypatch.setattr(BlankModel, "without_hf_name", lambda self: ([experts], []))
     assert small.export(tmp_path / "out", "--format", "hf") == 2
     assert "has no Hugging Face name for layers.0.moe.routed_experts" in capsys.readouterr().err
     monkeypatch.setattr(BlankModel, "without_hf_name", lambda self: lost["qwen3"])
