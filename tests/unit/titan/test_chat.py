@@ -82,6 +82,8 @@ def test_a_file_saved_on_windows_reads_the_same(tmp_path: Path) -> None:
     [
         (b"[" + PAIR + b"]", "not a JSON object"),
         (PAIR[:-3], "not a JSON object"),
+        (PAIR + b",", f"Extra data at column {len(PAIR) + 1}"),
+        (PAIR + b"\r" + PAIR, "carriage return alone"),
         (PAIR.decode().encode("utf-16"), "not UTF-8"),
         (b'{"text": "He."}', '"messages"'),
         (b'{"question": "How many?", "answer": 3}', "must be a string"),

@@ -100,8 +100,15 @@ def _messages(line: bytes) -> Messages:
         row = json.loads(line.decode("utf-8-sig"))
     except UnicodeError:
         raise ValueError("is not UTF-8; save the file uncompressed, as UTF-8") from None
-    except (ValueError, RecursionError):
-        row = None
+    except (ValueError, RecursionError) as error:
+        if b"}\r{" in line:
+            raise ValueError(
+                "ends with a carriage return alone; save the file with LF line endings"
+            ) from None
+        cause = f"{error.msg} at column {error.pos + 1}" if isinstance(error, json.JSONDecodeError) else error
+        raise ValueError(
+            f"is not a JSON object ({cause}); write one per line, without an enclosing array or comments"
+        ) from None
     if not isinstance(row, dict):
         raise ValueError("is not a JSON object; write one per line")
     messages = row.get("messages")
