@@ -21,7 +21,7 @@ import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
@@ -30,11 +30,12 @@ from typing import Any
 
 from benchmarks.harness.ports import free_port
 from benchmarks.paired import interval, machine, order_of_turns, require_counts, verdict
+from torchtitan_diloco.titan.version import V04, installed
 
 REPO = Path(__file__).parents[1]
 
 WARM_UP_STEPS = 10
-TARGET = 0.98
+TARGET = 1 / 1.02
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
@@ -74,10 +75,6 @@ class Rank:
 
 def build(rank: Rank) -> Any:
     """Build our trainer, or TorchTitan's with the same settings."""
-    from torchtitan.components.checkpointer import CheckpointManager
-    from torchtitan.components.metrics import MetricsProcessor
-    from torchtitan.trainer import Trainer
-
     from torchtitan_diloco.config.load import load_config
     from torchtitan_diloco.configure import trainer_config
     from torchtitan_diloco.titan import cpu
@@ -97,19 +94,63 @@ def build(rank: Rank) -> Any:
     resolved = load_config(rank.arguments.config, [w for k, v in overrides.items() for w in (f"--{k}", v)])
     config = trainer_config(resolved)
     if not rank.ours:
-        written = config.written
-        config = Trainer.Config(**{f.name: getattr(config, f.name) for f in fields(Trainer.Config)})
-        config.metrics = same_fields(MetricsProcessor.Config, config.metrics)
-        config.checkpoint = same_fields(CheckpointManager.Config, config.checkpoint)
+        cpu.adapt_config(config, config.written)
+        config = stock_config(config)
         config.dump_folder = str(Path(rank.folder) / "torchtitan")
-        cpu.adapt_config(config, written)
     trainer = config.build()
-    cpu.adapt_model(trainer.model_parts)
+    cpu.adapt_model((trainer.engine if V04 else trainer).model_parts)
     return trainer
 
 
-def same_fields(target: Any, source: Any) -> Any:
-    return target(**{f.name: getattr(source, f.name) for f in fields(target)})
+def stock_config(config: Any) -> Any:
+    """Replace our components by TorchTitan's own, except for the data loader."""
+    from torchtitan.trainer import Trainer
+
+    from torchtitan_diloco.titan.api import metrics
+
+    replaced = {"metrics": same_fields(metrics.MetricsProcessor.Config, config.metrics)}
+    if V04:
+        from torchtitan.components.optim import Optim
+
+        replaced |= {
+            "optim": same_fields(Optim.Config, config.optim),
+            "checkpointer": None,
+            "validator": None,
+        }
+    else:
+        from torchtitan.components.checkpointer import CheckpointManager
+
+        replaced["checkpoint"] = same_fields(CheckpointManager.Config, config.checkpoint)
+    return same_fields(Trainer.Config, config, **replaced)
+
+
+def same_fields(target: Any, source: Any, **replaced: Any) -> Any:
+    return target(**{f.name: getattr(source, f.name) for f in fields(target)} | replaced)
+
+
+def stepper(trainer: Any, ours: bool) -> Callable[[], None]:
+    """Return the body of TorchTitan's training loop."""
+    stock_04 = V04 and not ours
+    if stock_04:
+        from torchtitan_diloco.titan.v04.batches import as_microbatch
+
+        batches = trainer.microbatch_generator(map(as_microbatch, trainer.dataloader))
+    else:
+        batches = trainer.batch_generator(trainer.dataloader)
+
+    def step() -> None:
+        assert trainer.should_continue_training()
+        if not stock_04:
+            trainer.step += 1
+        if not V04:
+            trainer.gc_handler.run(trainer.step)
+        trainer.train_step(batches)
+        if V04:
+            trainer.engine.save_checkpoint()
+        else:
+            trainer.checkpointer.save(trainer.step, last_step=False)
+
+    return step
 
 
 def serve(rank: Rank, orders: Connection) -> None:
@@ -127,16 +168,12 @@ def serve(rank: Rank, orders: Connection) -> None:
     )
     trainer = build(rank)
     inside = watch_upstream() if rank.ours else [0.0]
-    batches = trainer.batch_generator(trainer.dataloader)
+    step = stepper(trainer, rank.ours)
     while steps := orders.recv():
         inside[0] = 0.0
         began, cpu_began = time.perf_counter(), time.process_time()
-        for _ in range(steps):  # the body of TorchTitan's own loop
-            assert trainer.should_continue_training()
-            trainer.step += 1
-            trainer.gc_handler.run(trainer.step)
-            trainer.train_step(batches)
-            trainer.checkpointer.save(trainer.step, last_step=False)
+        for _ in range(steps):
+            step()
         wall = time.perf_counter() - began
         orders.send((wall, time.process_time() - cpu_began, wall - inside[0]))
     trainer.close()
@@ -249,9 +286,6 @@ def measure(arguments: argparse.Namespace, folder: str, address: str) -> dict[st
 
 
 def report(arguments: argparse.Namespace, argv: Sequence[str], result: dict[str, Any]) -> None:
-    import torch
-    import torchtitan
-
     theirs, ours = result["walls"]
     ratios = [a / b for a, b in zip(theirs, ours, strict=True)]
     used = [a / b for a, b in zip(*result["used"], strict=True)]
@@ -261,7 +295,7 @@ def report(arguments: argparse.Namespace, argv: Sequence[str], result: dict[str,
     print(f"command: {shlex.join(['python', '-m', 'benchmarks.inner_overhead', *argv])}")
     print(f"machine: {machine()}")
     print(
-        f"torch {torch.__version__}, torchtitan {torchtitan.__version__}, Python {platform.python_version()}"
+        f"torch {installed('torch')}, torchtitan {installed('torchtitan')}, Python {platform.python_version()}"
     )
     print(
         f"{len(ratios)} pairs of {arguments.block_steps} steps of {step_ms:.0f} ms, {arguments.ranks} rank(s)"
@@ -279,7 +313,7 @@ def report(arguments: argparse.Namespace, argv: Sequence[str], result: dict[str,
         return
     outside_ms = 1000 * statistics.median(result["outside"])
     print(f"outside TorchTitan's train_step: {outside_ms:.3f} ms a step, {100 * outside_ms / step_ms:.2f} %")
-    print(f"ratio >= {TARGET}: {verdict(low, high, TARGET)}")
+    print(f"ratio >= {TARGET:.4f}: {verdict(low, high, TARGET)}")
 
 
 def main(argv: Sequence[str]) -> int:
