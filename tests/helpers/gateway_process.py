@@ -224,9 +224,9 @@ def watch_traffic(method: Any, path: Path) -> None:
     def watch() -> None:
         while True:
             time.sleep(0.02)
-            if method.transport is None:
+            if (transport := method.transport) is None:
                 continue
-            for slot, (sent, received) in list(method.transport._slots.traffic._open.items()):
+            for slot, (sent, received) in list(transport._slots.traffic._open.items()):
                 path.write_text(json.dumps([slot, sent, received]))
 
     threading.Thread(target=watch, daemon=True).start()
