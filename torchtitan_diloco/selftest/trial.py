@@ -40,6 +40,7 @@ class Trial:
         options: Options and settings of the ``run`` command, without the leading dashes.
         environment: Variables added to those of this process.
         timeout_s: Limit for each wait.
+        config: The TOML file that the options override.
     """
 
     workspace: Path
@@ -47,6 +48,7 @@ class Trial:
     options: Mapping[str, object]
     environment: Mapping[str, str]
     timeout_s: float = 600.0
+    config: Path = CONFIG
     _process: subprocess.Popen[bytes] = field(init=False, repr=False)
 
     @property
@@ -61,7 +63,13 @@ class Trial:
     def running(self) -> Iterator[None]:
         """Start or resume the run, and kill what is left of it on exit."""
         options = {"job.name": self.name, "max-restarts": 0, **self.options}
-        command = ["-m", "torchtitan_diloco", "run", str(CONFIG), *(f"--{k}={v}" for k, v in options.items())]
+        command = [
+            "-m",
+            "torchtitan_diloco",
+            "run",
+            str(self.config),
+            *(f"--{k}={v}" for k, v in options.items()),
+        ]
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 [sys.executable, *command],

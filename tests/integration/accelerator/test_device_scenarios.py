@@ -5,15 +5,19 @@ import os
 import signal
 import subprocess
 import sys
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from safetensors.torch import load_file
 
 from torchtitan_diloco.errors import EXIT_RESUMABLE
+from torchtitan_diloco.island.accelerator import VISIBLE
 from torchtitan_diloco.selftest import checks
 from torchtitan_diloco.selftest.checks import ALONE, METHODS, PACED, Options, Suite, require_learning
 from torchtitan_diloco.selftest.trial import Trial
 
+QUICKSTART = Path(__file__).parents[3] / "train_configs/quickstart.toml"
 SHORT = {"training.steps": 12}
 PINNED = {"checkpoint.async_mode": "async_with_pinned_mem"}
 MUON = {"optimizer.name": "Muon", "optimizer.lr": 0.01}
@@ -41,7 +45,7 @@ LAYOUTS = {
         **MUON,
         **PINNED,
     },
-    "offload": {"training.enable_cpu_offload": True, "training.disable_cuda_graphs": True, **MUON, **PINNED},
+    "offload": {"training.enable_cpu_offload": True, **MUON, **PINNED},
 }
 
 
@@ -66,7 +70,7 @@ def test_two_islands_average_gradients_each_on_its_own_device(suite: Suite) -> N
     trial = suite.trial("smoke-sync", METHODS["sync"] | SHORT | {"ranks": 1}).run()
     require_learning(trial)
     assert len(trial.joint_rounds(0)) == 3 and "retrying" not in trial.island_logs()
-    if "simulated devices" in trial.island_logs():
+    if "simulator" in suite.environment.get("PYTHONPATH", ""):
         assert all(f"simulated devices: {island}\n" in trial.island_logs(island) for island in (0, 1))
 
 
@@ -93,11 +97,15 @@ def test_a_killed_island_heals(suite: Suite, method: str) -> None:
     assert "rejoined" in checks.rejoin(suite, method)
 
 
-def test_two_islands_share_one_device(suite: Suite) -> None:
-    first = {k: v.partition(",")[0] for k, v in suite.environment.items() if k.endswith("_VISIBLE_DEVICES")}
-    trial = suite.trial("shared", SHORT | {"ranks": 1}, first).run()
+@pytest.mark.parametrize("devices", [1, 8])
+def test_the_quickstart_runs_on_one_device_and_on_several(suite: Suite, devices: int) -> None:
+    variables = [name for name in VISIBLE if name in suite.environment]
+    visible = {name: ",".join(suite.environment[name].split(",")[:devices]) for name in variables}
+    options = {"islands": 2, "ranks": 1, "training.steps": 20, "job.dump_folder": "."}
+    trial = replace(suite.trial(f"quickstart-{devices}", options, visible), config=QUICKSTART).run()
     require_learning(trial)
-    assert len(trial.joint_rounds(0)) == 3 and "islands share GPUs" in trial.log.read_text()
+    assert len(trial.joint_rounds(0)) == 2
+    assert ("islands share GPUs" in trial.log.read_text()) == (min(devices, suite.gpus) == 1)
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
