@@ -3,6 +3,7 @@
     python -m tests.simulator python -m benchmarks.device_counts
 
 One island of two ranks trains selftest's model. Copies are those beyond TorchTitan's, per shard and sync interval.
+An ordinary step is one that copies no fragment.
 """
 
 import argparse
@@ -17,7 +18,7 @@ from typing import Any
 
 from torchtitan_diloco.selftest.trial import Trial
 
-SYNC_EVERY, LAYERS = 10, 2
+SYNC_EVERY, LAYERS = 20, 2
 MATRICES = 5 * LAYERS
 COUNTED = range(SYNC_EVERY + 4, 3 * SYNC_EVERY + 4)
 """The steps of two sync intervals, after the first interval's one-time work."""
@@ -71,8 +72,10 @@ def read_steps(path: Path) -> tuple[int, list[Counter[str]]]:
 def figures(folder: Path, arm: str, rank: int) -> dict[str, float]:
     (shard, steps), (_, plain) = (read_steps(folder / f"{name}-{rank}.jsonl") for name in (arm, "torchtitan"))
     added, synced = sum(steps, Counter()) - sum(plain, Counter()), shard * len(COUNTED) / SYNC_EVERY
+    copied = [step["bytes_to_host"] + step["bytes_to_device"] for step in steps]
+    ordinary = [step for step, nbytes in zip(steps, copied, strict=True) if nbytes == min(copied)]
     return {
-        "host syncs per ordinary step": mode(step["host_syncs"] for step in steps),
+        "host syncs per ordinary step": mode(step["host_syncs"] for step in ordinary),
         "shard copies to host": round(added["bytes_to_host"] / synced, 2),
         "shard copies to device": round(added["bytes_to_device"] / synced, 2),
         "collectives per matrix": added["collectives"] / len(COUNTED) / MATRICES,
