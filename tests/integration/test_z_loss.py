@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from tests.helpers.forked_ranks import facts, run_cases
+from torchtitan_diloco.titan.version import V04
 
 TP = {"parallelism.tensor_parallel_degree": 2}
 BACKEND = "parallelism.spmd_backend"
@@ -18,6 +19,8 @@ LAYOUTS: dict[str, tuple[int, dict[str, Any]]] = {
         {**TP, "compile.enable": True, "compile.components": ["loss"], "compile.backend": "aot_eager"},
     ),
 }
+if V04:  # it has one backend, and compiles with Inductor only
+    LAYOUTS = {"spmd_types": LAYOUTS["spmd_types"], "fsdp-tp": (4, {**TP, "batch": 1})}
 
 pytestmark = pytest.mark.timeout(600)
 

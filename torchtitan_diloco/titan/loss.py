@@ -1,5 +1,6 @@
 """Cross-entropy with z-loss, the penalty logsumexp(logits)^2 that keeps the softmax normalizer near 1."""
 
+import copy
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -12,6 +13,7 @@ from torchtitan.components.loss import IGNORE_INDEX, ChunkedLossWrapper, CrossEn
 from torchtitan.config.override import derive
 from torchtitan.distributed import utils as dist_utils
 from torchtitan.distributed.spmd_types import current_spmd_mesh, spmd_mesh_size
+from torchtitan.models.deepseek_v3.mtp import MTPLoss
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.version import V04
@@ -60,7 +62,10 @@ class CrossEntropyWithZLoss(CrossEntropyLoss):
             )
             if isinstance(loss, DTensor):
                 penalty = DTensor.from_local(penalty, loss.device_mesh, loss.placements)
-            return loss + penalty
+            total = loss + penalty
+        if V04 and spmd.is_type_checking():
+            spmd.assert_type(total, spmd.get_local_type(loss))
+        return total
 
 
 def with_z_loss(loss: Any, weight: float) -> Any:
@@ -72,6 +77,18 @@ def with_z_loss(loss: Any, weight: float) -> Any:
             f"loss.z_loss: needs the cross-entropy loss, but this model uses {type(loss).__qualname__}; set it to 0"
         )
     return derive(loss, CrossEntropyWithZLoss.Config, z_loss=weight)
+
+
+def next_token_loss(loss_fn: Any) -> Any:
+    """Return ``loss_fn`` without the terms of multi-token prediction, so that validation reports the cross-entropy."""
+    inner = getattr(loss_fn, "loss_fn", loss_fn)
+    if not isinstance(inner, MTPLoss):
+        return loss_fn
+    plain = CrossEntropyLoss.Config(global_vocab_size=inner.global_vocab_size).build()
+    if inner is not loss_fn:  # chunked
+        chunked = copy.copy(loss_fn)
+        chunked.loss_fn, plain = plain, chunked
+    return lambda outputs, labels: plain(outputs[0], labels[0] if isinstance(labels, tuple) else labels)
 
 
 def _vocabulary_group(logits: torch.Tensor) -> dist.ProcessGroup | None:

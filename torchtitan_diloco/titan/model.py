@@ -164,6 +164,8 @@ def _sized(spec: Any, model: ModelConfig) -> Any:
         )
     if model.n_layers:
         del layers[model.n_layers :]
+        if hasattr(spec.model, "n_layers"):
+            spec.model.n_layers = model.n_layers
     if model.vocab_size:
         _set_vocabulary(spec, model.vocab_size)
     if not model.expert_bias:
@@ -184,3 +186,7 @@ def _set_vocabulary(spec: Any, size: int) -> None:
     spec.model.vocab_size = size
     spec.model.tok_embeddings.num_embeddings = size
     spec.model.lm_head.out_features = size
+    for layer in (*spec.model.layers, *(getattr(spec.model, "mtp_layers", None) or ())):
+        router = getattr(layer.feed_forward, "router", None)
+        if router is not None and hasattr(router, "vocab_size"):  # hash routing
+            router.vocab_size = size

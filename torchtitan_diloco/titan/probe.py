@@ -45,13 +45,18 @@ def forward_batch(trainer: Trainer, model: Any, batch: dict[str, torch.Tensor]) 
     if not V04:
         inputs, _, arguments = trainer.post_dataloading_process(batch, labels)
         with trainer.train_context():
-            return model(inputs, **arguments)
+            return _next_token(model(inputs, **arguments))
     flat = {name: tensor.flatten() for name, tensor in (batch | {"labels": labels}).items()}
     with trainer.parallel_dims.activate_spmd():
         inputs, _, arguments, _ = model.preprocess_inputs(
             flat, parallelism_context=trainer.parallel_dims, parallelism=trainer.config.parallelism
         )
-        return model(inputs, **arguments).unflatten(0, labels.shape)
+        return _next_token(model(inputs, **arguments)).unflatten(0, labels.shape)
+
+
+def _next_token(output: Any) -> torch.Tensor:
+    """Drop the further outputs of multi-token prediction."""
+    return output[0] if isinstance(output, tuple | list) else output
 
 
 def _whole_vocabulary(trainer: Trainer, logits: torch.Tensor) -> torch.Tensor:

@@ -28,9 +28,10 @@ class Scorer:
             ),
         )
         config = trainer_config(Trainer.Config, plain)
-        # gpt_oss computes in bfloat16 only; the other models use float32 on a CPU.
-        cpu.adapt_config(config, ["training.mixed_precision_param"] if run.model.name == "gpt_oss" else [])
+        cpu.adapt_config(config)
         architecture = config.model_spec.model
+        if getattr(architecture, "mtp_layers", None):  # only the next token is scored
+            architecture.mtp_layers = []
         if not V04:
             architecture.update_from_config(config=config)
         with (

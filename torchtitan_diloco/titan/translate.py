@@ -3,6 +3,7 @@
 TorchTitan is imported inside the functions: it costs seconds, and on a CPU the caller installs its device first.
 """
 
+import math
 from typing import Any
 
 from torchtitan_diloco.config.folders import island_folder, run_folder
@@ -71,6 +72,9 @@ def trainer_config(
         else:
             inner = config_class(loss_cls or CrossEntropyLoss)(global_vocab_size=vocabulary)
             given["loss"] = ChunkedLossWrapper.Config(loss_fn=inner)
+        if isinstance(loss := given["loss"], ChunkedLossWrapper.Config):  # it needs chunks of equal size
+            length = c.training.seq_len // c.parallelism.context_parallel_degree
+            loss.num_chunks = math.gcd(loss.num_chunks, length)
     if c.loss.z_loss:
         given["loss"] = with_z_loss(given["loss"], c.loss.z_loss)
     classes = {

@@ -16,6 +16,7 @@ from torchtitan_diloco.island.lifecycle.drain import DrainFlag, outlast_signals
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.titan.api import DATA_PARALLEL, Validator
 from torchtitan_diloco.titan.even_batches import even_batches, pad_rows
+from torchtitan_diloco.titan.loss import next_token_loss
 from torchtitan_diloco.titan.partition import Reader, is_text_loader, partition
 
 CHECKSUMS = 1 << 32
@@ -44,6 +45,7 @@ class IslandValidator(Validator):
     def __init__(self, config: Config, **arguments: Any) -> None:
         with without_message("Setting validation steps to -1 might cause hangs"):
             super().__init__(config, **arguments)
+        self.loss_fn = next_token_loss(arguments["loss_fn"])
         self.stops: Callable[[], bool] = lambda: False
         self.global_model: Callable[[], AbstractContextManager[None]] = nullcontext
         self.last_step: int | None = None

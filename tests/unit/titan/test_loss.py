@@ -5,9 +5,11 @@ import pytest
 import torch
 from torchtitan.components.loss import IGNORE_INDEX, ChunkedLossWrapper, CrossEntropyLoss, MSELoss
 
+from tests.helpers import held_out_run, tiny
 from tests.helpers.z_loss import reference
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.loss import with_z_loss, z_loss
+from torchtitan_diloco.titan.version import V04
 
 LABELS = np.array([[3, 0, IGNORE_INDEX, 10], [IGNORE_INDEX, 7, 7, 1]])
 
@@ -32,7 +34,10 @@ def test_gradients_include_the_penalty_and_the_value_excludes_it(chunks: int) ->
     loss_fn = with_z_loss(config, 0.1).build()
     if chunks:
         loss_fn.set_lm_head(head)
-    loss, _ = loss_fn(hidden if chunks else head(hidden), torch.tensor(LABELS), torch.tensor(6))
+    inputs, labels = hidden if chunks else head(hidden), torch.tensor(LABELS)
+    if V04:  # batches are flat
+        inputs, labels = inputs.flatten(0, 1), labels.flatten()
+    loss, _ = loss_fn(inputs, labels, torch.tensor(6))
     loss.backward()
 
     x, w = hidden.detach().numpy(), head.weight.detach().numpy()
@@ -40,6 +45,13 @@ def test_gradients_include_the_penalty_and_the_value_excludes_it(chunks: int) ->
     assert loss.item() == pytest.approx(entropy / 6, rel=1e-6)
     assert np.asarray(hidden.grad) == pytest.approx(gradient @ w / 6, abs=1e-6)
     assert np.asarray(head.weight.grad) == pytest.approx(np.einsum("blv,bld->vd", gradient, x) / 6, abs=1e-6)
+
+
+def test_the_chunked_loss_takes_any_sequence_length(tmp_path) -> None:
+    run = held_out_run.write_run(tmp_path / "run")
+    with tiny.single_rank():
+        done = held_out_run.train(run=str(run), overrides=["--training.seq_len=18", "--training.steps=4"])
+    assert len(done["logged"]) == 4
 
 
 def test_other_losses_are_refused() -> None:

@@ -16,6 +16,7 @@ from torchtitan_diloco.config.schema.run import ModelConfig, OptimizerConfig, Ru
 from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.translate import trainer_config
+from torchtitan_diloco.titan.version import V04
 
 MUON = [
     "--optimizer.name=Muon",
@@ -31,9 +32,12 @@ def test_embeddings_output_and_norms_stay_with_adamw() -> None:
     config = trainer_config(Trainer.Config, run)
     optimizers = config.optimizer.build(model_parts=[config.model_spec.model.build()])
     assert {
-        type(o): {name.split(".")[-2] for name in o.param_groups[0]["param_names"]} for o in optimizers
+        next(kind for kind in (Muon, torch.optim.AdamW) if isinstance(o, kind)): {
+            name.split(".")[-2] for name in o.param_groups[0]["param_names"]
+        }
+        for o in optimizers
     } == {
-        Muon: {"wqkv", "wo", "w1", "w2", "w3"},
+        Muon: {"wqkv", "wo", "w2", *(["w13"] if V04 else ["w1", "w3"])},
         torch.optim.AdamW: {"tok_embeddings", "lm_head", "norm", "attention_norm", "ffn_norm"},
     }
 

@@ -31,7 +31,9 @@ _REMOVED_KEYS = (
 def require_supported(config: RunConfig) -> None:
     """Raise UserError, with a line per setting, if the installed TorchTitan cannot train this island."""
     require_supported_pair()
-    if V04 and (problems := [*removed_models(config), *removed_settings(config)]):
+    if V04 and (
+        problems := [*removed_models(config), *removed_settings(config), *unsupported_layouts(config)]
+    ):
         raise UserError("\n".join(problems))
 
 
@@ -60,6 +62,21 @@ def removed_settings(config: RunConfig) -> Iterator[str]:
         if value in _REMOVED_VALUES.get(key, ()) or (key.startswith(removed) and value != usual):
             remedy = "remove it" if usual is None else f"set it to {json.dumps(usual)}"
             yield needs_03(f"{key} = {json.dumps(value)}", remedy)
+    if (backend := p.expert_parallel_comm_backend) in (
+        "deepep",
+        "hybridep",
+    ) and p.expert_parallel_degree == 1:
+        yield needs_03(
+            f'parallelism.expert_parallel_comm_backend = "{backend}" with expert_parallel_degree = 1',
+            'raise the degree or set it to "standard"',
+        )
     shape = flavor_shape(config.model.name, config.model.flavor)
     if shape and shape.experts and p.expert_parallel_degree < p.tensor_parallel_degree:
         yield needs_03("parallelism.expert_parallel_degree below tensor_parallel_degree", "raise it")
+
+
+def unsupported_layouts(config: RunConfig) -> Iterator[str]:
+    """Yield a message for each parallelism that TorchTitan 0.4 lacks for this model."""
+    for name in ("pipeline_parallel_degree", "context_parallel_degree"):
+        if config.model.name == "deepseek_v4" and getattr(config.parallelism, name) > 1:
+            yield f'parallelism.{name}: TorchTitan does not support it for "deepseek_v4"; set it to 1'

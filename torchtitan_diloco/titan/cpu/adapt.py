@@ -23,7 +23,13 @@ logger = logging.getLogger(__name__)
 
 DocSDPA = kernels.DocSDPA
 
+_BFLOAT16_ONLY = ("gpt_oss", "muse_spark")
+"""Models with casts to bfloat16, whose results torch refuses to combine with float32 on a CPU."""
+
 _NEEDS_ACCELERATOR = {
+    "context parallelism": (
+        "parallelism.context_parallel_degree: context parallelism needs an accelerator: set it to 1 on a CPU"
+    ),
     "symmetric memory": "parallelism.enable_fsdp_symm_mem needs CUDA devices: set it to false on a CPU",
     "async TP": "parallelism.enable_async_tensor_parallel needs CUDA devices: set it to false on a CPU",
     "bfloat16 moments": 'optimizer.implementation = "fused_opt_states_bf16" needs CUDA devices: use "fused" on a CPU',
@@ -53,7 +59,7 @@ def adapt_config(config: Trainer.Config, user_set: Collection[str] = ()) -> bool
     """
     if accelerator_present():
         return False
-    if config.model_spec is not None and config.model_spec.name == "gpt_oss":  # cannot train in float32
+    if config.model_spec is not None and config.model_spec.name in _BFLOAT16_ONLY:
         user_set = {*user_set, "training.mixed_precision_param"}
     problems = list(_unavailable(config, user_set))
     if problems:
@@ -101,13 +107,11 @@ def _choose_precision(training: Any, user_set: Collection[str]) -> None:
 def _unavailable(config: Trainer.Config, user_set: Collection[str]) -> Iterator[str]:
     """Yield an error message, with the TOML key, for each setting that the CPU does not support."""
     assert config.model_spec is not None, "adapt_config needs a configuration whose model_spec is set"
-    checkpoint, parallelism = config.checkpoint, config.parallelism
+    checkpoint = config.checkpoint
     if checkpoint.enable and getattr(checkpoint, "async_mode", "disabled") == "async_with_pinned_mem":
         yield (
             'checkpoint.async_mode = "async_with_pinned_mem" needs an accelerator: use "async" or "disabled" on a CPU'
         )
-    if parallelism.context_parallel_degree > 1:
-        yield "parallelism.context_parallel_degree: context parallelism needs an accelerator: set it to 1 on a CPU"
     if config.profiler.enable_memory_snapshot:
         yield "profiling.enable_memory_snapshot records accelerator memory: set it to false on a CPU"
     yield from (
@@ -115,6 +119,5 @@ def _unavailable(config: Trainer.Config, user_set: Collection[str]) -> Iterator[
     )
     if comm_backend(config.model_spec) != "standard":
         yield 'parallelism.expert_parallel_comm_backend needs CUDA devices: use "standard" on a CPU'
-    if config.model_spec.name == "gpt_oss" and not _keeps_bfloat16(config.training, user_set):
-        # Its experts always compute in bfloat16, and torch refuses to add that to a float32 output.
-        yield 'training.mixed_precision_param: gpt_oss trains on a CPU in "bfloat16" only: set it so'
+    if (name := config.model_spec.name) in _BFLOAT16_ONLY and not _keeps_bfloat16(config.training, user_set):
+        yield f'training.mixed_precision_param: {name} trains on a CPU in "bfloat16" only: set it so'

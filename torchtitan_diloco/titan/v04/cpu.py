@@ -6,8 +6,12 @@ from typing import Any
 
 import spmd_types as spmd
 import torch
+from torchtitan.distributed.parallelism_context import MeshAxisName
+from torchtitan.distributed.spmd_types import spmd_mesh_group
 from torchtitan.models.base.module import Module
 from torchtitan.models.common.attention import FlexInnerAttention, InnerAttention, VarlenInnerAttention
+from torchtitan.models.common.attention.cp_attention import CPInnerAttention
+from torchtitan.models.common.attention.mla import MLAAttention
 from torchtitan.models.common.linear.async_linear import AsyncColumnParallelLinear
 from torchtitan.quantization.utils import has_quantization
 
@@ -83,8 +87,31 @@ class DocSDPA(InnerAttention):
         return out_THV
 
 
+class GatheredDocSDPA(DocSDPA, CPInnerAttention):
+    """Context parallelism for trials: every rank attends over all tokens and keeps its own contiguous part."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(DocSDPA.Config, CPInnerAttention.Config):
+        """No further fields."""
+
+    @staticmethod
+    def prepare_cp_metadata(attention_metadata: DocumentMasks, *, permutation: Any) -> DocumentMasks:
+        assert permutation is None, "substitute_kernels removes the load balancer"
+        return attention_metadata
+
+    def forward(
+        self, q_THK: torch.Tensor, k_THK: torch.Tensor, v_THV: torch.Tensor, **options: Any
+    ) -> torch.Tensor:
+        group = spmd_mesh_group(MeshAxisName.CP)
+        whole = (spmd.redistribute(x, group, src=spmd.S(0), dst=spmd.R) for x in (q_THK, k_THK, v_THV))
+        return spmd.redistribute(super().forward(*whole, **options), group, src=spmd.R, dst=spmd.S(0))
+
+
 def substitute_kernels(config: Any) -> None:
     """Replace what needs an accelerator in the model of a trainer's config."""
+    attention: Any = DocSDPA
+    if config.parallelism.context_parallel_degree > 1:
+        attention, config.parallelism.context_parallel_load_balancer = GatheredDocSDPA, None
     for _, inner, parent, name in list(
         config.model.traverse((FlexInnerAttention.Config, VarlenInnerAttention.Config))
     ):
@@ -93,7 +120,7 @@ def substitute_kernels(config: Any) -> None:
             "window": window[0] + 1 if isinstance(window, tuple) else window,
             "sharding_config": inner.sharding_config,
         }
-        setattr(parent, name, DocSDPA.Config(**options))
+        setattr(parent, name, attention.Config(**options))
     for module in configs_in(config.model, Module):
         if hasattr(module, "inplace_wgrad_accum"):
             module.inplace_wgrad_accum = False
@@ -105,6 +132,8 @@ def accelerator_features(config: Any) -> dict[str, bool]:
     """Return which of the features that `cpu.adapt` refuses a trainer's config uses."""
     groups = config.optim.optimizer.optimizers
     return {
+        "context parallelism": config.parallelism.context_parallel_degree > 1
+        and bool(configs_in(config.model, MLAAttention)),
         "symmetric memory": config.parallelism.fsdp_symm_mem_scope is not None,
         "async TP": bool(configs_in(config.model, AsyncColumnParallelLinear)),
         "bfloat16 moments": "fused_opt_states_bf16" in map(implementation_of, groups),

@@ -17,6 +17,7 @@ from torchtitan.models.common.rope import RoPE
 
 from torchtitan_diloco.config.schema import run
 from torchtitan_diloco.config.schema.titan_names import TEXT_MODELS
+from torchtitan_diloco.titan.v04 import hash_routing
 
 
 @dataclass(slots=True)
@@ -66,7 +67,8 @@ def configs_in(model: Any, kind: Any) -> list[Any]:
 
 
 def restore_flavor(spec: ModelSpec) -> None:
-    """Undo 0.4's changes to a family that 0.3 has too."""
+    """Undo 0.4's changes to a family that 0.3 has too, and make hash routing the same on all islands."""
+    hash_routing.seed_tables(spec.model)
     if spec.name not in TEXT_MODELS:
         return
     for moe in configs_in(spec, MoE):

@@ -11,6 +11,7 @@ from torchtitan.config import configs
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.titan.v04 import hash_routing
 from torchtitan_diloco.titan.v04.batches import as_microbatch
 from torchtitan_diloco.titan.v04.checkpoints import CheckpointManager
 from torchtitan_diloco.titan.v04.model import ModelSpec
@@ -41,6 +42,12 @@ class Engine(TrainingEngine):
 
     def forward_backward(self, **batch: Any) -> Any:
         return ForwardBackwardResult(self.forward_backward_step(**batch), [])
+
+    def load_checkpoint(self) -> bool:
+        loaded: bool = super().load_checkpoint()
+        if hasattr(self.config, "agreement"):  # of an island
+            self.config.agreement |= hash_routing.agreement(self.model_parts)
+        return loaded
 
 
 class Trainer(trainer.Trainer):

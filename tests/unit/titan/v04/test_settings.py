@@ -107,6 +107,12 @@ def test_context_parallelism_selects_its_attention(name: str) -> None:
     )
 
 
+@pytest.mark.parametrize("key", ["pipeline_parallel_degree", "context_parallel_degree"])
+def test_a_parallelism_that_deepseek_v4_lacks_is_refused(key: str) -> None:
+    with pytest.raises(UserError, match=f"^parallelism.{key}: .*deepseek_v4"):
+        translated({"model.name": "deepseek_v4", f"parallelism.{key}": 2})
+
+
 def test_float8_is_refused_with_the_install_command() -> None:
     with pytest.raises(UserError, match=f"model.converters.*{re.escape(INSTALL_03)}"):
         translated({"model.converters": ["quantize.linear.float8"]})

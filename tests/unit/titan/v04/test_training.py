@@ -1,7 +1,6 @@
-"""What only TorchTitan 0.4 has: its own checkpoints, fused tensors, flat batches and new models."""
+"""What only TorchTitan 0.4 has: its own checkpoints, fused tensors and flat batches."""
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -9,14 +8,15 @@ from torch import nn
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.models.gpt_oss.moe import GptOssGroupedLinear
 
-from tests.helpers import checkpointed_island, held_out_run, islands, tiny
+from tests.helpers import checkpointed_island, islands, tiny
 from torchtitan_diloco.checkpoint.dcp_metadata import has_stacked_projections
+from torchtitan_diloco.config.schema.run import ModelConfig
 from torchtitan_diloco.island import muon
+from torchtitan_diloco.titan.model import model_spec
 from torchtitan_diloco.titan.tensors import canonical_layout
+from torchtitan_diloco.titan.v04 import hash_routing
 from torchtitan_diloco.titan.v04.cpu import DocSDPA
 from torchtitan_diloco.titan.v04.optim import Muon
-
-UNSUPPORTED = pytest.mark.xfail(reason="see the limits in docs/versions.md")
 
 
 def test_a_plain_04_checkpoint_continues_with_its_optimizer(tmp_path: Path) -> None:
@@ -66,28 +66,17 @@ def test_muon_updates_fused_experts_as_their_canonical_matrices(interleaved: boo
     torch.testing.assert_close([part.of(weight) for part in layout], expected, atol=0.02, rtol=0)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "model, base",
-    [
-        pytest.param("deepseek_v4", "", marks=UNSUPPORTED),
-        pytest.param("muse_spark", "", marks=UNSUPPORTED),
-        pytest.param("deepseek_v3", "deepseek_v3.deepseek_v3_debugmodel_mtp", marks=UNSUPPORTED),
-        ("llama3", "torchtitan_recipes.tests.models.llama3:llama3_debugmodel_lora"),
-    ],
-)
-def test_other_models_learn_resume_and_evaluate(model: str, base: str, tmp_path: Path) -> None:
-    run = held_out_run.write_run(tmp_path / "run", model=model, layers=3)
-    file = run / "config.toml"
-    file.write_text(
-        file.read_text().replace("job = {", f'job = {{base = "{base}", ').replace("loss.z_loss = 0.01", "")
-    )
+def test_hash_routing_ignores_the_seed_and_islands_compare_loaded_tables() -> None:
+    def built(seed: int) -> nn.Module:
+        torch.manual_seed(seed)
+        spec = model_spec(ModelConfig(name="deepseek_v4", n_layers=1, vocab_size=3000))
+        model = spec.model.build()
+        model.init_weights(buffer_device=None)
+        return model
 
-    def train(*overrides: str) -> Any:
-        with tiny.single_rank():
-            return held_out_run.train(run=str(run), overrides=list(overrides))["logged"]
-
-    assert train()[4] == train("--checkpoint.load_step=4")[0]
-    losses = held_out_run.validations(run)
-    assert losses[7] < losses[1]
-    assert held_out_run.evaluate(run)["loss"] == pytest.approx(losses[7], abs=1e-2)
+    first, second = built(1), built(2)
+    table = second.layers["0"].feed_forward.router.tid2eid
+    assert len(table) == 3000 and table.unique().tolist() == [0, 1, 2, 3]
+    assert hash_routing.agreement([first]) == hash_routing.agreement([second])
+    table[0, 0] ^= 1
+    assert hash_routing.agreement([first]) != hash_routing.agreement([second])

@@ -1,0 +1,38 @@
+"""Models with further losses, integer buffers or adapters train, resume and are scored from their checkpoints."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.helpers import held_out_run, tiny
+from torchtitan_diloco.titan.version import V04
+
+ONLY_04 = pytest.mark.skipif(not V04, reason="needs TorchTitan 0.4")
+MTP = "deepseek_v3.deepseek_v3_debugmodel_mtp"
+LORA = "torchtitan_recipes.tests.models.llama3:llama3_debugmodel_lora"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "model, layers, base",
+    [
+        pytest.param("deepseek_v4", 3, "", marks=ONLY_04, id="deepseek_v4"),
+        pytest.param("muse_spark", 2, "", marks=ONLY_04, id="muse_spark"),
+        pytest.param("deepseek_v3", 1, MTP, id="mtp"),
+        pytest.param("llama3", 1, LORA, marks=ONLY_04, id="lora"),
+    ],
+)
+def test_a_model_learns_resumes_and_evaluates(model: str, layers: int, base: str, tmp_path: Path) -> None:
+    run = held_out_run.write_run(tmp_path / "run", model=model, layers=layers)
+    file = run / "config.toml"
+    text = file.read_text().replace("job = {", f'job = {{base = "{base}", ')
+    file.write_text(text.replace("loss.z_loss = 0.01", "") if base == MTP else text)
+
+    def train(*overrides: str):
+        with tiny.single_rank():
+            return held_out_run.train(run=str(run), overrides=list(overrides))["logged"]
+
+    assert train()[4] == train("--checkpoint.load_step=4")[0]
+    losses, scored = held_out_run.validations(run), held_out_run.evaluate(run)["loss"]
+    assert losses[7] < losses[1]
+    assert scored == pytest.approx(losses[7], abs=1e-2)
