@@ -1,17 +1,53 @@
 #!/usr/bin/env bash
-# Install the newest supported TorchTitan and PyTorch into .venv-latest, and test the adapter there. Needs .venv from test.sh.
-#   test_latest.sh        the adapter's quick tests, and runs that span both versions
-#   test_latest.sh ARGS   one pytest run with ARGS
+# Test the newest supported PyTorch in .venv-latest, with TorchTitan 0.4 and with 0.3. Needs .venv from test.sh.
+#   test_latest.sh          the adapter's quick tests, and runs that span both versions
+#   test_latest.sh --full   the slow tests instead: the other methods, parallelisms, optimizers, models and installations
+#   test_latest.sh ARGS     one pytest run with ARGS, on TorchTitan 0.4
+# TORCH=2.15 selects another PyTorch.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 [ -x .venv/bin/uv ] || .venv/bin/python -m pip install -q uv
 [ -x .venv-latest/bin/python ] || .venv/bin/uv venv -q --python .venv/bin/python .venv-latest
-printf '%s\n' 'torchtitan==0.4.*' 'torch==2.16.*' > .venv-latest/overrides.txt
-.venv/bin/uv pip install -q --python .venv-latest --override .venv-latest/overrides.txt -e ".[dev]"
+printf '%s\n' 'torchtitan==0.4.*' "torch==${TORCH:-2.16}.*" > .venv-latest/overrides.txt
+.venv/bin/uv pip install -q --python .venv-latest --override .venv-latest/overrides.txt -e ".[dev]" pip
+
+# An environment on top of that one has TorchTitan 0.3 with the same PyTorch: the pair of an unconstrained install.
+titan03=.venv-latest/titan03
+[ -x $titan03/bin/python ] || .venv/bin/uv venv -q --python .venv/bin/python $titan03
+.venv/bin/uv pip install -q --python $titan03 --no-deps 'torchtitan==0.3.*' spmd_types==0.2.3 torchdata
+site_packages() { "$1/bin/python" -c 'import site; print(site.getsitepackages()[0])'; }
+echo "import site; site.addsitedir('$(site_packages .venv-latest)')" > "$(site_packages $titan03)/latest.pth"
 
 export OMP_NUM_THREADS="${OMP_NUM_THREADS:-1}" PYTHONHASHSEED="${PYTHONHASHSEED:-0}"
 unset PYTHONDONTWRITEBYTECODE
-[ "$#" -gt 0 ] || set -- -m "not slow" -n 2 --dist loadfile tests/integration/test_{versions,smoke_hub}.py \
-    tests/unit/titan/{v04,test_chat.py,test_frozen.py} tests/unit/compat/test_released_{runs,formats}.py
-exec .venv-latest/bin/python -m pytest "$@"
+pytest=(.venv-latest/bin/python -m pytest)
+
+case "${1:-}" in
+"")
+    selection=(-m "not slow")
+    on_04=(
+        tests/integration/test_smoke_hub.py
+        tests/unit/titan/{v04,test_{bases,chat,frozen,loss}.py}
+        tests/unit/compat/test_released_{runs,formats}.py
+    )
+    on_03=(tests/integration/test_smoke_gloo.py tests/unit/compat/test_released_runs.py)
+    ;;
+--full)
+    selection=(-m "not smoke")
+    on_04=(
+        tests/integration/test_{sync_ranks,gossip_runs,wheel,z_loss}.py
+        tests/unit/titan/test_{other_models,muon,warm_start}.py
+        tests/unit/export/test_{export,round_trip}.py
+    )
+    on_03=(tests/integration/test_z_loss.py tests/unit/titan/test_{muon,warm_start}.py)
+    ;;
+*) exec "${pytest[@]}" "$@" ;;
+esac
+
+status=0
+# These tests share no fixture, so both workers take them.
+"${pytest[@]}" "${selection[@]}" -n 2 tests/integration/test_versions.py || status=$?
+"${pytest[@]}" "${selection[@]}" -n 2 --dist loadfile "${on_04[@]}" || status=$?
+$titan03/bin/python -m pytest "${selection[@]}" -n 2 --dist loadfile "${on_03[@]}" || status=$?
+exit "$status"

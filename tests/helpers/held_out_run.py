@@ -43,6 +43,11 @@ def train(*, run: str, overrides: list[str]) -> dict[str, Any]:
     return islands.run_to_the_end(config)
 
 
+def export(*, run: str, to: str, form: str) -> int:
+    """Return the exit code of ``export``. A case of ``tests.helpers.forked_ranks``."""
+    return cli.dispatch(["export", run, "--to", to, "--format", form])
+
+
 def validations(run: Path) -> dict[int, float]:
     return {event["step"]: event["loss"] for event in events(run / "island-0", "validation")}
 

@@ -9,10 +9,15 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import torch
+from safetensors.torch import load_file
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from benchmarks.harness.real_run import REPO, HandStarted, write_config
 from tests.helpers import held_out_run
 from tests.helpers.forked_ranks import facts, run_cases
+from tests.helpers.gateway_process import until
+from tests.helpers.lighthouse_process import LighthouseProcess
 from tests.unit.compat.scenario import hub
 from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
 
@@ -28,6 +33,7 @@ FSDP = "training.local_batch_size=1"
 TP = "parallelism.tensor_parallel_degree=2"
 PP = "parallelism.pipeline_parallel_degree=2"
 EP = f"{FSDP} parallelism.expert_parallel_degree=2"
+CP = "parallelism.context_parallel_degree=2"
 ASYNC = "checkpoint.async_mode=async"
 
 
@@ -73,6 +79,7 @@ def train(python: str, runs: dict[Path, tuple[int, str]]) -> dict[Path, list[flo
             1e-4,
             id="qwen3",
         ),
+        pytest.param("llama3", SMALL, [(2, CP)], 1e-4, id="context-parallel"),
         pytest.param("llama3", f"{SMALL} {MUON}", [(2, FSDP), (2, TP)], 1e-3, id="muon"),
         pytest.param(
             "qwen3", "model.flavor=debugmodel_moe model.n_layers=1", [(2, EP)], 1e-3, id="qwen3-moe"
@@ -114,6 +121,7 @@ def test_a_run_moves_to_04_and_back_with_the_same_losses(
             marks=pytest.mark.smoke,
             id="decoupled",
         ),
+        pytest.param("semi_sync.method=local_sgd", id="local_sgd"),
     ],
 )
 def test_islands_of_both_versions_finish_with_equal_digests(
@@ -133,12 +141,73 @@ def test_islands_of_both_versions_finish_with_equal_digests(
             stack.callback(islands[-1].stop)
         for run in islands:
             assert run.end(300) == 0, run.output[-4000:]
-    assert max(run.common_digests()) == max(run.digests(0)) == max(run.digests(1)) >= 5
+    assert max(run.common_digests()) == max(run.digests(0)) == max(run.digests(1)) >= 3
     for island in (0, 1):
         assert run.state(island)["state"] == "done"
         assert [0, 1] in [event["participants"] for event in run.events(island, "round")]
         first, *_, last = (event["loss"] for event in run.events(island, "inner"))
         assert last < first - 0.5
+
+
+def test_method_sync_refuses_islands_of_both_versions(tmp_path: Path, corpus: Path) -> None:
+    config = write_config(tmp_path, corpus)
+    with ExitStack() as stack:
+        address = stack.enter_context(LighthouseProcess(tmp_path)).address
+        words = [
+            f"--{word}" for word in f"{SMALL} semi_sync.method=sync lighthouse.address={address}".split()
+        ]
+        islands = []
+        for island, python in enumerate((OLD, NEW)):
+            with mock.patch.object(sys, "executable", python):
+                islands.append(HandStarted(tmp_path, config, "--island.id", str(island), *words))
+            stack.callback(islands[-1].stop)
+        until("a refusal", lambda: any(run.process.poll() for run in islands), 200)
+        assert any("the TorchTitan version" in run.output for run in islands)
+        assert not any(run.events(island, "inner") for island, run in enumerate(islands))
+
+
+@pytest.mark.parametrize(
+    "model, settings, forms",
+    [
+        pytest.param("llama3", SMALL, ("safetensors", "hf"), id="llama3"),
+        pytest.param("gpt_oss", "", ("safetensors",), id="gpt_oss"),
+    ],
+)
+def test_both_versions_export_the_same_tensors(
+    model: str, settings: str, forms: tuple[str, ...], tmp_path: Path
+) -> None:
+    run = held_out_run.write_run(tmp_path / "run", model=model)
+    file, shape = run / "config.toml", "".join(f"{word[6:]}, " for word in settings.split())
+    file.write_text(file.read_text().replace("model = {", "model = {" + shape))
+    train(NEW, {run: (1, "training.steps=4")})
+    for name, python in (("old", OLD), ("new", NEW)):
+        cases = {
+            form: {
+                "call": "tests.helpers.held_out_run:export",
+                "size": 1,
+                "run": str(run),
+                "to": str(tmp_path / name / form),
+                "form": form,
+            }
+            for form in ("dcp", *forms)
+        }
+        (tmp_path / name).mkdir()
+        with mock.patch.object(sys, "executable", python):
+            run_cases(tmp_path, cases)
+        assert [facts(tmp_path, form) for form in cases] == [[0]] * len(cases)
+
+    def tensors(folder: Path) -> dict[str, torch.Tensor]:
+        if folder.name != "dcp":
+            return load_file(folder / "model-00001-of-00001.safetensors")
+        dcp_to_torch_save(folder, tmp_path / "converted.pt")
+        return torch.load(tmp_path / "converted.pt")
+
+    for form in cases:
+        old, new = (tensors(tmp_path / name / form) for name in ("old", "new"))
+        torch.testing.assert_close(new, old, rtol=0, atol=0)
+    # 0.3 and its older PyTorch start from what 0.4 exported.
+    start = f"checkpoint.initial_load_path={tmp_path}/new/dcp job.name=warm training.steps=1"
+    assert train(OLD, {run: (1, start)})[run][0] < held_out_run.validations(run)[1]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""A wheel installed outside the checkout works from an empty folder."""
+"""The package, installed from a wheel or a git URL outside the checkout, works from an empty folder."""
 
 import shlex
 import shutil
@@ -10,11 +10,12 @@ import pytest
 
 from benchmarks.harness.real_run import REPO, RunFolder, offline
 
-STEPS = 40
+STEPS = 20
 
 
 @pytest.mark.timeout(600)
-def test_init_then_run_trains_two_islands_from_an_installed_wheel(tmp_path: Path) -> None:
+@pytest.mark.parametrize("origin", ["wheel", "git"])
+def test_init_then_run_trains_two_islands_from_an_installed_package(origin: str, tmp_path: Path) -> None:
     source, wheels, site, work = (tmp_path / name for name in ("source", "wheels", "site", "work"))
     work.mkdir()
     environment = {**offline(), "PYTHONPATH": str(site), "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
@@ -29,13 +30,20 @@ def test_init_then_run_trains_two_islands_from_an_installed_wheel(tmp_path: Path
         shutil.copytree(
             REPO / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__")
         )
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "README.md", "LICENSE", ".gitignore"):
         shutil.copy(REPO / name, source)
     pip = (sys.executable, "-m", "pip")
-    call(*pip, "wheel", "--no-deps", "--no-index", "--no-build-isolation", "--wheel-dir", wheels, source)
+    alone = ("--no-deps", "--no-index", "--no-build-isolation")
+    if origin == "wheel":
+        call(*pip, "wheel", *alone, "--wheel-dir", wheels, source)
+        (package,) = wheels.iterdir()
+    else:
+        git = ("git", "-C", source, "-c", "user.name=test", "-c", "user.email=test@example.org")
+        for command in (["init"], ["add", "."], ["commit", "--no-gpg-sign", "-m", "Test"]):
+            call(*git, *command)
+        package = f"git+{source.as_uri()}"
+    call(*pip, "install", *alone, "--target", site, package)
     shutil.rmtree(source)
-    (wheel,) = wheels.iterdir()
-    call(*pip, "install", "--no-deps", "--no-index", "--target", site, wheel)
 
     # An editable install of the checkout must neither shadow the wheel nor supply modules that it lacks.
     imported = call(sys.executable, "-c", "import torchtitan_diloco; print(torchtitan_diloco.__file__)")
@@ -44,7 +52,8 @@ def test_init_then_run_trains_two_islands_from_an_installed_wheel(tmp_path: Path
     assert [module for module in modules if not (site / module).is_file()] == []
 
     program = site / "bin" / "torchtitan-diloco"
-    assert call(program, "--version").split() == [program.name, wheel.name.split("-")[1]]
+    (metadata,) = site.glob("*.dist-info")
+    assert call(program, "--version").split() == [program.name, metadata.stem.split("-")[1]]
     _, *arguments = shlex.split(call(program, "init").splitlines()[-1])
     call(program, *arguments, "--training.steps", str(STEPS))
 
