@@ -179,7 +179,7 @@ def test_both_versions_export_the_same_tensors(
     run = held_out_run.write_run(tmp_path / "run", model=model)
     file, shape = run / "config.toml", "".join(f"{word[6:]}, " for word in settings.split())
     file.write_text(file.read_text().replace("model = {", "model = {" + shape))
-    train(NEW, {run: (1, "training.steps=4")})
+    untrained = train(NEW, {run: (1, "training.steps=4")})[run][0]
     for name, python in (("old", OLD), ("new", NEW)):
         cases = {
             form: {
@@ -207,7 +207,7 @@ def test_both_versions_export_the_same_tensors(
         torch.testing.assert_close(new, old, rtol=0, atol=0)
     # 0.3 and its older PyTorch start from what 0.4 exported.
     start = f"checkpoint.initial_load_path={tmp_path}/new/dcp job.name=warm training.steps=1"
-    assert train(OLD, {run: (1, start)})[run][0] < held_out_run.validations(run)[1]
+    assert train(OLD, {run: (1, start)})[run][0] < untrained - 0.05  # on the same batch
 
 
 @pytest.mark.parametrize(
