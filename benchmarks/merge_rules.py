@@ -9,6 +9,7 @@ import argparse
 import os
 import statistics
 import sys
+import tempfile
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -25,14 +26,17 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--baseline", type=Path, help="checkout of another version, whose mean is timed too")
     arguments = parser.parse_args(argv)
     require_counts(parser, arguments, "slots")
-    if arguments.baseline and not (arguments.baseline / "benchmarks" / "exchange_sides.py").exists():
+    if arguments.baseline and not (arguments.baseline / "torchtitan_diloco").is_dir():
         parser.error(f"--baseline: {arguments.baseline} is not a checkout of this project")
     os.environ.update(OMP_NUM_THREADS="1", RUST_LOG="error", GLOO_SOCKET_IFNAME="lo")
     with ExitStack() as stack:
         start = lambda kind: stack.enter_context(sides([kind], Shape()))[0]
         running = {"mean": start("fp32"), arguments.rule: start(f"fp32+{arguments.rule}")}
-        if arguments.baseline:  # spawned processes inherit sys.path, and so import the other checkout
-            sys.path[:0] = [str(arguments.baseline), str(arguments.baseline / "benchmarks")]
+        if arguments.baseline:
+            # Spawned processes inherit sys.path, so they run this benchmark on the other checkout's package.
+            folder = stack.enter_context(tempfile.TemporaryDirectory())
+            Path(folder, "torchtitan_diloco").symlink_to(arguments.baseline.resolve() / "torchtitan_diloco")
+            sys.path.insert(0, folder)
             running["baseline"] = start("fp32")
         slots: dict[str, list[Slot]] = {name: [] for name in running}
         for turn in range(arguments.slots):
