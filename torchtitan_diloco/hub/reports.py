@@ -25,10 +25,11 @@ from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run
 from torchtitan_diloco.observe.summary.stored import Received, load_reports, save_report
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.units import duration
 
 logger = logging.getLogger(__name__)
 
-SAVE_S = 30.0
+SAVE_S = 5.0
 SCAN_S = 1.0
 
 
@@ -48,7 +49,7 @@ class Reports:
         self._run_id = run_id
         self._spools: dict[Path, spool_files.Inbox | None] = dict.fromkeys(spools)
         self._latest = load_reports(folder) if folder else {}
-        self._saved = dict(self._latest)
+        self._saved, self._loaded = dict(self._latest), dict(self._latest)
         self._heard: set[Member] = set()  # seen with a heartbeat by this process
         self._warning = ""
 
@@ -74,6 +75,15 @@ class Reports:
                 _apply_membership(report, members[island])
             elif Member(island, report.summary.incarnation) in self._heard:  # the relay forgets lost islands
                 report.alive = False
+            elif (
+                received is self._loaded.get(island)
+                and report.alive is None
+                and report.summary.state in ACTIVE
+            ):
+                reason = (
+                    f"no report since the hub restarted; these figures are {duration(report.quiet_s)} old"
+                )
+                report.summary = replace(report.summary, state="silent", reason=reason)
         run.expect()
         return run
 

@@ -23,6 +23,7 @@ from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, RUN
 from torchtitan_diloco.net.inbox import Inbox, Status
 from torchtitan_diloco.net.reports import RemoteRun, report_folder
 from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.quorum import Member
 
 TOKENS = {name: f"the-token-of-{name}" for name in ("island-0", "island-1", "reader", "operator")}
@@ -91,6 +92,21 @@ def test_reports_reach_readers_and_survive_a_hub_restart(tmp_path, kind, capsys,
     (sample,) = metrics["diloco_island_sent_bytes"]
     assert (sample.labels, sample.value) == ({"run": "run", "island": "0", "site": 'a"\nb'}, 2000)
     assert "the-token" not in caplog.text + "".join(path.read_text() for path in tmp_path.rglob("*.json"))
+
+
+def test_a_restarted_hub_does_not_present_a_stored_report_as_current(tmp_path):
+    log = EventLog(t=time.time()).start().join().train(10)
+    state = lambda hub: run_status(RemoteRun(hub.url, TOKENS["reader"]).read())["islands"][0]
+    with running_hub(tmp_path) as hub:
+        running = start_reporter(tmp_path, hub.url, log)
+        until(lambda: request(hub, "/reports").json()["islands"])
+        assert state(hub)["state"] == "training"
+    running.close()  # the island stops while the hub is down
+    with running_hub(tmp_path) as hub:
+        assert state(hub)["state"] == "silent" and "no report since the hub restarted" in state(hub)["reason"]
+        running = start_reporter(tmp_path, hub.url, log.train(20))
+        until(lambda: state(hub)["state"] == "training")
+        running.close()
 
 
 def test_gossip_islands_are_listed_until_their_heartbeat_stops(tmp_path):
