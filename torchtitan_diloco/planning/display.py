@@ -78,7 +78,7 @@ def _gpu_lines(plan: Estimate) -> Iterator[str]:
 
 def _islands(plan: Estimate) -> Table:
     table = Table(box=box.SIMPLE, pad_edge=False, collapse_padding=True)
-    for heading in ("Island", "GPUs", "Step", "Busy", "Tokens", "Node-hours", "Rejoin", "Memory", "Disk"):
+    for heading in ("Island", "GPUs", "Step", "Busy", "Tokens", "Node-hours", "Rejoin", "Host RAM", "Disk"):
         table.add_column(heading, overflow="fold")
     for island in plan.islands:
         table.add_row(

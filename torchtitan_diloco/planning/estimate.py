@@ -80,7 +80,7 @@ def estimate(scenario: Scenario) -> Estimate:
                 disk=resources.island_disk(island.config, parameters),
                 gpu_memory=gpu,
                 gpu_capacity=capacity(island.job.site),
-                fits_gpu=_fits_gpu(island, gpu),
+                fits_gpu=fits_gpu(island, parameters),
             )
         )
     return Estimate(
@@ -112,8 +112,9 @@ def _gpu_memory(island: Island, parameters: int) -> Bytes:
     return {} if job.site.accelerator == "none" else gpu_memory(job.config, parameters, job.nodes * job.ranks)
 
 
-def _fits_gpu(island: Island, needed: Bytes) -> bool | None:
-    limit = capacity(island.job.site)
+def fits_gpu(island: Island, parameters: int) -> bool | None:
+    """Return whether the island fits its site's GPUs, or None if that is uncertain."""
+    limit, needed = capacity(island.job.site), _gpu_memory(island, parameters)
     if limit and sum(needed.values()) > limit:
         return False
     is_modelled = "activations" in needed and not unverified(island.config)
@@ -125,7 +126,7 @@ def _shortages(scenario: Scenario, timing: Timing) -> Iterator[str]:
         site, name = island.job.site, island.job.profile.name
         if not fits_memory(island, scenario.parameters):
             yield f"island {number} needs more than the {site.memory_gb} GB of a node at {name}; {resources.LESS_MEMORY}"
-        if _fits_gpu(island, _gpu_memory(island, scenario.parameters)) is False:
+        if fits_gpu(island, scenario.parameters) is False:
             yield f"island {number} does not fit the GPUs at {name} ({site.gpu}); {LESS_GPU_MEMORY}"
         disk = sum(resources.island_disk(island.config, scenario.parameters).values())
         if small := [

@@ -8,7 +8,8 @@ from typing import Any
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.planning.estimate import fits_memory
+from torchtitan_diloco.planning.estimate import fits_gpu, fits_memory
+from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY
 from torchtitan_diloco.planning.scenario import Scenario
 from torchtitan_diloco.planning.timing import GOOD_UTILIZATION, WINDOW, predict
 from torchtitan_diloco.planning.traffic import codec_bytes, fragment_count
@@ -33,7 +34,7 @@ class Recommendation:
     utilization: float
     bottleneck: str
     notes: list[str] = field(default_factory=list)
-    """What else to try if the target is missed."""
+    """What does not fit, and what else to try if the target is missed."""
 
 
 def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Recommendation:
@@ -55,6 +56,10 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
     timing = predict(chosen)
     settings = {key: get(chosen.config, key) for key in KEYS} | best
     notes = [] if best_score >= GOOD_UTILIZATION else [_shortfall(chosen), *_own_intervals(chosen)]
+    if best and _score(scenario) < 0 <= best_score:
+        notes.insert(0, "The current settings do not fit the nodes' host memory.")
+    if any(fits_gpu(island, scenario.parameters) is False for island in chosen.islands):
+        notes.insert(0, f"No sync setting makes the model fit the GPUs; first {LESS_GPU_MEMORY}.")
     return Recommendation(settings, _flags(scenario, best), timing.utilization, timing.bottleneck, notes)
 
 

@@ -175,6 +175,7 @@ def test_the_large_recipes_fit_their_gpus_but_not_with_eight_times_the_batch(pla
     larger = plan("--wan 2Gbit,25ms --training.local_batch_size 8", file=file)
     assert {island["fits_gpu"] for island in larger["islands"]} == {False}
     assert any("does not fit the GPUs" in warning for warning in larger["warnings"])
+    assert "fit the GPUs" in larger["recommendation"]["notes"][0]
 
 
 def test_a_model_of_unknown_shape_is_not_said_to_fit(plan):
