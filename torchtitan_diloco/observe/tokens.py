@@ -10,7 +10,7 @@ Cause = Literal["crash", "stop", "stale", "overwrite", "non_finite", "duplicate"
 
 CAUSES: dict[str, str] = {
     "crash": "a crash or a return to an earlier checkpoint",
-    "stop": "the run moved on while the island was stopped",
+    "stop": "the island stopped before its progress was merged, and the run moved on",
     "stale": "the island fell behind the run; check its link",
     "overwrite": 'results replaced the steps made during their exchange; lower semi_sync.overlap, or use "decoupled" '
     'with apply = "rebase"',

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from torchtitan_diloco.observe.events import Trace
-from torchtitan_diloco.observe.tokens import Cause, TokenCounts
+from torchtitan_diloco.observe.tokens import CAUSES, Cause, TokenCounts
 from torchtitan_diloco.outer.lineage import MARK, has_ancestor
 from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.state import OuterState
@@ -86,6 +86,7 @@ class TokenAccount:
                     trace.folder / FILE,
                     error,
                 )
+        self._logged = self.counts().lost
 
     @property
     def fragments(self) -> Sequence[FragmentAccount]:
@@ -252,7 +253,13 @@ class TokenAccount:
         due = self._changed or self._stored.steps >= self._reported_steps + REPORT_STEPS
         if due and self._is_open and self._trace.folder is not None:
             self._changed, self._reported_steps = False, self._stored.steps
-            self._trace.event("account", counts=msgspec.to_builtins(self.counts()))
+            counts = self.counts()
+            self._trace.event("account", counts=msgspec.to_builtins(counts))
+            for cause, tokens in counts.lost.items():
+                # Overwriting recurs in every slot, and rounding moves single tokens between causes.
+                if cause != "overwrite" and (more := tokens - self._logged.get(cause, 0)) > 1:
+                    logger.warning("%s trained tokens are lost: %s", f"{more:,}", CAUSES.get(cause, cause))
+            self._logged = counts.lost
 
     def _write(self, durable: bool = False) -> None:
         if self._trace.folder is None or not self._is_open:

@@ -123,7 +123,7 @@ def test_a_checkpoint_that_is_resumed_twice_is_merged_once(fleet_of):
 
 
 @pytest.mark.parametrize("method", ["decoupled", "diloco"])
-def test_a_cut_off_island_does_not_advance_the_run_and_rereads_its_samples(fleet_of, method):
+def test_a_cut_off_island_does_not_advance_the_run_and_rereads_its_samples(fleet_of, method, caplog):
     fleet = fleet_of([3, 1], 200, method=method, sync_every=4, overlap=0)
     fleet.cut(1, 12, 190)
     steps = []
@@ -134,6 +134,8 @@ def test_a_cut_off_island_does_not_advance_the_run_and_rereads_its_samples(fleet
     (epoch,) = audit_run([fleet.folder]).epochs
     assert epoch.consumed == pytest.approx(fleet.arrived.sum(axis=1).max(), abs=4)
     assert any("island 1 lost" in warning for warning in fleet.status()["warnings"])
+    assert "trained tokens are lost: the island fell behind" in caplog.text
+    assert "training continues" in caplog.text
 
 
 def test_an_island_whose_uploads_never_arrive_does_not_use_up_the_schedule(fleet_of):

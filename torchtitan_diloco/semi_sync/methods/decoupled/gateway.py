@@ -81,7 +81,7 @@ class Gateway:
         self._stepped: float | None = None
         self._step_s = self._stall_s = 0.0
         self._reported = time.monotonic()
-        self._stopping = False
+        self._stopping = self._cut_off = False
         self._dropped = False  # the hub has dropped a stale delta since the last plan
         self._uplink = Uplink(loop.setup.trace, transport.address)
         for replayed in transport.replayed:  # possibly committed after every island had stopped
@@ -178,7 +178,14 @@ class Gateway:
         return self.outer.states[index].version - self._bases[index]
 
     def _report_wait(self, blocked: bool) -> None:
-        if not (blocked or self.transport.is_cut_off):
+        was_cut_off, self._cut_off = self._cut_off, self.transport.is_cut_off
+        if self._cut_off and not was_cut_off:
+            logger.warning(
+                "%s is unavailable; training continues, but nothing is merged", self.transport.address
+            )
+        elif was_cut_off and not self._cut_off:
+            logger.info("%s is available again", self.transport.address)
+        if not (blocked or self._cut_off):
             self._reported = time.monotonic()
         elif time.monotonic() - self._reported >= (REPORT_S if blocked else REMIND_S):
             self._reported = time.monotonic()
