@@ -71,6 +71,7 @@ class TokenAccount:
         self._trace, self._shares = trace, [size / sum(sizes) for size in sizes]
         self._stored = Stored(run_id, [FragmentAccount() for _ in sizes])
         self._file: int | None = None
+        self._reach: tuple[str, int] | None = None  # of the latest delta
         self._is_open, self._changed, self._reported_steps = False, False, 0
         if trace.folder is not None:
             try:
@@ -114,8 +115,13 @@ class TokenAccount:
         self._write()
 
     def send(self, index: int, number: int, tokens: int, positions: Mapping[str, int] | None = None) -> None:
-        """Record a delta before it leaves. Give its data ``positions`` if only its merge can commit them."""
-        self.fragments[index].sent[number] = Delta(tokens, min((positions or {}).items(), default=None))
+        """Record a delta before it leaves. Give its data ``positions`` if no other island can commit them."""
+        reach = min((positions or {}).items(), default=None)
+        # The merge of another fragment's delta from the same or a later step would commit the position as well.
+        for delta in (delta for fragment in self.fragments for delta in fragment.sent.values()):
+            delta.reach = delta.reach if reach is None else None
+        self.fragments[index].sent[number] = Delta(tokens, None if reach == self._reach else reach)
+        self._reach = reach or self._reach
         self._changed = True
         self._write()
 

@@ -13,8 +13,12 @@ from tests.helpers.counting_sites import TOKENS, Fleet
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 
+REGRESSIONS = (
+    46,  # an island resumes one step before the end, after some fragments' final slots
+    66,  # deltas of several fragments leave at one step, and only some are merged before a stop
+)
 SEEDS = [
-    pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 10))
+    pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 10 and seed not in REGRESSIONS))
     for seed in range(int(os.environ.get("DILOCO_STOPS", 100)))
 ]
 

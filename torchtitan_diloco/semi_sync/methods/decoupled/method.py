@@ -205,12 +205,11 @@ class Decoupled(OuterLoop):
         self._hub_keeps_deltas = joined.receipts is not None
         outcomes = self._saved.decide(before, outer.describe(), joined.receipts, options.max_staleness)
         if "kept" in outcomes or set(outcomes) == {"merged"}:
-            # The hub announces slots one step ahead, so a lead of one step is no reason to skip it.
-            joined = (
-                joined
-                if joined.step > step + 1 or outer.slot >= self.clock.slots
-                else replace(joined, step=step)
-            )
+            # The hub announces slots one step ahead, so a lead of one step is no reason to skip it, unless a fragment
+            # has had its final slot.
+            is_ending = outer.slot > self.clock.slots - len(self.fragments)
+            if joined.step <= step + 1 and not is_ending:
+                joined = replace(joined, step=step)
         self.gateway = (ReplayGateway if options.replay else Gateway)(self, transport, joined.step)
         return joined
 
