@@ -5,6 +5,7 @@ import io
 import json
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from benchmarks.harness.events import events
 from tests.helpers import islands
@@ -41,6 +42,15 @@ def train(*, run: str, overrides: list[str]) -> dict[str, Any]:
     config = trainer_config(load_config(Path(run) / "config.toml", overrides))
     config.transport.kind = "memory"
     return islands.run_to_the_end(config)
+
+
+def train_in_float32(*, run: str, overrides: list[str]) -> dict[str, Any]:
+    """Like ``train``, without the casts to bfloat16 in TorchTitan's experts."""
+    with (
+        mock.patch("torch.Tensor.bfloat16", lambda tensor: tensor),
+        mock.patch("torchtitan_diloco.titan.cpu.adapt._BFLOAT16_ONLY", ()),
+    ):
+        return train(run=run, overrides=overrides)
 
 
 def export(*, run: str, to: str, form: str) -> int:

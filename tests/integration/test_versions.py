@@ -37,12 +37,12 @@ CP = "parallelism.context_parallel_degree=2"
 ASYNC = "checkpoint.async_mode=async"
 
 
-def train(python: str, runs: dict[Path, tuple[int, str]]) -> dict[Path, list[float]]:
+def train(python: str, runs: dict[Path, tuple[int, str]], call: str = "train") -> dict[Path, list[float]]:
     """Train each run on (ranks, settings) and return its losses."""
     folder = next(iter(runs)).parent
     cases = {
         run.name: {
-            "call": "tests.helpers.held_out_run:train",
+            "call": f"tests.helpers.held_out_run:{call}",
             "size": ranks,
             "run": str(run),
             "overrides": [
@@ -91,7 +91,7 @@ def train(python: str, runs: dict[Path, tuple[int, str]]) -> dict[Path, list[flo
             1e-3,
             id="deepseek_v3",
         ),
-        pytest.param("gpt_oss", "model.n_layers=1", [(1, ""), (2, FSDP)], 2e-2, id="gpt_oss"),
+        pytest.param("gpt_oss", "model.n_layers=1", [(1, ""), (2, FSDP)], 1e-4, id="gpt_oss"),
     ],
 )
 def test_a_run_moves_to_04_and_back_with_the_same_losses(
@@ -100,15 +100,19 @@ def test_a_run_moves_to_04_and_back_with_the_same_losses(
     run = held_out_run.write_run(
         tmp_path / "run", model=model, layers=2, semi_sync='method = "diloco", sync_every = 2, fragments = 2'
     )
-    expected = train(OLD, {run: (1, settings)})[run]
+    # gpt_oss would compute everything in bfloat16, where the versions' losses differ by about 1%.
+    call = "train_in_float32" if model == "gpt_oss" else "train"
+    expected = train(OLD, {run: (1, settings)}, call)[run]
     copies = {
         shutil.copytree(run, tmp_path / f"copy-{i}"): (ranks, f"{settings} {layout} checkpoint.load_step=2")
         for i, (ranks, layout) in enumerate(layouts)
     }
-    for copy, losses in train(NEW, copies).items():
+    for copy, losses in train(NEW, copies, call).items():
         assert losses == pytest.approx(expected[2:], abs=tolerance), copies[copy]
         assert held_out_run.validations(copy) == pytest.approx(held_out_run.validations(run), abs=tolerance)
-    for copy, losses in train(OLD, dict.fromkeys(copies, (1, f"{settings} checkpoint.load_step=4"))).items():
+    for copy, losses in train(
+        OLD, dict.fromkeys(copies, (1, f"{settings} checkpoint.load_step=4")), call
+    ).items():
         assert losses == pytest.approx(expected[4:], abs=tolerance), copies[copy]
 
 

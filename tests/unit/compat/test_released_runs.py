@@ -20,6 +20,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.exchange.transport import register_transport
 from torchtitan_diloco.outer.codec.registry import register_codec
 from torchtitan_diloco.outer.names import add
+from torchtitan_diloco.outer.registry import Registry
 from torchtitan_diloco.semi_sync.method import register_semi_sync
 
 TRAINING_TOLERANCE = 3e-3
@@ -42,6 +43,7 @@ def plugin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     yield
     for function in (register_semi_sync, register_transport, register_codec, add):
         for name, value in function.__globals__.items():
+            value = value.entries if isinstance(value, Registry) else value
             if not name.startswith("__") and isinstance(value, dict):
                 for entry in ("acme", "acme_minimal"):
                     value.pop(entry, None)
