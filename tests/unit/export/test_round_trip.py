@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers import round_trip, tiny
-from tests.helpers.held_out_run import train, validations
+from tests.helpers.held_out_run import train, train_in_float32, validations
 from torchtitan_diloco import cli
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config import hf_config
@@ -82,7 +82,7 @@ def test_experts_export_exactly_or_with_a_warning(tmp_path: Path, bias: str, cap
     model = f'model = {{name = "qwen3", flavor = "debugmodel_moe", n_layers = 1, expert_bias = {bias}}}'
     file.write_text("\n".join([*lines, model, "checkpoint.enable = true"]))
     with tiny.single_rank():
-        train(run=str(tmp_path), overrides=[])
+        train_in_float32(run=str(tmp_path), overrides=[])
     assert cli.dispatch(f"export {tmp_path}/run --config {file} --to {tmp_path}/hf --format hf".split()) == 0
     error = abs(round_trip.transformers_loss(tmp_path / "hf", file) - validations(tmp_path / "run")[4])
     assert (error > 1e-5) == ("model.expert_bias = false" in capsys.readouterr().out) == (bias == "true")
