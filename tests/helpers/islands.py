@@ -33,7 +33,9 @@ def config_of(method: str | None, folder: Path, *, sync_every: int = 1000, **opt
     return tiny.tiny_trainer_config(
         DiLoCoTrainer.Config,
         dump_folder=str(folder),
-        metrics=IslandMetrics.Config(log_freq=1, disable_color_printing=True),
+        metrics=IslandMetrics.Config(
+            log_freq=options.pop("metrics.log_freq", 1), disable_color_printing=True
+        ),
         transport=TransportConfig(kind="memory"),
         semi_sync=SemiSyncConfig(method=method, sync_every=sync_every),
         **options,

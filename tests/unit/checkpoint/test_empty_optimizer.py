@@ -13,6 +13,8 @@ import pytest
 from tests.helpers import checkpointed_island, tiny
 from tests.helpers.forked_ranks import facts, run_cases
 from tests.unit.compat.scenario import hub
+from torchtitan_diloco.config.schema.run import RunConfig, SemiSyncConfig, TrainingConfig
+from torchtitan_diloco.config.validation.consistency import agreement
 from torchtitan_diloco.island.fault_injection import StepInjector, poison
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.titan.warm_start import names_in
@@ -68,6 +70,8 @@ def test_neither_saving_nor_resuming_changes_the_run(tmp_path: Path, method: str
 @pytest.mark.parametrize("method", ["diloco", "decoupled"])
 def test_every_checkpoint_after_a_nan_loads_when_syncs_overlap(tmp_path: Path, method: str) -> None:
     options = {"semi_sync.fragments": 2, "semi_sync.overlap": 1, "metrics.log_freq": 1000}
+    sync = SemiSyncConfig(method=method, sync_every=checkpointed_island.EVERY, fragments=2, overlap=1)
+    options["agreement"] = agreement(RunConfig(semi_sync=sync, training=TrainingConfig(steps=STEPS)))
     on_one_rank(tmp_path, method, nan=True, interval=1, pace_step_seconds=0.2, **options)
     steps = [step for step in range(NAN_AT, STEPS) if (tmp_path / f"checkpoint/step-{step}").exists()]
     assert steps
