@@ -21,7 +21,7 @@ class FragmentDescription(TypedDict):
     version: Natural
     digest: str
     lineage: str
-    tokens: Natural
+    tokens: Annotated[int, Meta(ge=0)]
     trail: NotRequired[str]
     amendments: NotRequired[list[dict[str, Any]]]
     extra: NotRequired[list[str]]
