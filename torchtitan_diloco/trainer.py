@@ -109,15 +109,10 @@ class DiLoCoTrainer(Trainer):
 
     def _connect_components(self, setup: semi_sync.Setup, last_step: int) -> None:
         """Connect the method to the components that TorchTitan has built before it existed."""
-        self.metrics_processor.follow(
-            self.trace,
-            self.group,
-            self.config.semi_sync.num_islands,
-            deadline=lambda: self.walltime.end if self.walltime else None,
-            last_step=last_step,
-            tokens_per_step=self.tokens_per_step,
-            has_last_stage=self.pp_has_last_stage if self.parallel_dims.pp_enabled else None,
-        )
+        has_last_stage = self.pp_has_last_stage if self.parallel_dims.pp_enabled else None
+        self.metrics_processor.connect(self.trace, last_step, self.tokens_per_step, has_last_stage)
+        deadline = lambda: self.walltime.end if self.walltime else None
+        self.metrics_processor.follow(self.trace, self.group, self.config.semi_sync.num_islands, deadline)
         if isinstance(self.checkpointer, IslandCheckpointManager):
             outer_state = lambda: frozen.marked(self.method.state(), setup.parameters)
             self.checkpointer.connect(outer_state, lambda: self.method.taken, self.trace, self.drain)

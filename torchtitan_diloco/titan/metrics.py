@@ -24,7 +24,7 @@ from torchtitan_diloco.titan.pipeline import last_stage_loss
 class IslandMetrics(MetricsProcessor):
     """Also logs the last step, and writes an ``inner`` or ``validation`` event for every loss it logs.
 
-    The trainer calls ``follow`` once it is built.
+    The trainer calls ``connect`` and ``follow`` once it is built.
     """
 
     @dataclass(kw_only=True, slots=True)
@@ -49,25 +49,17 @@ class IslandMetrics(MetricsProcessor):
         self._other_rank_writes = False
         super().__init__(config, **arguments)
 
-    def follow(
-        self,
-        trace: Trace,
-        group: IslandGroup,
-        islands: int,
-        deadline: Callable[[], float | None],
-        *,
-        last_step: int | None = None,
-        tokens_per_step: int | None = None,
-        has_last_stage: bool | None = None,
+    def connect(
+        self, trace: Trace, last_step: int, tokens_per_step: int, has_last_stage: bool | None
     ) -> None:
-        """Write events to ``trace``, with the job's ``deadline``, and log outer-loop curves from its other events."""
-        self.trace = trace
-        if has_last_stage is not None:
-            self.has_last_stage = has_last_stage
-        self.last_step, self.tokens_per_step = (
-            last_step or self.last_step,
-            tokens_per_step or self.tokens_per_step,
-        )
+        """Start to write events."""
+        self.trace, self.last_step = trace, last_step
+        self.tokens_per_step, self.has_last_stage = tokens_per_step, has_last_stage
+
+    def follow(
+        self, trace: Trace, group: IslandGroup, islands: int, deadline: Callable[[], float | None]
+    ) -> None:
+        """Log outer-loop curves from the events of ``trace``, and add the job's end to ``inner`` events."""
         trace.observers.extend((self._outer.add, self._track_step))
         self._group, self._islands, self._deadline = group, islands, deadline
 
