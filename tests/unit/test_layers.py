@@ -203,7 +203,18 @@ def test_benchmarks_do_not_import_tests():
 
 
 def test_the_parts_of_the_hub_import_downwards():
-    order = ["__init__", "remote_tensor", "storage", "core", "http", "workers", "reports", "spool", "server"]
+    order = [
+        "__init__",
+        "setup",
+        "remote_tensor",
+        "storage",
+        "core",
+        "http",
+        "workers",
+        "reports",
+        "spool",
+        "server",
+    ]
     rank = lambda name: order.index(name.split(".")[2])
     inside = lambda name: name.startswith(f"{PACKAGE}.hub.")
     edges = [(m, i.name) for m in filter(inside, MODULES) for i in IMPORTS[m] if inside(i.name)]

@@ -22,6 +22,7 @@ COMMANDS = {
     "init": "write a starting TOML file from a bundled recipe",
     "run": "train with several islands on this machine",
     "lighthouse": "start the Lighthouse, which tracks membership for the gloo transport",
+    "hub": "set up a hub with certificates and tokens, add or revoke an island, or renew the certificate",
     "syncer": "start the hub, which merges updates for islands that cannot reach each other",
     "status": "show the state of a run's islands, or serve its dashboard",
     "report": "compare runs in a self-contained HTML file",

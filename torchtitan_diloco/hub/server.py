@@ -11,6 +11,7 @@ from torchtitan_diloco.hub.core.rounds import Script
 from torchtitan_diloco.hub.core.timeouts import ActiveClock, Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
+from torchtitan_diloco.hub.http.reloading import reload_credentials
 from torchtitan_diloco.hub.http.routes import Service
 from torchtitan_diloco.hub.reports import Reports
 from torchtitan_diloco.hub.spool import SpoolReader
@@ -46,7 +47,7 @@ class HubServer:
             spools: Spool directories to serve as well.
             spool_timeout_s: Heartbeat timeout of spool islands.
             pool: Worker pool settings, if any.
-            tokens: Token file for workers started by this process.
+            tokens: The file of ``access``'s tokens, which is reloaded when it changes. Workers read it too.
             relay: Message store of a gossip run.
             name: The run's name on the dashboard; by default its id.
             log_size: See ``ResultLog``.
@@ -90,6 +91,7 @@ class HubServer:
         if self._gossip:
             service.beside.append(self._gossip.keep_saving)
         self._server = server_of(service.app, cert, key)
+        reload_credentials(self._server.config, access, tokens)
         service.ending = lambda: self._server.should_exit
 
     def run(self) -> None:

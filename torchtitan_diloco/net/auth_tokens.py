@@ -33,6 +33,11 @@ def proof_of(key: bytes, data: bytes) -> str:
 
 def read_tokens(path: str) -> dict[str, bytes]:
     """Read ``syncer.tokens`` as name -> token digest. Raises UserError, which never quotes a token."""
+    return {name: digest(token) for name, token in read_token_table(path).items()}
+
+
+def read_token_table(path: str) -> dict[str, str]:
+    """Like ``read_tokens``, with the tokens themselves."""
     try:
         entries = tomllib.loads(_read(path, "syncer.tokens"))
     except tomllib.TOMLDecodeError as error:
@@ -41,11 +46,12 @@ def read_tokens(path: str) -> dict[str, bytes]:
             f"syncer.tokens: {path} is not valid TOML ({where[0] if where else 'malformed'}); write lines such as "
             'island-0 = "TOKEN"'
         ) from None
-    return _checked(path, entries)
+    _check(path, entries)
+    return entries
 
 
-def _checked(path: str, entries: Mapping[str, Any]) -> dict[str, bytes]:
-    found: dict[str, bytes] = {}
+def _check(path: str, entries: Mapping[str, Any]) -> None:
+    found: set[str] = set()
     for name, token in entries.items():
         if not _NAME.fullmatch(name):
             raise UserError(
@@ -53,13 +59,11 @@ def _checked(path: str, entries: Mapping[str, Any]) -> dict[str, bytes]:
             )
         if not isinstance(token, str) or not _TOKEN.fullmatch(token):
             raise UserError(f"syncer.tokens: {path}: {name} needs {_rule()}; {_MAKE}")
-        hashed = digest(token)
-        if hashed in found.values():
+        if token in found:
             raise UserError(f"syncer.tokens: {path}: {name} has a duplicate token; {_MAKE}")
-        found[name] = hashed
+        found.add(token)
     if not found:
         raise UserError(f'syncer.tokens: {path} has no entries; write lines such as island-0 = "TOKEN"')
-    return found
 
 
 def read_token(path: str, setting: str = "transport.token_file") -> str:

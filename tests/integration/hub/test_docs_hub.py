@@ -25,7 +25,7 @@ SMALL = (
 )
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(400)
 def test_documented_commands_work(tmp_path: Path) -> None:
     bin_ = tmp_path / "bin"
     bin_.mkdir()
@@ -37,7 +37,7 @@ def test_documented_commands_work(tmp_path: Path) -> None:
     port, printed = "29520", []
     try:
         for language, block in BLOCKS:
-            block = block.replace(f"DNS:{HOST}", "IP:127.0.0.1").replace(HOST, "127.0.0.1")
+            block = block.replace(HOST, "127.0.0.1")
             if language == "toml":
                 name = re.match(r"# (\w+\.toml)\n", block)[1]  # type: ignore[index]
                 (tmp_path / name).write_text(
@@ -48,7 +48,7 @@ def test_documented_commands_work(tmp_path: Path) -> None:
             if block.startswith("ssh"):
                 continue
             if block.startswith("torchtitan-diloco syncer"):
-                words = [*shlex.split(block), "--port-file", "port"]
+                words = [*shlex.split(block), "--port-file", "port", "--syncer.bind", "127.0.0.1:0"]
                 log = open(tmp_path / "log", "wb")  # noqa: SIM115 - the child's
                 hub = subprocess.Popen(words, cwd=tmp_path, env=env, stderr=log)
                 deadline = time.monotonic() + 60
@@ -58,10 +58,12 @@ def test_documented_commands_work(tmp_path: Path) -> None:
                 port = (tmp_path / "port").read_text().strip()
                 continue
             script = block.replace("29520", port)
+            if block.startswith("torchtitan-diloco hub init"):
+                script += "cp -p sites/island-0/* ."
             if block.startswith("torchrun"):
                 script = script.strip().replace("torchrun --nproc_per_node 8", TORCHRUN) + SMALL
             done = subprocess.run(
-                ["bash", "-uc", script], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60, check=False
+                ["bash", "-euc", script], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=200, check=False
             )  # fmt: skip
             printed.append((block.split()[0], done.stdout, done.stderr, done.returncode))
         assert hub is not None
@@ -79,4 +81,4 @@ def test_documented_commands_work(tmp_path: Path) -> None:
     log_text = (tmp_path / "log").read_text()
     for line in (tmp_path / "tokens.toml").read_text().splitlines():
         assert shlex.split(line)[2] not in log_text
-    assert [oct(p.stat().st_mode & 0o777) for p in sorted(tmp_path.glob("*.token"))] == ["0o600"] * 4
+    assert [oct(p.stat().st_mode & 0o777) for p in sorted(tmp_path.glob("*.token"))] == ["0o600"] * 3

@@ -64,7 +64,7 @@ def test_https_to_a_hub_without_a_certificate_waits_for_one(make_hub, certificat
         island(hub.url.replace("http:", "https:"), certificates("127.0.0.1")[0], patience_s=0.1).join()
 
 
-def test_the_documented_certificate_passes_openssl_s_strict_checks(certificates) -> None:
+def test_the_issued_certificate_passes_strict_checks(certificates) -> None:
     ca, cert, key = certificates("127.0.0.1")
     server = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     server.load_cert_chain(cert, key)

@@ -34,6 +34,10 @@ class Access:
         self._tokens, self._now = tokens, now
         self._failures: dict[str, list[float]] = {}
 
+    def replace(self, tokens: Mapping[str, bytes]) -> None:
+        """Use these tokens for all further requests. Callable from any thread."""
+        self._tokens = tokens
+
     def require_loopback(self, host: str) -> None:
         """Raise UserError if a hub without tokens would listen beyond loopback."""
         if self._tokens is None and not is_loopback(host):

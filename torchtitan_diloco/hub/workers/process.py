@@ -16,6 +16,7 @@ from pathlib import Path
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
+from torchtitan_diloco.hub.http.reloading import reload_credentials
 from torchtitan_diloco.hub.workers.pool import Worker
 from torchtitan_diloco.hub.workers.service import WorkerService
 from torchtitan_diloco.listening import bind, url_of
@@ -83,6 +84,7 @@ class WorkerServer:
                 f"syncer.dir: {place.folder} cannot be written ({error.strerror}); choose another folder"
             ) from None
         self._server = server_of(self.service.app, place.cert, place.key)
+        reload_credentials(self._server.config, access, place.tokens)
 
     def run(self) -> None:
         try:

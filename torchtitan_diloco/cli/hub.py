@@ -1,0 +1,118 @@
+"""``torchtitan-diloco hub``: set up a hub, and change its tokens and certificate while it runs."""
+
+import shlex
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated
+
+import tyro
+
+from torchtitan_diloco.config.validation.ranges import FOLDER_NAME
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.setup.certificates import AUTHORITY_DAYS, Identity
+from torchtitan_diloco.hub.setup.folder import CONFIG, HubFolder
+
+MAX_ISLANDS = 1024
+Folder = Annotated[Path, tyro.conf.Positional, tyro.conf.arg(metavar="FOLDER")]
+Island = Annotated[int, tyro.conf.Positional, tyro.conf.arg(metavar="ISLAND")]
+Hosts = Annotated[list[str], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="NAME")]
+
+
+@dataclass(kw_only=True, slots=True)
+class Init:
+    """Write a certificate authority, the hub's certificate, tokens and hub.toml, and a folder to copy to each site."""
+
+    folder: Folder
+    """Where to write them."""
+    host: Hosts = field(default_factory=list)
+    """A name or address by which islands reach the hub. Required; repeat it for several."""
+    name: str
+    """The run's job.name."""
+    islands: int
+    """Create tokens for islands 0 to this number minus 1."""
+    port: int = 29520
+    """The hub's port."""
+    days: int = 365
+    """Validity of the hub's certificate."""
+
+    def run(self) -> None:
+        if not self.host:
+            raise UserError("--host is missing; give the name or address by which islands reach the hub")
+        if not (self.name and FOLDER_NAME.holds(self.name)):
+            raise UserError(f"--name: {self.name!r} cannot be a job.name; it must be {FOLDER_NAME.wording}")
+        _require_range("--islands", self.islands, 1, MAX_ISLANDS)
+        _require_range("--port", self.port, 1, 65535)
+        _require_range("--days", self.days, 1, AUTHORITY_DAYS)
+        folder = HubFolder(self.folder)
+        _show(folder.create(self.name, self.host, self.port, self.islands, self.days))
+        print(f"Copy the files in {folder.site(0).parent}/island-N to the site of island N, with `scp -p`.")
+        print(f"Start the hub with: cd {shlex.quote(str(self.folder))} && torchtitan-diloco syncer {CONFIG}")
+
+
+@dataclass(kw_only=True, slots=True)
+class Add:
+    """Give another island a token. A running hub accepts it within seconds."""
+
+    folder: Folder
+    """The hub's folder."""
+    island: Island
+    """The island's id."""
+
+    def run(self) -> None:
+        _require_range("ISLAND", self.island, 0, MAX_ISLANDS - 1)
+        folder = HubFolder(self.folder)
+        folder.add(self.island)
+        print(f"Copy the files in {folder.site(self.island)} to the island's site, with `scp -p`.")
+
+
+@dataclass(kw_only=True, slots=True)
+class Revoke:
+    """Delete an island's token. A running hub refuses it within seconds, and then evicts the island."""
+
+    folder: Folder
+    """The hub's folder."""
+    island: Island
+    """The island's id."""
+
+    def run(self) -> None:
+        HubFolder(self.folder).revoke(self.island)
+        print(f"The token of island {self.island} is revoked.")
+
+
+@dataclass(kw_only=True, slots=True)
+class Renew:
+    """Replace the hub's certificate. A running hub uses it within seconds, and the sites need nothing new."""
+
+    folder: Folder
+    """The hub's folder."""
+    host: Hosts = field(default_factory=list)
+    """Another name or address for the certificate; it keeps the earlier ones."""
+    days: int = 365
+    """Validity of the new certificate."""
+
+    def run(self) -> None:
+        _require_range("--days", self.days, 1, AUTHORITY_DAYS)
+        _show(HubFolder(self.folder).renew(self.days, self.host))
+
+
+Command = (
+    Annotated[Init, tyro.conf.subcommand("init")]
+    | Annotated[Add, tyro.conf.subcommand("add")]
+    | Annotated[Revoke, tyro.conf.subcommand("revoke")]
+    | Annotated[Renew, tyro.conf.subcommand("renew")]
+)
+
+
+def main(argv: list[str]) -> int:
+    """Returns 0. Raises UserError."""
+    tyro.cli(Command, prog="torchtitan-diloco hub", args=argv).run()  # type: ignore[call-overload]
+    return 0
+
+
+def _require_range(option: str, value: int, least: int, most: int) -> None:
+    if not least <= value <= most:
+        raise UserError(f"{option}: must be from {least} to {most}, not {value}")
+
+
+def _show(hub: Identity) -> None:
+    print(f"The certificate for {', '.join(hub.hosts)} is valid until {hub.expires:%Y-%m-%d}.")

@@ -1,0 +1,1 @@
+"""Create and maintain the credentials and configuration of a hub."""

@@ -1,0 +1,180 @@
+"""A hub's folder: its configuration, certificates and tokens, and a folder to copy to each site.
+
+Every file is private to its owner and replaced atomically, so that a running hub can read it at any time.
+"""
+
+import fcntl
+import os
+import secrets
+import shutil
+import tomllib
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+import tomli_w
+
+from torchtitan_diloco.config.schema.diloco import SyncerConfig
+from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.setup.certificates import Identity, issue, new_authority
+from torchtitan_diloco.listening import url_of
+from torchtitan_diloco.net.auth_tokens import OPERATOR, READER, read_token_table
+
+CONFIG, TOKENS, SITES = "hub.toml", "tokens.toml", "sites"
+CA_CERT, CA_KEY, CERT, KEY = "ca.pem", "ca.key", "hub.pem", "hub.key"
+
+
+class HubFolder:
+    """All methods raise UserError."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def site(self, island: int) -> Path:
+        return self.path / SITES / f"island-{island}"
+
+    def create(self, run: str, hosts: Sequence[str], port: int, islands: int, days: int) -> Identity:
+        """Write a new folder, and return the hub's certificate."""
+        authority = new_authority()
+        hub = issue(authority, hosts, days)
+        with self._editing(create=True):
+            if used := [name for name in (CONFIG, TOKENS, CA_KEY, KEY) if (self.path / name).exists()]:
+                raise UserError(
+                    f"{self.path} already has {used[0]}, and new credentials would lock out every site; choose another "
+                    "folder, or use `hub add` or `hub renew`"
+                )
+            tokens = {name: _token() for name in (*(f"island-{i}" for i in range(islands)), OPERATOR, READER)}
+            syncer = {"cert": CERT, "key": KEY, "tokens": TOKENS, "dir": "hub-state"}
+            everywhere = "[::]" if any(":" in host for host in hosts) else "0.0.0.0"
+            config = {"job": {"name": run}, "syncer": {"bind": f"{everywhere}:{port}", **syncer}}
+            for island in range(islands):
+                self._write_site(
+                    island, tokens[f"island-{island}"], run, hosts, port, authority.certificate_pem
+                )
+            for role in (OPERATOR, READER):
+                self._write(
+                    {
+                        f"{role}.token": f"{tokens[role]}\n",
+                        f"{role}.header": f"Authorization: Bearer {tokens[role]}\n",
+                    }
+                )
+            self._write({CA_CERT: authority.certificate_pem, CERT: hub.certificate_pem})
+            self._write(
+                {
+                    CA_KEY: authority.key_pem,
+                    KEY: hub.key_pem,
+                    TOKENS: tomli_w.dumps(tokens),
+                    CONFIG: tomli_w.dumps(config),
+                }
+            )
+        return hub
+
+    def add(self, island: int) -> None:
+        """Give an island a token, and write its site's folder."""
+        with self._editing():
+            tokens, name = self._tokens(), f"island-{island}"
+            if name in tokens:
+                raise UserError(f"island {island} already has a token; to replace it, run `hub revoke` first")
+            run, port = self._settings()
+            authority = (self.path / CA_CERT).read_bytes() if (self.path / CA_CERT).exists() else None
+            self._write_site(island, token := _token(), run, self._identity(CERT, KEY).hosts, port, authority)
+            self._write({TOKENS: tomli_w.dumps({**tokens, name: token})})
+
+    def revoke(self, island: int) -> None:
+        with self._editing():
+            tokens = self._tokens()
+            if tokens.pop(f"island-{island}", None) is None:
+                raise UserError(
+                    f"island {island} has no token in {self.path / TOKENS}; it lists {', '.join(tokens)}"
+                )
+            # A hub does not accept an empty table.
+            self._write({TOKENS: tomli_w.dumps(tokens or {OPERATOR: _token()})})
+            with suppress(FileNotFoundError):
+                shutil.rmtree(self.site(island))
+
+    def renew(self, days: int, more_hosts: Sequence[str] = ()) -> Identity:
+        """Replace the hub's certificate. It keeps its key and its authority, so the sites need nothing new."""
+        with self._editing():
+            authority, old = self._identity(CA_CERT, CA_KEY), self._identity(CERT, KEY)
+            if old.certificate.issuer != authority.certificate.subject:
+                raise UserError(
+                    f"{self.path / CERT} was not issued by {CA_CERT}; renew it with its own authority"
+                )
+            if authority.expires <= datetime.now(UTC):
+                raise UserError(
+                    f"{self.path / CA_CERT} has expired; run `hub init` in a new folder, and update every site"
+                )
+            new = issue(authority, [*old.hosts, *more_hosts], days, old.key)
+            self._write({CERT: new.certificate_pem})
+        return new
+
+    def _write_site(
+        self, island: int, token: str, run: str, hosts: Sequence[str], port: int, authority: bytes | None
+    ) -> None:
+        """Without an ``authority``, the hub has a public certificate."""
+        transport = {
+            "kind": "hub",
+            "urls": [url_of(host, port, "https") for host in hosts],
+            "token_file": "island.token",
+        }
+        settings = {
+            "job": {"name": run},
+            "transport": transport | ({"ca_file": CA_CERT} if authority else {}),
+        }
+        text = f"# Add these settings to the run's TOML file, and start this site as island {island}.\n"
+        text += tomli_w.dumps(settings)
+        self.site(island).mkdir(parents=True, exist_ok=True)
+        files: dict[str, str | bytes] = {"island.token": f"{token}\n", "settings.toml": text}
+        self._write(files | ({CA_CERT: authority} if authority else {}), self.site(island))
+
+    def _write(self, files: Mapping[str, str | bytes], folder: Path | None = None) -> None:
+        for name, data in files.items():
+            write_whole((folder or self.path) / name, [data.encode() if isinstance(data, str) else data])
+
+    def _tokens(self) -> dict[str, str]:
+        return read_token_table(str(self.path / TOKENS))
+
+    def _settings(self) -> tuple[str, int]:
+        """Return the run's name and the hub's port."""
+        try:
+            config = tomllib.loads((self.path / CONFIG).read_text("utf-8-sig"))
+            bind = config.get("syncer", {}).get("bind", SyncerConfig().bind)
+            return str(config["job"]["name"]), int(bind.rpartition(":")[2])
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            raise UserError(
+                f"{self.path / CONFIG} must be TOML with job.name and a valid syncer.bind ({error})"
+            ) from None
+
+    def _identity(self, certificate: str, key: str) -> Identity:
+        try:
+            return Identity.parse((self.path / certificate).read_bytes(), (self.path / key).read_bytes())
+        except ValueError as error:
+            raise UserError(
+                f"{self.path}: {certificate} and {key} cannot be used ({error}); restore them"
+            ) from None
+
+    @contextmanager
+    def _editing(self, create: bool = False) -> Iterator[None]:
+        """Keep new files private, and let one command at a time change the folder."""
+        mask = os.umask(0o077)
+        try:
+            if create:
+                self.path.mkdir(parents=True, exist_ok=True)
+            elif not (self.path / TOKENS).exists():
+                raise UserError(f"{self.path} has no {TOKENS}; give the folder that `hub init` wrote")
+            with open(self.path / ".lock", "w") as lock:
+                with suppress(OSError):  # some network file systems have no locks
+                    fcntl.flock(lock, fcntl.LOCK_EX)
+                yield
+        except OSError as error:
+            raise UserError(
+                f"{error.filename or self.path}: {error.strerror}; correct the path or its permissions"
+            ) from None
+        finally:
+            os.umask(mask)
+
+
+def _token() -> str:
+    return secrets.token_hex(32)
