@@ -24,7 +24,7 @@ TIMED = (
     "exchange.hub_client.transport", "exchange.hub_client.connection", "exchange.hub_client.session",
     "exchange.hub_client.slots", "exchange.hub_client.state_transfer",
     "exchange.deadline", "exchange.drain_delay", "observe.events",
-    "semi_sync.outer_loop", "semi_sync.streaming_loop", "semi_sync.streaming_gateway",
+    "semi_sync.healing", "semi_sync.streaming_loop", "semi_sync.streaming_gateway",
 )  # fmt: skip
 
 
@@ -42,7 +42,7 @@ def virtual_network(lease_s: float = 5.0) -> Iterator[VirtualNetwork]:
         for name in TIMED:
             module = importlib.import_module(f"torchtitan_diloco.{name}")
             stack.enter_context(mock.patch.object(module, "time", network.clock))
-        stack.enter_context(mock.patch("torchtitan_diloco.semi_sync.outer_loop.in_background", at_once))
+        stack.enter_context(mock.patch("torchtitan_diloco.semi_sync.session.in_background", at_once))
         yield network
 
 

@@ -154,7 +154,7 @@ def test_a_stalled_journal_delays_the_outcome_but_no_heartbeat(tmp_path: Path) -
         with stalled(hub.store, "_append") as called:
             island.offer(0)
             assert called.wait(30)
-            assert island.transport._session.heartbeat()["member"]
+            assert island.transport._session.heartbeat().member
             assert island.transport.result(0, 0.5) is None
         assert island.settle(0).status == "committed"
 

@@ -213,6 +213,8 @@ class Session:
         except (Unreachable, RequestError) as error:
             drop_tracebacks(error)
             raise
+        except ValueError as error:  # for example from a proxy; it must not end the heartbeats
+            raise Unreachable(f"the reply to a heartbeat is not the hub's: {error}") from None
         self._last_response, self._settling = time.monotonic(), answer.settling
         return answer
 
