@@ -127,6 +127,7 @@ def test_no_rank_keeps_whole_qkv_weights(on_two_ranks: Run, tmp_path: Path) -> N
     assert on_two_ranks(share_of_the_state_dict, folder=str(tmp_path)) == [0.5, 0.5]
 
 
+@pytest.mark.timeout(1800)  # six runs
 def test_steps_add_no_synchronization_and_slots_copy_each_shard_once(
     simulator: dict[str, str], tmp_path: Path
 ) -> None:
