@@ -57,11 +57,13 @@ class Add:
     """The hub's folder."""
     island: Island
     """The island's id."""
+    host: Hosts = field(default_factory=list)
+    """The name by which this island reaches the hub. By default, all names in a certificate of the hub's own CA."""
 
     def run(self) -> None:
         _require_range("ISLAND", self.island, 0, MAX_ISLANDS - 1)
         folder = HubFolder(self.folder)
-        folder.add(self.island)
+        folder.add(self.island, self.host)
         print(f"Copy the files in {folder.site(self.island)} to the island's site, with `scp -p`.")
 
 

@@ -7,6 +7,7 @@ import time
 import tomllib
 from contextlib import chdir, contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -18,7 +19,8 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
-from torchtitan_diloco.hub.workers.process import WorkerEndpoint, WorkerServer
+from torchtitan_diloco.hub.workers.pool import WorkerLost
+from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, WorkerServer, start_pool
 from torchtitan_diloco.net.auth_tokens import read_token, read_tokens
 from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, RUN
 
@@ -106,7 +108,7 @@ def test_a_running_server_follows_added_and_revoked_tokens(kind):
         assert hub("add hub 7") == hub("revoke hub 1") == 0
         until(lambda: not is_accepted(server, 1, revoked))
         assert is_accepted(server, 7, token_of(7)) and is_accepted(server, 0, token_of(0))
-    assert not Path("hub/sites/island-1").exists()
+    assert not Path("hub/sites/island-1/island.token").exists()
 
 
 def test_a_running_hub_serves_a_renewed_certificate_that_the_sites_trust():
@@ -119,6 +121,33 @@ def test_a_running_hub_serves_a_renewed_certificate_that_the_sites_trust():
     assert (new.not_valid_after_utc - old.not_valid_after_utc).days == 700 - 365
     names = new.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert [str(name.value) for name in names] == ["127.0.0.1", "localhost", "::1"]
+
+
+def test_a_hub_still_reaches_its_local_worker_after_a_renewal():
+    files = {"tokens": "hub/tokens.toml", "cert": "hub/hub.pem", "key": "hub/hub.key"}
+    (worker,) = start_pool(PoolConfig(1), WorkerEndpoint("127.0.0.1", 0, "run", "parts", **files))
+    try:
+        server = SimpleNamespace(port=int(worker.place[1:]))
+        old = served_certificate(server)
+        assert hub("renew hub") == 0
+        until(lambda: served_certificate(server) != old)
+        with pytest.raises(WorkerLost, match="it answers 404"):  # and so over a verified connection
+            worker._post("/absent", {})
+    finally:
+        worker.close()
+
+
+def test_files_that_the_commands_did_not_write_are_respected(capsys):
+    Path("other").mkdir()
+    Path("other/reader.token").write_text("of another hub")
+    assert hub(INIT.replace("hub", "other")) == 2 and "reader.token" in capsys.readouterr().err
+    Path("hub/ca.pem").unlink()  # the certificate is now a public one
+    assert (hub("add hub 2"), hub("add hub 2 --host hub.example.org")) == (2, 0)
+    transport = tomllib.loads(Path("hub/sites/island-2/settings.toml").read_text())["transport"]
+    assert transport["urls"] == ["https://hub.example.org:29520"] and "ca_file" not in transport
+    config = Path("hub/hub.toml")
+    config.write_text(config.read_text().replace("tokens.toml", "elsewhere.toml"))
+    assert hub("revoke hub 1") == 2 and "syncer.tokens" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name, setting", [("tokens.toml", "syncer.tokens"), ("hub.pem", "syncer.cert")])

@@ -35,7 +35,7 @@ class Access:
         self._failures: dict[str, list[float]] = {}
 
     def replace(self, tokens: Mapping[str, bytes]) -> None:
-        """Use these tokens for all further requests. Callable from any thread."""
+        """Use these tokens for all further requests."""
         self._tokens = tokens
 
     def require_loopback(self, host: str) -> None:

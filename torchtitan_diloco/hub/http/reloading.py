@@ -5,6 +5,7 @@ import logging
 import os
 from collections.abc import Callable
 from functools import partial
+from typing import Any, Generic, TypeVar
 
 import uvicorn
 
@@ -15,21 +16,28 @@ from torchtitan_diloco.net.tls import check_certificate
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
 
-class WatchedFiles:
-    """Calls ``load`` whenever the files have changed. If it fails, whatever it loaded before stays in use."""
 
-    def __init__(self, paths: list[str], load: Callable[[], None]) -> None:
-        self._paths, self._load = paths, load
+class WatchedFiles(Generic[T]):
+    """Whenever the files have changed, calls ``read`` in a thread and ``apply`` in the event loop.
+
+    If either fails, the previous version stays in use.
+    """
+
+    def __init__(self, paths: list[str], read: Callable[[], T], apply: Callable[[T], None]) -> None:
+        self._paths, self._read, self._apply = paths, read, apply
         self._seen: object = None  # the files may have changed since the server read them
         self._problem = ""
 
-    def check(self) -> None:
+    def _version(self) -> object:
+        # A change of permissions shows in ctime.
+        return [(s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for s in map(os.stat, self._paths)]
+
+    async def check(self) -> None:
         try:
-            # A change of permissions shows in ctime.
-            now = [(s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns) for s in map(os.stat, self._paths)]
-            if now != self._seen:
-                self._load()
+            if (now := await asyncio.to_thread(self._version)) != self._seen:
+                self._apply(await asyncio.to_thread(self._read))
                 if self._seen is not None:
                     logger.info("reloaded %s", " and ".join(self._paths))
             self._seen, self._problem = now, ""
@@ -41,23 +49,23 @@ class WatchedFiles:
 
 def reload_credentials(config: uvicorn.Config, access: Access, tokens: str) -> None:
     """Have a server check its certificate and the file ``tokens`` about once a second."""
-    watched = [WatchedFiles([tokens], lambda: access.replace(read_tokens(tokens)))] if tokens else []
-    if config.ssl_certfile:
-        cert, key = str(config.ssl_certfile), str(config.ssl_keyfile or "")
-        watched.append(
-            WatchedFiles([cert, key] if key else [cert], partial(_load_certificate, config, cert, key))
-        )
+    cert, key = str(config.ssl_certfile or ""), str(config.ssl_keyfile or "")
+    watched: list[WatchedFiles[Any]] = []
+
+    def load_certificate(_: None) -> None:
+        """Open connections keep the certificate with which they began."""
+        assert config.ssl is not None
+        config.ssl.load_cert_chain(cert, key or None)
 
     async def check() -> None:
         for files in watched:
-            await asyncio.to_thread(files.check)
+            await files.check()
 
+    if tokens:
+        watched.append(WatchedFiles([tokens], partial(read_tokens, tokens), access.replace))
+    if cert:  # check it first, since a failed load could leave the server's context without a key
+        watched.append(
+            WatchedFiles([cert, key or cert], partial(check_certificate, cert, key), load_certificate)
+        )
     if watched:
         config.callback_notify, config.timeout_notify = check, 0
-
-
-def _load_certificate(config: uvicorn.Config, cert: str, key: str) -> None:
-    """Open connections keep the certificate with which they began."""
-    check_certificate(cert, key)  # a failed load could leave the server's context without a key
-    assert config.ssl is not None
-    config.ssl.load_cert_chain(cert, key or None)

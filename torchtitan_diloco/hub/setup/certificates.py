@@ -95,6 +95,12 @@ def issue(authority: Identity, hosts: Sequence[str], days: int, key: Key | None 
     return Identity(certificate.sign(authority.key, hashes.SHA256()), key)
 
 
+def require_hosts(hosts: Sequence[str]) -> None:
+    """Raise UserError for an invalid host."""
+    for host in hosts:
+        _host(host)
+
+
 def _builder(
     subject: x509.Name, issuer: x509.Name, key: Key, signer: Key, expires: datetime
 ) -> x509.CertificateBuilder:

@@ -6,7 +6,6 @@ Every file is private to its owner and replaced atomically, so that a running hu
 import fcntl
 import os
 import secrets
-import shutil
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -18,12 +17,14 @@ import tomli_w
 from torchtitan_diloco.config.schema.diloco import SyncerConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub.setup.certificates import Identity, issue, new_authority
+from torchtitan_diloco.hub.setup.certificates import Identity, issue, new_authority, require_hosts
 from torchtitan_diloco.listening import url_of
 from torchtitan_diloco.net.auth_tokens import OPERATOR, READER, read_token_table
 
 CONFIG, TOKENS, SITES = "hub.toml", "tokens.toml", "sites"
 CA_CERT, CA_KEY, CERT, KEY = "ca.pem", "ca.key", "hub.pem", "hub.key"
+SITE_TOKEN, SITE_SETTINGS = "island.token", "settings.toml"
+ROLE_FILES = tuple(f"{role}.{kind}" for role in (OPERATOR, READER) for kind in ("token", "header"))
 
 
 class HubFolder:
@@ -40,9 +41,13 @@ class HubFolder:
         authority = new_authority()
         hub = issue(authority, hosts, days)
         with self._editing(create=True):
-            if used := [name for name in (CONFIG, TOKENS, CA_KEY, KEY) if (self.path / name).exists()]:
+            if used := [
+                name
+                for name in (CONFIG, TOKENS, CA_CERT, CA_KEY, CERT, KEY, *ROLE_FILES, SITES)
+                if (self.path / name).exists()
+            ]:
                 raise UserError(
-                    f"{self.path} already has {used[0]}, and new credentials would lock out every site; choose another "
+                    f"{self.path} already has {used[0]}, which would be replaced; choose another "
                     "folder, or use `hub add` or `hub renew`"
                 )
             tokens = {name: _token() for name in (*(f"island-{i}" for i in range(islands)), OPERATOR, READER)}
@@ -71,19 +76,26 @@ class HubFolder:
             )
         return hub
 
-    def add(self, island: int) -> None:
-        """Give an island a token, and write its site's folder."""
+    def add(self, island: int, hosts: Sequence[str] = ()) -> None:
+        """Give an island a token, and write its site's folder. By default, it uses all names of the certificate."""
         with self._editing():
             tokens, name = self._tokens(), f"island-{island}"
             if name in tokens:
                 raise UserError(f"island {island} already has a token; to replace it, run `hub revoke` first")
             run, port = self._settings()
+            require_hosts(hosts)
             authority = (self.path / CA_CERT).read_bytes() if (self.path / CA_CERT).exists() else None
-            self._write_site(island, token := _token(), run, self._identity(CERT, KEY).hosts, port, authority)
+            # A public certificate can have wildcards, and names of other machines.
+            if not (hosts := hosts or (self._identity(CERT, KEY).hosts if authority else ())):
+                raise UserError(
+                    f"--host is needed without {CA_CERT}; give the name by which the island reaches the hub"
+                )
+            self._write_site(island, token := _token(), run, hosts, port, authority)
             self._write({TOKENS: tomli_w.dumps({**tokens, name: token})})
 
     def revoke(self, island: int) -> None:
         with self._editing():
+            self._settings()
             tokens = self._tokens()
             if tokens.pop(f"island-{island}", None) is None:
                 raise UserError(
@@ -91,12 +103,12 @@ class HubFolder:
                 )
             # A hub does not accept an empty table.
             self._write({TOKENS: tomli_w.dumps(tokens or {OPERATOR: _token()})})
-            with suppress(FileNotFoundError):
-                shutil.rmtree(self.site(island))
+            (self.site(island) / SITE_TOKEN).unlink(missing_ok=True)
 
     def renew(self, days: int, more_hosts: Sequence[str] = ()) -> Identity:
         """Replace the hub's certificate. It keeps its key and its authority, so the sites need nothing new."""
         with self._editing():
+            self._settings()
             authority, old = self._identity(CA_CERT, CA_KEY), self._identity(CERT, KEY)
             if old.certificate.issuer != authority.certificate.subject:
                 raise UserError(
@@ -117,7 +129,7 @@ class HubFolder:
         transport = {
             "kind": "hub",
             "urls": [url_of(host, port, "https") for host in hosts],
-            "token_file": "island.token",
+            "token_file": SITE_TOKEN,
         }
         settings = {
             "job": {"name": run},
@@ -126,7 +138,7 @@ class HubFolder:
         text = f"# Add these settings to the run's TOML file, and start this site as island {island}.\n"
         text += tomli_w.dumps(settings)
         self.site(island).mkdir(parents=True, exist_ok=True)
-        files: dict[str, str | bytes] = {"island.token": f"{token}\n", "settings.toml": text}
+        files: dict[str, str | bytes] = {SITE_TOKEN: f"{token}\n", SITE_SETTINGS: text}
         self._write(files | ({CA_CERT: authority} if authority else {}), self.site(island))
 
     def _write(self, files: Mapping[str, str | bytes], folder: Path | None = None) -> None:
@@ -137,10 +149,18 @@ class HubFolder:
         return read_token_table(str(self.path / TOKENS))
 
     def _settings(self) -> tuple[str, int]:
-        """Return the run's name and the hub's port."""
+        """Return the run's name and the hub's port, and check that the hub uses this folder's files."""
         try:
             config = tomllib.loads((self.path / CONFIG).read_text("utf-8-sig"))
-            bind = config.get("syncer", {}).get("bind", SyncerConfig().bind)
+            syncer = config.get("syncer", {})
+            for key, name in (("tokens", TOKENS), ("cert", CERT)):
+                given = os.path.expandvars(os.path.expanduser(syncer.get(key, name)))
+                if (self.path / given).resolve() != (self.path / name).resolve():
+                    raise UserError(
+                        f"syncer.{key}: {self.path / CONFIG} names {given}, but this command changes {name}; set it back, "
+                        "or edit that file yourself"
+                    )
+            bind = syncer.get("bind", SyncerConfig().bind)
             return str(config["job"]["name"]), int(bind.rpartition(":")[2])
         except (ValueError, LookupError, TypeError, AttributeError) as error:
             raise UserError(

@@ -67,6 +67,7 @@ class Worker:
     ) -> None:  # fmt: skip
         """Create the client. ``place`` is the URL prefix for islands: a port on the hub's host, or a full address."""
         self.url, self.place, self._process, self._ca = url, place, process, ca
+        self._trusted = trusted
         self._headers = {RUN: as_header(run_id), "authorization": f"Bearer {secret}"}
         self._thread_client = direct_client(verify=trusted, timeout=REQUEST_S)
         self._loop_client = direct_async_client(verify=trusted, timeout=REQUEST_S)
@@ -198,7 +199,12 @@ class Worker:
         if self._fault is not None:
             raise self._fault
         if mistake := distrust(error, self.url, self._ca):
-            raise mistake
+            if self._process is None or not isinstance(self._trusted, ssl.SSLContext):
+                raise mistake
+            with suppress(
+                OSError
+            ):  # a local worker is pinned to the hub's certificate, which may have been renewed
+                self._trusted.load_verify_locations(self._ca)
         if self._process is not None and self._process.poll() is not None:
             raise self._lost(f"its process has ended with code {self._process.returncode}")
         if time.monotonic() - since > LOST_S:
