@@ -16,7 +16,14 @@ HEARTBEAT_S = 1.5
 class LighthouseProcess:
     """A Lighthouse subprocess. ``prefix`` precedes the command, for example to enter a network namespace."""
 
-    def __init__(self, folder: Path, host: str = "127.0.0.1", prefix: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        host: str = "127.0.0.1",
+        prefix: Sequence[str] = (),
+        heartbeat_s: float = HEARTBEAT_S,
+    ) -> None:
+        self._heartbeat_s = heartbeat_s
         self._folder, self._host, self._prefix, self.port = folder, host, list(prefix), 0
         self.log = folder / "lighthouse.log"
         self._process: subprocess.Popen[bytes] | None = None
@@ -41,7 +48,7 @@ class LighthouseProcess:
         return {
             "address": self.address,
             "heartbeat_interval_s": 0.2,
-            "heartbeat_timeout_s": HEARTBEAT_S,
+            "heartbeat_timeout_s": self._heartbeat_s,
             "quorum_interval_s": 0.1,
             "patience_s": patience_s,
         }
@@ -53,7 +60,7 @@ class LighthouseProcess:
         command = [
             *self._prefix, sys.executable, "-m", "torchtitan_diloco", "lighthouse", "--bind", f"{self._host}:{self.port}",
             "--port-file", str(port_file), "--join-timeout-ms", "500", "--quorum-tick-ms", "50",
-            "--heartbeat-timeout-ms", str(int(1000 * HEARTBEAT_S)),
+            "--heartbeat-timeout-ms", str(int(1000 * self._heartbeat_s)),
         ]  # fmt: skip
         with open(self.log, "ab") as log:
             self._process = process = subprocess.Popen(

@@ -49,7 +49,8 @@ class Runs:
             settings += f" --transport.kind hub --transport.urls {url}"
         else:
             (home := self.folder / f"lighthouse-{name}").mkdir(exist_ok=True)
-            settings += f" --lighthouse.address {self.servers.enter_context(LighthouseProcess(home)).address}"
+            lighthouse = self.servers.enter_context(LighthouseProcess(home, heartbeat_s=60))  # as in SMALL
+            settings += f" --lighthouse.address {lighthouse.address}"
         common = f"{SMALL} {settings} --job.name {name} --semi_sync.num_islands {len(islands)}"
         self.queue(
             name,
