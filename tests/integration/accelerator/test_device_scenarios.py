@@ -25,7 +25,8 @@ EXPERTS = {
     "job.base": "tests.helpers.small_experts:config",
     "model.name": "qwen3",
     "model.flavor": "debugmodel_moe",
-    **{f"model.{key}": 0 for key in ("dim", "n_heads", "n_kv_heads", "ffn_dim")},
+    "training.disable_cuda_graphs": True,  # the base enables them
+    **{f"model.{key}": 0 for key in ("n_layers", "dim", "n_heads", "n_kv_heads", "ffn_dim")},
 }
 LAYOUTS = {
     "gateways": {
@@ -129,7 +130,7 @@ def test_each_save_mode_stores_current_weights_and_survives_a_job_wide_sigterm(
         suite, mode, ALONE | PACED | saving | {"training.steps": 10_000, "model.n_kv_heads": 1}
     )
     with trial.running():
-        trial.wait_for(lambda: len(trial.events(0, "validation")) >= 2, "two saves")
+        trial.wait_for(lambda: any(e["step"] == 4 for e in trial.events(0, "validation")), "two saves")
         trial.signal_ranks(0, signal.SIGTERM)
         trial.wait_for_exit(EXIT_RESUMABLE)
     assert trial.events(0, "checkpoint")[-1]["step"] == max(trial.losses())
