@@ -46,8 +46,14 @@ PATCHES = {
 
 
 class _PatchAfterImport:
+    unpatched: list[str] = []
+    """Modules that were already being imported at ``install``, because they were the first to import torch."""
+
     @classmethod
     def find_spec(cls, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        for early in [each for each in cls.unpatched if not sys.modules[each].__spec__._initializing]:
+            cls.unpatched.remove(early)
+            PATCHES[early](sys.modules[early])
         if name not in PATCHES:
             return None
         spec = PathFinder.find_spec(name, path, target)
@@ -63,4 +69,5 @@ class _PatchAfterImport:
 
 def install() -> None:
     """Patch each module when it is imported, so that the hub and torchrun need not import TorchTitan."""
+    _PatchAfterImport.unpatched = [name for name in PATCHES if name in sys.modules]
     sys.meta_path.insert(0, _PatchAfterImport)
