@@ -186,8 +186,9 @@ def test_an_island_that_has_trained_on_its_side_of_a_fork_takes_the_side_with_mo
     for learner in back:
         learner.join()
     with ThreadPoolExecutor(3) as pool:
-        for end in [pool.submit(learner.train, 40) for learner in learners]:
-            end.result(timeout=60)
+        for steps in (40, 44):  # progress marks can delay its rejoin until the first of them is over
+            for end in [pool.submit(learner.train, steps) for learner in learners]:
+                end.result(timeout=60)
     assert running.outer.describe() == back[0].outer.describe() == back[1].outer.describe()
     assert [len(learner.forks()) for learner in learners] == [1, 0, 0]
     assert running.events("round")[-1]["participants"] == [0, 1, 2]
