@@ -31,16 +31,11 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters, local_part
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.semi_sync import Setup, make_method
+from torchtitan_diloco.sweep.grid import flatten
 
 RANKS, FRAGMENTS, LAYERS = 4, 4, 16
 WARM_UP, STEPS, NEVER = 6, 12, 1000
 CURRENT = "gateways" in Setup.__dataclass_fields__
-
-
-def flatten(prefix: str, value: Any) -> dict[str, Any]:
-    if not isinstance(value, dict):
-        return {prefix: value}
-    return {k: v for key, item in value.items() for k, v in flatten(f"{prefix}.{key}", item).items()}
 
 
 def build(model: nn.Module, phase: str, url: str, gateways: int) -> Any:
@@ -61,7 +56,7 @@ def build(model: nn.Module, phase: str, url: str, gateways: int) -> Any:
         trace=Trace(Path("island") if group.is_gateway else None, 0, phase),
         drain=DrainFlag(),
         make_transport=partial(make_transport, IslandConfig(), LighthouseConfig(), link),
-        settings=flatten("semi_sync", asdict(config)) | {"training.steps": NEVER},
+        settings=dict(flatten(asdict(config), "semi_sync.")) | {"training.steps": NEVER},
         **({"gateways": gateways, "background": True} if CURRENT else {}),
     )
     return make_method(setup)

@@ -5,7 +5,13 @@ from dataclasses import replace
 
 import torch
 
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig
+from torchtitan_diloco.config.schema.outer import (
+    CodecConfig,
+    MergeConfig,
+    OptimizerStateConfig,
+    OuterConfig,
+    is_plain_mean,
+)
 from torchtitan_diloco.outer.codec import Codec, make_codec
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
 from torchtitan_diloco.outer.merge.forwarding import ForwardingMerger
@@ -86,11 +92,6 @@ def build_moment_schedule(
     rules = build_rules(merge, (piece.spec for f in fragments for piece in f.pieces))
     fisher = tuple(any(rules[piece.spec.name].needs_fisher for piece in f.pieces) for f in fragments)
     return MomentSchedule(moments.periods, fisher, hub_clock)
-
-
-def is_plain_mean(merge: MergeConfig, moments: OptimizerStateConfig) -> bool:
-    """Whether slots compute only the mean of the deltas, which needs no tensor names or shapes."""
-    return merge.method == "mean" and not (merge.rules or merge.consensus or moments.periods)
 
 
 def build_merger(

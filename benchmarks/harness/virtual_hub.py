@@ -2,7 +2,7 @@
 
 import heapq
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -30,13 +30,7 @@ from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.decoupled.method import Decoupled
-
-
-def _flat(prefix: str, table: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    for key, value in table.items():
-        yield from (
-            _flat(f"{prefix}.{key}", value) if isinstance(value, dict) else [(f"{prefix}.{key}", value)]
-        )
+from torchtitan_diloco.sweep.grid import flatten
 
 
 def setup_of(
@@ -56,7 +50,7 @@ def setup_of(
         parameters=IslandParameters(replica.model_parts, group),
         trace=Trace(folder and folder / f"island-{island}", island, incarnation),
         drain=DrainFlag(),
-        settings={**dict(_flat("semi_sync", asdict(config))), "training.steps": steps, **budget},
+        settings={**dict(flatten(asdict(config), "semi_sync.")), "training.steps": steps, **budget},
         replica=replica,
         **more,
     )

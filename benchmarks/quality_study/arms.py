@@ -7,8 +7,9 @@ from pathlib import Path
 
 from benchmarks.quality_study.comparison import Arm
 from benchmarks.quality_study.search import BETA1, BETA2, ERROR_DECAY, INNER_LR, MOMENTUM, OUTER_LR, Point
-from benchmarks.quality_study.settings import Settings, flattened, section
+from benchmarks.quality_study.settings import Settings, section
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.sweep.grid import flatten
 
 RECIPE = Path(__file__).parents[2] / "train_configs" / "14b_decoupled.toml"
 RULES, LR_FACTOR = "semi_sync.merge.rules", "lr_factor"
@@ -69,7 +70,7 @@ def study_arms(base: RunConfig) -> list[Arm]:
 
 def recipe_settings(sync_every: int, fragments: int = FRAGMENTS) -> Settings:
     """Return the 14B recipe's method, merge rules, codec and inner optimizer, with its streaming scaled down."""
-    recipe = flattened(tomllib.loads(RECIPE.read_text()))
+    recipe = dict(flatten(tomllib.loads(RECIPE.read_text())))
     kept = ("optimizer.name", *(f"semi_sync.{table}." for table in ("decoupled", "merge", "codec")))
     streaming = {"fragments": fragments, "overlap": math.ceil(OVERLAP * sync_every)}
     settings = {key: value for key, value in recipe.items() if key.startswith(kept)}

@@ -31,10 +31,3 @@ def run_config(settings: Mapping[str, Any], base: Mapping[str, Any] | None = Non
 
 def section(name: str, settings: Mapping[str, Any]) -> Settings:
     return {f"{name}.{key}": value for key, value in settings.items()}
-
-
-def flattened(tables: Mapping[str, Any]) -> Settings:
-    settings: Settings = {}
-    for key, value in tables.items():
-        settings |= section(key, flattened(value)) if isinstance(value, dict) else {key: value}
-    return settings

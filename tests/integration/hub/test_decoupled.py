@@ -136,7 +136,7 @@ def test_a_delta_is_merged_once_if_the_hub_loses_its_slot(
         is_applied = lambda: all(island.merges_with(1) >= 2 for island in islands[:received])
         train(islands, lambda: all(map(has_receipts, waiting)) and is_applied())
     if is_late:
-        waiting[1].transport.confirm_receipts = lambda: None
+        waiting[1].transport.resubmit_lost = lambda: None
     with serving(tmp_path / "empty", hub.port, log_size=1000):  # a state download would hide the lost slot
         until(lambda: all(gateway.transport._session.rejoins for gateway in waiting))
         for gateway in waiting:

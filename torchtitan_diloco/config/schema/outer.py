@@ -80,6 +80,11 @@ class OptimizerStateConfig:
         return {name: period for name, period in periods.items() if period}
 
 
+def is_plain_mean(merge: MergeConfig, moments: OptimizerStateConfig) -> bool:
+    """Whether slots compute only the mean of the deltas, which needs no tensor names or shapes."""
+    return merge.method == "mean" and not (merge.rules or merge.consensus or moments.periods)
+
+
 @dataclass(kw_only=True, slots=True)
 class CodecConfig:
     """[semi_sync.codec]: how deltas are encoded"""

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.config.schema.outer import is_plain_mean
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
 
@@ -13,9 +14,7 @@ ALL_GATHER_ISLANDS = 4
 
 
 def merges_by_tensor(sync: SemiSyncConfig) -> bool:
-    """Return whether a slot computes more than the plain mean, as in `outer_factory.is_plain_mean`."""
-    merge = sync.merge
-    return bool(merge.method != "mean" or merge.rules or merge.consensus or sync.optimizer_state.periods)
+    return not is_plain_mean(sync.merge, sync.optimizer_state)
 
 
 def broken_codec(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:

@@ -174,15 +174,15 @@ class Session:
         try:
             reply: JoinReply = convert(self._connection.ask("POST", "/join", request.to_json()), JoinReply)
         except RequestError as error:
-            if self._spec.has_own_result and "KeyError('sizes')" in str(error):  # see hub_messages.OWN_RESULT
-                why = "semi_sync.codec: its version lacks result and result_feedback; upgrade torchtitan-diloco on the hub"
-                raise RequestError("refused", why) from error
-            if self._spec.budget and "KeyError('sizes')" in str(error):  # see hub_messages.BUDGETED
-                why = (
-                    "training.tokens: its version has no token budgets; upgrade torchtitan-diloco on the hub"
-                )
-                raise RequestError("refused", why) from error
-            raise
+            if "KeyError('sizes')" not in str(error):  # see hub_messages.OWN_RESULT and BUDGETED
+                raise
+            if self._spec.has_own_result:
+                lacks = "semi_sync.codec: its version lacks result and result_feedback"
+            elif self._spec.budget:
+                lacks = "training.tokens: its version has no token budgets"
+            else:
+                raise
+            raise RequestError("refused", f"{lacks}; upgrade torchtitan-diloco on the hub") from error
         return reply
 
     def _can_request_bootstrap(self, founders: int | None) -> bool:

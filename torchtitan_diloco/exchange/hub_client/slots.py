@@ -112,7 +112,7 @@ class SlotExchange:
             offer = self._consumed.get(number)
             return self._outcomes[number] if offer and offer.rejoins == self._session.rejoins else None
 
-    def confirm_receipts(self) -> None:
+    def resubmit_lost(self) -> None:
         rejoins = self._session.rejoins
         doubtful = {
             number: offer for number, offer in self._consumed.copy().items() if offer.rejoins != rejoins

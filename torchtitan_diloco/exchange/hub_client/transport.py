@@ -181,11 +181,11 @@ class HubTransport(Transport):
         """Return the slot that consumed a submission and its participants. A rejoin voids it until it is confirmed."""
         return self._slots.receipt(number)
 
-    def confirm_receipts(self) -> None:
+    def resubmit_lost(self) -> None:
         """After a rejoin, submit again what the hub's lost slots had consumed. Raises Unreachable or RequestError."""
-        self._slots.confirm_receipts()
+        self._slots.resubmit_lost()
 
-    def check_receipts(self, replayed: Replayed) -> None:
+    def resubmit_skipped(self, replayed: Replayed) -> None:
         """Submit again what a receipt assigns to a slot that this history has skipped, or has ended without the island."""
         is_taker = self._island in replayed.takers
         self._slots.passed(range(replayed.before.slot, replayed.outcome.slot + (not is_taker)))
