@@ -71,6 +71,7 @@ nav:
       - Known sites: sites/README.md
       - Python API: api.md
       - Performance: performance.md
+      - Quality: quality.md
       - Benchmarks: repository/benchmarks/README.md
       - Changelog: repository/CHANGELOG.md
   - Design:

@@ -3,7 +3,7 @@
 tune          the arms of benchmarks.study, on its model and text; writes the settings that it reads
 ideas         prototypes from the literature against their baselines, on the character model
 momentum      where high outer momentum starts to do harm
-rules         the merge rules at their recorded settings
+rules         the merge rules against the mean
 rules-mixed   the same with different text per island
 """
 
@@ -16,11 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.paired import require_counts
-from benchmarks.quality_study import ideas, momentum
+from benchmarks.quality_study import ideas, momentum, rules
 from benchmarks.quality_study.arms import study_arms
 from benchmarks.quality_study.comparison import Arm, Budget, Comparison, Record, require_fair
 from benchmarks.quality_study.report import tuned_table
-from benchmarks.quality_study.rules import recorded_arms
 from benchmarks.quality_study.text import GCIDE, KJV
 from benchmarks.quality_study.workload import Characters, Size, Workload
 from benchmarks.study import corpus
@@ -29,6 +28,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import write_json
 
 BUDGETS = {"tune": Budget(12, 24, 0), "ideas": Budget(10, 10, 3)}
+BUDGETS |= dict.fromkeys(("rules", "rules-mixed"), Budget(12, 24, 3))
 UNTUNED = Budget(0, 0, 3)
 
 
@@ -87,8 +87,8 @@ def experiment(args: argparse.Namespace) -> tuple[Workload, list[Arm]]:
         Size(**{size.name: getattr(args, size.name) for size in fields(Size)}), (args.text,)
     )
     if args.experiment == "rules-mixed":
-        return replace(characters, texts=(args.text, KJV)), recorded_arms(mixed=True)
-    arms = {"ideas": ideas.ARMS, "momentum": momentum.ARMS, "rules": recorded_arms(mixed=False)}
+        return replace(characters, texts=(args.text, KJV)), rules.ARMS
+    arms = {"ideas": ideas.ARMS, "momentum": momentum.ARMS, "rules": rules.ARMS}
     return characters, arms[args.experiment]
 
 

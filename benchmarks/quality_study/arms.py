@@ -44,12 +44,14 @@ def study_arms(base: RunConfig) -> list[Arm]:
         return Arm(name, alone | settings, inner | decay, share=count / islands)
 
     def outer(name: str, settings: Settings, lr: float, momentum: float, more: Point | None = None) -> Arm:
-        start = {OUTER_LR: lr, MOMENTUM: momentum} | inner | (more or {})
-        if RULES not in settings:
-            return Arm(name, settings, start)
-        return Arm(name, settings, start | {LR_FACTOR: 1.4}, derive=partial(_with_factor, settings[RULES]))
+        return outer_arm(name, settings, lr, momentum, inner | (more or {}))
 
     block = math.ceil(base.model.dim / ISO_C_BLOCKS)
+    # Through a hub, half the interval in four bits is the most traffic that stays 100 times below data parallel's.
+    frugal = {"transport.kind": "hub"} | section(
+        "semi_sync",
+        {"sync_every": base.semi_sync.sync_every // 2, "merge.method": "rda", "codec.wire": "int4"},
+    )
     return [
         single("one_island", 1, {}, {BETA2: base.optimizer.beta2}),
         single("dp_adamw", islands, {}, {BETA2: base.optimizer.beta2}),
@@ -65,7 +67,16 @@ def study_arms(base: RunConfig) -> list[Arm]:
         outer("sparseloco", section("semi_sync.codec", SPARSE), 1.0, 0.4, {ERROR_DECAY: 0.95}),
         outer("decoupled", DECOUPLED, 0.7, 0.7),
         outer("recipe_14b", recipe_settings(base.semi_sync.sync_every), 0.5, 0.7),
+        outer("muloco_rda_int4", MUON | frugal, 0.55, 0.7),
     ]
+
+
+def outer_arm(name: str, settings: Settings, lr: float, momentum: float, more: Point) -> Arm:
+    """Return an arm that tunes the outer rate and momentum, ``more``, and the rate of its merge groups if it has any."""
+    start = {OUTER_LR: lr, MOMENTUM: momentum} | more
+    if RULES not in settings:
+        return Arm(name, settings, start)
+    return Arm(name, settings, start | {LR_FACTOR: 1.4}, derive=partial(_with_factor, settings[RULES]))
 
 
 def recipe_settings(sync_every: int, fragments: int = FRAGMENTS) -> Settings:

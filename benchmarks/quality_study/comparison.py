@@ -101,8 +101,8 @@ class Comparison:
         self.results = {"design": design, "machine": machine(), "torch": torch.__version__, "arms": {}}
         if path.exists():
             self.results = read_results(path)
-        if self.results["design"] != design:
-            raise UserError(f"{path} was measured with {self.results['design']}; name another file")
+        if (recorded := self.results.get("design", "another design")) != design:
+            raise UserError(f"{path} was measured with {recorded}; name another file")
         for arm in arms:  # reject bad settings before the first run
             workload.config(without_prototype(arm.at(arm.start)))
         self.records = [Record(arm, self._row(arm)) for arm in arms]
@@ -161,7 +161,7 @@ def read_results(path: Path) -> dict[str, Any]:
         results = json.loads(path.read_text())
     except (OSError, ValueError) as error:
         raise UserError(f"cannot read the results in {path}: {error}") from None
-    if not isinstance(results, dict) or not {"design", "arms"} <= results.keys():
+    if not isinstance(results, dict) or "arms" not in results:
         raise UserError(f"{path} is not a results file of the quality study; name another file")
     return results
 

@@ -1,32 +1,46 @@
 """Where outer momentum starts to do harm: the measurements behind the note of ``validate``. Nothing is tuned."""
 
+from typing import NamedTuple
+
 from benchmarks.quality_study.arms import DECOUPLED
 from benchmarks.quality_study.comparison import Arm
 from benchmarks.quality_study.search import INNER_LR, MOMENTUM, OUTER_LR
 
-ISLANDS = 2
+Outer = tuple[float, float]
+"""An outer rate and momentum."""
+
 ADVISED = (0.7, 0.5)
-"""The outer rate and momentum that the note suggests."""
+"""What the note suggests."""
+USUAL = ((1.0, 0.0), (0.7, 0.8), (0.7, 0.9))
+LOW_RATES = ((0.4, 0.9), (0.2, 0.9))
 
-_RECIPE = DECOUPLED | {
-    "semi_sync.merge.method": "rda",
-    "semi_sync.merge.rules": [{"match": "embeddings|lm_head", "method": "mean"}],
-    "semi_sync.codec.wire": "fp4_e3m0",
+METHODS = {
+    "DiLoCo": {},
+    "Decoupled, RDA, fp4": DECOUPLED
+    | {
+        "semi_sync.merge.method": "rda",
+        "semi_sync.merge.rules": [{"match": "embeddings|lm_head", "method": "mean"}],
+        "semi_sync.codec.wire": "fp4_e3m0",
+    },
 }
-METHODS = {"DiLoCo": {}, "Decoupled, RDA, fp4": _RECIPE}
-RATES = {
-    ("DiLoCo", 20): (0.2, 0.3, 0.4),
-    ("Decoupled, RDA, fp4", 20): (0.2, 0.4),
-}
-"""The outer rates that are tried with a momentum of 0.9, by method and sync interval."""
 
 
-def arm(method: str, sync_every: int, lr: float, momentum: float = 0.9) -> Arm:
-    settings = {"semi_sync.num_islands": ISLANDS, "semi_sync.sync_every": sync_every, INNER_LR: 0.01}
-    outer = {OUTER_LR: lr, MOMENTUM: momentum}
-    return Arm(f"{method}/{sync_every}/{lr}/{momentum}", METHODS[method] | settings | outer)
+class Case(NamedTuple):
+    method: str
+    islands: int
+    sync_every: int
+
+    def arm(self, outer: Outer) -> Arm:
+        settings = {"semi_sync.num_islands": self.islands, "semi_sync.sync_every": self.sync_every}
+        rates = {INNER_LR: 0.01, OUTER_LR: outer[0], MOMENTUM: outer[1]}
+        return Arm("/".join(map(str, (*self, *outer))), METHODS[self.method] | settings | rates)
 
 
-ARMS = [
-    each for row, rates in RATES.items() for each in (arm(*row, *ADVISED), *(arm(*row, lr) for lr in rates))
-]
+TRIED: dict[Case, tuple[Outer, ...]] = {
+    Case("DiLoCo", islands, sync_every): USUAL + LOW_RATES * (sync_every == 20)
+    for islands in (2, 8)
+    for sync_every in (5, 20, 100)
+} | {Case("Decoupled, RDA, fp4", 2, 20): LOW_RATES}
+"""What each case compares with the advised settings."""
+
+ARMS = [case.arm(outer) for case, tried in TRIED.items() for outer in (ADVISED, *tried)]

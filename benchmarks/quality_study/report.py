@@ -1,4 +1,4 @@
-"""Print the study's results as Markdown tables, and optionally plot them (needs matplotlib)."""
+"""Print the character model's results as Markdown tables."""
 
 import argparse
 from collections.abc import Iterable, Sequence
@@ -6,29 +6,15 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from benchmarks.quality_study import ideas, momentum
+from benchmarks.quality_study import ideas, momentum, rules
 from benchmarks.quality_study.comparison import read_results, require_fair
-from benchmarks.quality_study.rules import METHODS, RESULTS, SWEEP_INTERVALS, SWEEP_ISLANDS, SWEEP_OUTER
-from benchmarks.quality_study.search import INNER_LR, MOMENTUM, OUTER_LR
+from benchmarks.quality_study.search import MOMENTUM, OUTER_LR
 from torchtitan_diloco.errors import UserError
 
-IDEAS, HARM = (RESULTS.parents[1] / "results" / name for name in ("ideas.json", "outer_momentum.json"))
-TUNED_KEYS = (OUTER_LR, MOMENTUM, INNER_LR)
-UNRANKED = {"rda": "undertuned", "ties": "undertuned", "decoupled": "fewer tokens"}
-"""Why an arm is not compared with the mean. The undertuned searches missed low rates with high momentum."""
+RESULTS = Path(__file__).parents[1] / "results"
 
 Results = dict[str, dict[str, Any]]
-"""Rows of the results file, by arm name."""
-
-
-def baseline(name: str) -> str:
-    return f"{'mixed' if name.startswith('mixed') else 'same'}/1/data-parallel"
-
-
-def gaps(results: Results, name: str) -> list[float]:
-    """Return each seed's loss in percent above the mean data-parallel loss."""
-    base = fmean(results[baseline(name)]["losses"])
-    return [100 * (loss / base - 1) for loss in results[name]["losses"]]
+"""Rows of a results file, by arm name."""
 
 
 def order(losses: Sequence[float], others: Sequence[float]) -> str:
@@ -51,6 +37,11 @@ def with_range(losses: Sequence[float]) -> str:
 
 def change(losses: Sequence[float], others: Sequence[float]) -> str:
     return f"{100 * (fmean(losses) / fmean(others) - 1):+.1f}%"
+
+
+def marked_change(losses: Sequence[float], others: Sequence[float]) -> str:
+    """Return the change, in bold if the ranges of the seeds do not overlap."""
+    return ("{}" if order(losses, others) == "unresolved" else "**{}**").format(change(losses, others))
 
 
 def tuned_table(results: Results) -> str:
@@ -82,59 +73,34 @@ def idea_table(results: Results) -> str:
     return markdown(["Idea", "Loss (range)", "Baseline", "Loss (range)", "Change"], rows)
 
 
-def harm_table(results: Results) -> str:
-    """Compare a momentum of 0.9 with the advised settings. Bold marks a loss above the range of their seeds."""
+def momentum_table(results: Results) -> str:
+    """Compare outer settings with the advised ones. Bold marks a loss outside the range of their seeds."""
     require_fair(results)
-    rates, rows = sorted({lr for tried in momentum.RATES.values() for lr in tried}), []
-    for row, tried in momentum.RATES.items():
-        advised, cells = (
-            results[momentum.arm(*row, *momentum.ADVISED).name]["losses"],
-            dict.fromkeys(rates, ""),
-        )
-        for lr in tried:
-            losses = results[momentum.arm(*row, lr).name]["losses"]
-            cells[lr] = ("**{}**" if order(losses, advised) == "worse" else "{}").format(
-                change(losses, advised)
-            )
-        rows.append([*row, with_range(advised), *cells.values()])
-    return markdown(["Method", "H", "Loss at 0.7, 0.5", *(f"lr {lr:g}" for lr in rates)], rows)
+    columns, rows = momentum.USUAL + momentum.LOW_RATES, []
+    for case, tried in momentum.TRIED.items():
+        advised, cells = results[case.arm(momentum.ADVISED).name]["losses"], dict.fromkeys(columns, "")
+        for outer in tried:
+            cells[outer] = marked_change(results[case.arm(outer).name]["losses"], advised)
+        rows.append([*case, with_range(advised), *cells.values()])
+    advised_name, *names = (f"{lr:g} / {decay:g}" for lr, decay in (momentum.ADVISED, *columns))
+    return markdown(["Method", "Islands", "H", f"Loss at {advised_name}", *names], rows)
 
 
-def tuned_arms(results: Results, data: str) -> list[tuple[str, int, str]]:
-    """Return the name, island count and method of the measured arms, in the order of ``METHODS``."""
-    counts = sorted({row["settings"]["semi_sync.num_islands"] for row in results.values()})
-    return [
-        (name, m, method) for m in counts for method in METHODS if (name := f"{data}/{m}/{method}") in results
-    ]
+def rule_table(same: Results, mixed: Results) -> str:
+    """Compare the merge rules with the mean, on shared text and on different text per island."""
 
+    def cells(results: Results, name: str) -> list[str]:
+        require_fair(results)
+        losses, settings = results[name]["losses"], results[name]["settings"]
+        outer = " / ".join(f"{settings[key]:.2f}" for key in (OUTER_LR, MOMENTUM) if key in settings)
+        against = marked_change(losses, results[rules.BASELINE]["losses"])
+        return [with_range(losses), against * (name != rules.BASELINE), outer]
 
-def method_table(results: Results, data: str) -> str:
-    rows = []
-    for name, islands, method in tuned_arms(results, data):
-        losses, mean = results[name]["losses"], results.get(f"{data}/{islands}/mean")
-        gap = "" if name == baseline(name) else f"{fmean(gaps(results, name)):+.1f}%"
-        rank = order(losses, mean["losses"]) if mean and method != "mean" else ""
-        if rank and (method in UNRANKED or (method == "gossip" and data != "restart")):
-            rank = "not ranked"
-        tuned = [results[name]["settings"].get(key, "") for key in TUNED_KEYS]
-        rows.append([islands, method, with_range(losses), gap, rank, *tuned])
+    rest = ["Change", "Outer lr / momentum"]
     return markdown(
-        ["Islands", "Arm", "Loss (range)", "Gap", "Against mean", "Outer lr", "Momentum", "Inner lr"], rows
+        ["Rule", "Shared text", *rest, "Different text", *rest],
+        ([arm.name, *cells(same, arm.name), *cells(mixed, arm.name)] for arm in rules.ARMS),
     )
-
-
-def sweep_table(results: Results) -> str:
-    def cell(name: str) -> str:
-        values = gaps(results, name) if name in results else []
-        return f"{fmean(values):+.1f}% ({min(values):.1f}–{max(values):.1f})" if values else ""
-
-    header = ["Islands", "H", *(f"lr {lr:g}, momentum {mu:g}" for lr, mu in SWEEP_OUTER)]
-    rows = [
-        [m, h, *(cell(f"sweep/{m}/{h}/{mu}") for _, mu in SWEEP_OUTER)]
-        for m in SWEEP_ISLANDS
-        for h in SWEEP_INTERVALS
-    ]
-    return markdown(header, rows)
 
 
 def ablation_table(results: Results) -> str:
@@ -147,75 +113,29 @@ def ablation_table(results: Results) -> str:
     return markdown(["Variant", "Loss", "DiLoCo", "Against DiLoCo (range)"], rows)
 
 
-def tables(results: Results) -> list[str]:
-    return [*(method_table(results, data) for data in ("same", "mixed", "restart")), sweep_table(results)]
+def tables(folder: Path = RESULTS) -> list[str]:
+    """Raises UserError for a missing or unfair file, and KeyError for a missing arm."""
 
+    def arms(name: str) -> Results:
+        return dict(read_results(folder / f"{name}.json")["arms"])
 
-def plot(results: Results, path: Path) -> None:
-    from matplotlib.figure import Figure
-
-    def spread(names: Iterable[str]) -> tuple[list[float], list[list[float]]]:
-        seeds = [gaps(results, name) for name in names]
-        return [fmean(s) for s in seeds], [[abs(end(s) - fmean(s)) for s in seeds] for end in (min, max)]
-
-    figure = Figure(figsize=(11, 6), layout="constrained")
-    figure.suptitle("Held-out loss above data-parallel AdamW (mean and range of the seeds)")
-    axes = figure.subplot_mosaic([["methods", str(m)] for m in SWEEP_ISLANDS])
-    arms, left = tuned_arms(results, "same"), axes["methods"]
-    methods = [method for method in METHODS if any(method == arm[2] for arm in arms)]
-    for islands, style, shift in ((1, "kD", 0), (2, "C0o", -0.15), (8, "C1s", 0), (16, "C2^", 0.15)):
-        rows = {name: methods.index(method) + shift for name, m, method in arms if m == islands}
-        means, errors = spread(rows)
-        label = f"{islands} islands" if islands > 1 else None
-        left.errorbar(means, list(rows.values()), xerr=errors, fmt=style, ms=5, capsize=3, label=label)
-    if again := {
-        name: methods.index(method) + 0.3
-        for name, _, method in tuned_arms(results, "restart")
-        if method in methods
-    }:
-        means, errors = spread(again)
-        label = "8 islands, second search"
-        left.errorbar(
-            means, list(again.values()), xerr=errors, fmt="C1s", mfc="w", ms=5, capsize=3, label=label
-        )
-    left.set_yticks(range(len(methods)), [f"{m}\n({UNRANKED[m]})" if m in UNRANKED else m for m in methods])
-    left.set(title="Tuned arms", xlabel="Gap (%), lower is better")
-    left.set_xlim(right=1.35 * left.get_xlim()[1])  # room for the legend
-    left.invert_yaxis()
-    for islands in SWEEP_ISLANDS:
-        right = axes[str(islands)]
-        for h, style in zip(SWEEP_INTERVALS, ("C3.-", "C4.--", "C7.:"), strict=True):
-            columns = {
-                n: i for i, (_, mu) in enumerate(SWEEP_OUTER) if (n := f"sweep/{islands}/{h}/{mu}") in results
-            }
-            right.errorbar(list(columns.values()), *spread(columns), fmt=style, capsize=3, label=f"H = {h}")
-        right.set_xticks(range(len(SWEEP_OUTER)), [f"{mu:g} (lr {lr:g})" for lr, mu in SWEEP_OUTER])
-        right.set(
-            title=f"Mean of {islands} islands", xlabel="Outer momentum", ylabel="Gap (%)", ylim=(0, None)
-        )
-    for panel in axes.values():
-        panel.grid(alpha=0.3)
-        panel.legend(loc="lower right" if panel is left else "best")
-    figure.savefig(path, dpi=100, metadata={"Software": None})
+    return [
+        rule_table(arms("rules"), arms("rules_mixed")),
+        momentum_table(arms("outer_momentum")),
+        ablation_table(arms("gossip_ablation")),
+        idea_table(arms("ideas")),
+    ]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    for flag, default in (("--results", RESULTS), ("--ideas", IDEAS), ("--momentum", HARM)):
-        parser.add_argument(flag, type=Path, default=default, help="default: the committed results")
-    parser.add_argument("--plot", type=Path, help="PNG file to write")
-    args = parser.parse_args()
+    parser.add_argument("--folder", type=Path, default=RESULTS, help="default: the committed results")
     try:
-        results, tried, harm = (
-            read_results(path)["arms"] for path in (args.results, args.ideas, args.momentum)
-        )
-        print("\n\n".join([*tables(results), idea_table(tried), harm_table(harm)]))
+        print("\n\n".join(tables(parser.parse_args().folder)))
     except UserError as error:
         parser.error(str(error))
     except KeyError as error:
         parser.error(f"{error} is missing from the results; run that experiment with all arms")
-    if args.plot:
-        plot(results, args.plot)
 
 
 if __name__ == "__main__":

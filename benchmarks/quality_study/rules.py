@@ -1,27 +1,35 @@
-"""The comparison of merge rules on the character model. Its arms train at the settings recorded in ``results.json``."""
+"""The merge rules against the mean, on the character model."""
 
-from pathlib import Path
+from benchmarks.quality_study.arms import outer_arm
+from benchmarks.quality_study.comparison import Arm
+from benchmarks.quality_study.search import BETA2, INNER_LR
+from benchmarks.quality_study.settings import Settings, section
 
-from benchmarks.quality_study.comparison import Arm, read_results
-
-RESULTS = Path(__file__).with_name("results.json")
-METHODS = (
-    *("data-parallel", "alone", "mean", "rda", "iso_c", "ties", "dare", "fisher"),
-    *("decoupled", "moments", "gossip"),
-)
-SWEEP_ISLANDS = (2, 8)
-SWEEP_INTERVALS = (5, 20, 100)
-SWEEP_OUTER = ((1.0, 0.0), (0.7, 0.5), (0.7, 0.8), (0.7, 0.9))  # learning rate and momentum
+ISLANDS, BASELINE = 8, "Mean"
+_INNER = {INNER_LR: 0.014}
 
 
-def recorded_arms(mixed: bool) -> list[Arm]:
-    """Return the arms in which half the islands read each of two domains, or the others."""
-    return [
-        Arm(
-            name,
-            row["settings"],
-            share=1 / row["settings"]["semi_sync.num_islands"] if "alone" in name else 1.0,
-        )
-        for name, row in read_results(RESULTS)["arms"].items()
-        if name.startswith("mixed") == mixed
-    ]
+def _arm(name: str, settings: Settings, lr: float) -> Arm:
+    return outer_arm(name, section("semi_sync", {"num_islands": ISLANDS} | settings), lr, 0.7, _INNER)
+
+
+ARMS = [
+    Arm(
+        "Data parallel, AdamW",
+        {"semi_sync.num_islands": 1, "semi_sync.method": "none"},
+        _INNER | {BETA2: 0.95},
+    ),
+    _arm(BASELINE, {}, 0.7),
+    _arm("RDA", {"merge.method": "rda"}, 0.4),
+    _arm(
+        "RDA, mean for embeddings",
+        {"merge.method": "rda", "merge.rules": [{"match": "embeddings|lm_head", "method": "mean"}]},
+        0.4,
+    ),
+    _arm("Iso-C", {"merge.method": "iso_c"}, 1.0),
+    _arm("TIES", {"merge.method": "ties"}, 0.4),
+    _arm("DARE", {"merge.method": "dare"}, 0.7),
+    _arm("Fisher", {"merge.method": "fisher"}, 0.7),
+    _arm("Mean, averaged moments", {"optimizer_state.exp_avg": 3, "optimizer_state.exp_avg_sq": 6}, 0.7),
+]
+"""Rules that lengthen the delta start at a lower outer rate, and those that shorten it at a higher one."""

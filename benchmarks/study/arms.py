@@ -1,4 +1,4 @@
-"""The study's arms: the settings that the search has tuned, and variants of them with another codec."""
+"""The study's arms: the settings that the search has tuned, and variants of them that get no trials of their own."""
 
 import json
 from pathlib import Path
@@ -20,15 +20,23 @@ def _codec(wire: str, *, feedback: bool = False) -> Settings:
     return {f"semi_sync.codec.{key}": value for key, value in codec.items()}
 
 
+_STREAMING = {
+    "transport.kind": "hub",
+    "semi_sync.method": "decoupled",
+    "semi_sync.decoupled.quorum": 1,
+    "semi_sync.fragments": 10,
+    "semi_sync.overlap": 2,
+}
+"""As in the arm of the 14B recipe."""
+
 VARIANTS = {
     "diloco_fp4": ("diloco", _codec("fp4_e3m0")),
-    "muloco_int4": ("muloco", _codec("int4")),
-    "iso_c_int4": ("iso_c", _codec("int4")),
-    "iso_c_fast_int4": ("iso_c_fast", _codec("int4")),
+    "decoupled_iso_c_int4": ("iso_c_fast", _STREAMING | _codec("int4")),
     "recipe_14b_fp32": ("recipe_14b", _codec("fp32")),
     "recipe_14b_int4": ("recipe_14b", _codec("int4")),
     "recipe_14b_fp4": ("recipe_14b", _codec("fp4_e3m0")),
     "recipe_14b_fp4_feedback": ("recipe_14b", _codec("fp4_e3m0", feedback=True)),
+    "recipe_14b_muon_int4": ("recipe_14b", {"optimizer.name": "Muon"} | _codec("int4")),
 }
 """Name -> the tuned arm and its changes. A variant that equals its arm shares that arm's runs."""
 

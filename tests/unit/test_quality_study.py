@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.quality_study import gossip_ablation, report
+from benchmarks.quality_study import gossip_ablation, report, rules
 from benchmarks.quality_study.__main__ import BASE, TUNED, parse, run
-from benchmarks.quality_study.arms import study_arms
+from benchmarks.quality_study.arms import DECOUPLED, GOSSIP, study_arms
 from benchmarks.quality_study.inner_loop import InnerLoop
 from benchmarks.quality_study.model import Replicas, initial_weights
-from benchmarks.quality_study.rules import METHODS, recorded_arms
+from benchmarks.quality_study.settings import section
 from benchmarks.quality_study.text import KJV, VOCABULARY, Domain, batches
 from benchmarks.quality_study.training import train
 from benchmarks.quality_study.workload import Characters, Size
@@ -20,7 +20,16 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island.muon import Muon, split_group
 
-RECORDED = {arm.name: arm.settings for arm in recorded_arms(mixed=False)}
+MEAN = section("semi_sync", {"num_islands": 8, "outer.lr": 0.7, "outer.momentum": 0.8}) | {
+    "optimizer.lr": 0.01
+}
+TWO_ISLANDS = MEAN | {"semi_sync.num_islands": 2}
+METHODS = {arm.name: arm.at(arm.start) for arm in rules.ARMS} | {
+    "alone": {"semi_sync.num_islands": 8, "semi_sync.method": "none", "optimizer.lr": 0.01},
+    "mean": MEAN,
+    "decoupled": MEAN | DECOUPLED,
+    "gossip": MEAN | section("semi_sync", GOSSIP),
+}
 SHORT = Characters(Size(batch=8, steps=16, sync_every=4), (KJV,))
 LLAMA = """
 model = {{ name = "llama3", hf_assets_path = "bundled:bpe2048", n_layers = 2, dim = 32, n_heads = 2, ffn_dim = 48 }}
@@ -57,15 +66,8 @@ def test_arms_are_ranked_only_if_their_ranges_separate():
 
 
 def test_the_docs_hold_the_tables_of_the_committed_results():
-    page = (report.RESULTS.parents[2] / "docs" / "tuning.md").read_text()
-    rules, ablations = (
-        json.loads(path.read_text())["arms"]
-        for path in (report.RESULTS, report.IDEAS.with_name("gossip_ablation.json"))
-    )
-    for table in (*report.tables(rules), report.ablation_table(ablations)):
-        assert table in page
-    for table, path in ((report.idea_table, report.IDEAS), (report.harm_table, report.HARM)):
-        assert table(json.loads(path.read_text())["arms"]) in page
+    page = (report.RESULTS.parents[1] / "docs" / "quality.md").read_text()
+    assert [table for table in report.tables() if table not in page] == []
 
 
 def test_the_tuned_settings_name_every_arm():
@@ -77,8 +79,7 @@ def test_the_tuned_settings_name_every_arm():
 @pytest.mark.parametrize("method, mix2", [("mean", "global"), ("gossip", "pair")])
 def test_the_ablations_loop_matches_the_production_code(method, mix2):
     loss = gossip_ablation.held_out_loss(gossip_ablation.Variant(mix2=mix2, size=SHORT.size), 1, KJV)
-    settings = RECORDED[f"restart/8/{method}"] | {"semi_sync.outer.lr": 0.7}
-    assert loss == pytest.approx(train(SHORT, settings, seed=1).loss, rel=1e-4)
+    assert loss == pytest.approx(train(SHORT, METHODS[method], seed=1).loss, rel=1e-4)
 
 
 @pytest.mark.slow
@@ -87,14 +88,14 @@ def test_the_ablations_loop_matches_the_production_code(method, mix2):
     [({}, 0), ({"semi_sync.merge.method": "iso_c"}, 0), ({"semi_sync.method": "decoupled"}, 1)],
 )
 def test_the_baselines_of_the_prototypes_match_the_production_code(product, delay):
-    settings = RECORDED["same/2/mean"] | product
+    settings = TWO_ISLANDS | product
     prototype = train(SHORT, settings | {"prototype.delay": delay}, seed=1)
     assert prototype == pytest.approx(train(SHORT, settings, seed=1), rel=1e-5)
 
 
 @pytest.mark.slow
 def test_eager_updates_hide_the_delay_of_a_single_island():
-    settings = RECORDED["same/2/mean"] | {"semi_sync.num_islands": 1}
+    settings = TWO_ISLANDS | {"semi_sync.num_islands": 1}
     blocking, late, eager = (
         train(SHORT, settings | {"prototype.delay": delay, "prototype.eager": is_eager}, seed=1).loss
         for delay, is_eager in ((0, False), (4, False), (4, True))
@@ -104,7 +105,7 @@ def test_eager_updates_hide_the_delay_of_a_single_island():
 
 @pytest.mark.slow
 def test_a_reset_in_every_round_leaves_only_the_nesterov_factor():
-    settings = RECORDED["same/2/mean"] | {"semi_sync.outer.lr": 0.5, "semi_sync.outer.momentum": 0.6}
+    settings = TWO_ISLANDS | {"semi_sync.outer.lr": 0.5, "semi_sync.outer.momentum": 0.6}
     plain = settings | {"semi_sync.outer.lr": 0.8, "semi_sync.outer.momentum": 0.0}
     reset = train(SHORT, settings | {"prototype.reset_every": 1}, seed=1)
     assert reset == pytest.approx(train(SHORT, plain, seed=1), rel=1e-5)
@@ -113,8 +114,7 @@ def test_a_reset_in_every_round_leaves_only_the_nesterov_factor():
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 def test_every_method_learns_reproducibly_and_merges_its_tokens(method):
-    settings = RECORDED[f"same/{1 if method == 'data-parallel' else 8}/{method}"]
-    first, second = (train(SHORT, settings, seed=1) for _ in range(2))
+    first, second = (train(SHORT, METHODS[method], seed=1) for _ in range(2))
     assert first == second and first.loss < 0.9 * math.log(VOCABULARY)
     assert first.tokens == 16 * 16 * (1 if method == "alone" else 8)
 
@@ -203,5 +203,5 @@ def test_a_run_with_a_rejected_delta_counts_as_diverged(method, monkeypatch):
 
     monkeypatch.setattr(InnerLoop, "step", step)
     workload = Characters(Size(dim=16, batch=4, steps=24, sync_every=2), (KJV,))
-    result = train(workload, RECORDED[f"same/8/{method}"] | {"semi_sync.num_islands": 4}, 0)
+    result = train(workload, METHODS[method] | {"semi_sync.num_islands": 4}, 0)
     assert result.loss == math.inf and result.reason

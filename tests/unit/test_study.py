@@ -28,7 +28,7 @@ REQUIRED = {
     "dp_muon",
     "diloco",
     "muloco",
-    "muloco_int4",
+    "muloco_rda_int4",
     "iso_c",
     "iso_c_fast",
     "gossip",
@@ -52,7 +52,7 @@ def test_every_arm_is_valid_and_plans_the_same_tokens_of_unrepeated_text(tmp_pat
         assert tokens * (size.islands if trial.point.arm.name == ALONE else 1) == size.tokens
         budget = pytest.approx(tokens, rel=report.TOKEN_TOLERANCE / 2)
         assert training.tokens == (budget if config.semi_sync.method == "decoupled" else None)
-        assert config.semi_sync.sync_every == size.sync_every
+        assert config.semi_sync.sync_every <= size.sync_every
     assert 1.5 * size.tokens < corpus.DOCUMENTS * corpus.DOCUMENT_CHARACTERS
 
 

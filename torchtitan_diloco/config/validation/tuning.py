@@ -1,4 +1,4 @@
-"""Warnings about settings that raised the held-out loss in the quality study (docs/tuning.md)."""
+"""Warnings about settings that raised the held-out loss in the quality study (docs/quality.md)."""
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 

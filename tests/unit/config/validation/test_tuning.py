@@ -4,11 +4,10 @@ import json
 
 import pytest
 
-from benchmarks.quality_study import momentum as low_rates
-from benchmarks.quality_study.report import HARM, order
-from benchmarks.quality_study.rules import RESULTS, SWEEP_ISLANDS
+from benchmarks.quality_study.momentum import ADVISED, LOW_RATES, METHODS, Case
+from benchmarks.quality_study.report import RESULTS, order
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.config.validation.tuning import HARMFUL_AT_LOW_LR, HARMFUL_MOMENTUM
+from torchtitan_diloco.config.validation.tuning import HARMFUL_AT_LOW_LR, HARMFUL_MOMENTUM, STUDIED_LR
 
 
 @pytest.mark.parametrize(
@@ -43,17 +42,19 @@ def test_validate_warns_about_a_high_outer_rate_without_mix2(mix2, lr, warns, tm
     assert ("note: semi_sync.outer.lr" in "".join(capsys.readouterr())) == warns
 
 
-@pytest.mark.parametrize("islands", SWEEP_ISLANDS)
+def against_advised(case, outer):
+    arms = json.loads((RESULTS / "outer_momentum.json").read_text())["arms"]
+    return order(*(arms[case.arm(each).name]["losses"] for each in (outer, ADVISED)))
+
+
+@pytest.mark.parametrize("islands", [2, 8])
 @pytest.mark.parametrize("interval, momentum", HARMFUL_MOMENTUM)
 def test_the_committed_results_support_the_warning(islands, interval, momentum):
-    arms = json.loads(RESULTS.read_text())["arms"]
-    warned, advised = (arms[f"sweep/{islands}/{interval}/{m}"]["losses"] for m in (momentum, 0.5))
-    assert order(warned, advised) == "worse"
+    assert against_advised(Case("DiLoCo", islands, interval), (STUDIED_LR, momentum)) == "worse"
 
 
-@pytest.mark.parametrize("method", low_rates.METHODS)
-def test_no_lower_rate_compensated_for_the_momentum(method):
-    arms, (interval, momentum) = json.loads(HARM.read_text())["arms"], HARMFUL_AT_LOW_LR
-    advised = arms[low_rates.arm(method, interval, *low_rates.ADVISED).name]["losses"]
-    for lr in low_rates.RATES[method, interval]:
-        assert order(arms[low_rates.arm(method, interval, lr, momentum).name]["losses"], advised) == "worse"
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("lr", [lr for lr, _ in LOW_RATES])
+def test_no_lower_rate_compensated_for_the_momentum(method, lr):
+    interval, momentum = HARMFUL_AT_LOW_LR
+    assert against_advised(Case(method, 2, interval), (lr, momentum)) == "worse"
