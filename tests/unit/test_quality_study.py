@@ -43,6 +43,10 @@ ROWS = np.random.default_rng(0).integers(0, 8, (80, 17), dtype=np.uint8)
 DOMAIN = Domain(ROWS[:64], ROWS[64:])
 
 
+def assert_same_run(one, other):
+    assert one.tokens == other.tokens > 0 and one.loss == pytest.approx(other.loss, rel=1e-5)
+
+
 def test_batched_replicas_get_the_gradients_of_separate_models():
     weights = [initial_weights(32, 2, 16, seed) for seed in (0, 1)]
     together, tokens = Replicas(weights[0], 2), batches([DOMAIN], 2, 4, seed=0)
@@ -90,7 +94,7 @@ def test_the_ablations_loop_matches_the_production_code(method, mix2):
 def test_the_baselines_of_the_prototypes_match_the_production_code(product, delay):
     settings = TWO_ISLANDS | product
     prototype = train(SHORT, settings | {"prototype.delay": delay}, seed=1)
-    assert prototype == pytest.approx(train(SHORT, settings, seed=1), rel=1e-5)
+    assert_same_run(prototype, train(SHORT, settings, seed=1))
 
 
 @pytest.mark.slow
@@ -108,7 +112,7 @@ def test_a_reset_in_every_round_leaves_only_the_nesterov_factor():
     settings = TWO_ISLANDS | {"semi_sync.outer.lr": 0.5, "semi_sync.outer.momentum": 0.6}
     plain = settings | {"semi_sync.outer.lr": 0.8, "semi_sync.outer.momentum": 0.0}
     reset = train(SHORT, settings | {"prototype.reset_every": 1}, seed=1)
-    assert reset == pytest.approx(train(SHORT, plain, seed=1), rel=1e-5)
+    assert_same_run(reset, train(SHORT, plain, seed=1))
 
 
 @pytest.mark.slow
