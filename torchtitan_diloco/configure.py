@@ -78,6 +78,7 @@ def trainer_config(resolved: Resolved) -> Any:
         shared_data=config.data.shared,
         pace_step_seconds=config.debug.pace_step_seconds,
         structured_logs_mb=config.debug.structured_logs_mb,
+        emulate_bfloat16=config.debug.emulate_bfloat16,
         dump_sends=config.debug.dump_sends,
         inject_faults=config.debug.inject_faults,
         agreement=shared,

@@ -26,6 +26,7 @@ from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import drain_flag, outlast_signals
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
+from torchtitan_diloco.island.muon import choose_products
 from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.outer.rollback import Rollback
@@ -81,6 +82,7 @@ class DiLoCoTrainer(Trainer):
         outlast_signals(self.dataloader)
         partition_training_data(self)
         keep_hyperparameters(self.optimizers.optimizers)
+        choose_products(self.optimizers.optimizers, config.emulate_bfloat16)
         self.train_timeout = TrainTimeout(config.comm.train_timeout_seconds, self.parallel_dims)
         self.group = IslandGroup(GROUP_TIMEOUT_S)
         self.incarnation = self.group.broadcast(os.environ.get(INCARNATION) or uuid.uuid4().hex[:12])

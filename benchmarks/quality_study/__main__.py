@@ -54,7 +54,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
                 default=4,
                 help="full-length trials per arm after --steps; 0 for none",
             )
-            add("--bfloat16", action="store_true", help="multiply in bfloat16; needs a CPU that supports it")
+            add("--bfloat16", action="store_true", help="multiply in bfloat16, which is faster on some CPUs")
             add("--tuned", type=Path, default=TUNED, help="JSON file for the best settings")
         else:
             add("--seeds", type=int, default=budget.seeds, help="runs of each arm's best settings")

@@ -9,6 +9,7 @@ from torch.optim._muon import DEFAULT_A, DEFAULT_B, DEFAULT_C, DEFAULT_NS_STEPS,
 from benchmarks.quality_study.model import Replicas
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.bfloat16 import fast_products
 from torchtitan_diloco.island.muon import split_group
 from torchtitan_diloco.island.replica import Replica
 
@@ -33,9 +34,10 @@ def _orthogonalized(stack: torch.Tensor) -> torch.Tensor:
     is_tall = stack.shape[1] > stack.shape[2]
     x = (stack.mT if is_tall else stack).bfloat16().contiguous()
     x /= x.norm(dim=(1, 2), keepdim=True).clamp(min=EPS)
-    for _ in range(DEFAULT_NS_STEPS):
-        gram = x @ x.mT
-        x = x.baddbmm(gram.baddbmm(gram, gram, beta=DEFAULT_B, alpha=DEFAULT_C), x, beta=DEFAULT_A)
+    with fast_products():
+        for _ in range(DEFAULT_NS_STEPS):
+            gram = x @ x.mT
+            x = x.baddbmm(gram.baddbmm(gram, gram, beta=DEFAULT_B, alpha=DEFAULT_C), x, beta=DEFAULT_A)
     return x.mT if is_tall else x
 
 

@@ -23,6 +23,7 @@ from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.data.reading.held_out import split
 from torchtitan_diloco.data.reading.samples import Samples, open_samples
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.bfloat16 import fast_products
 from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import LRSchedulersContainer
@@ -69,7 +70,8 @@ class LlamaReplicas(Replicas):
         return (x_MTD * scale * self.stacked[f"{name}.weight"][:, None]).to(self.dtype)
 
     def _linear(self, x: torch.Tensor, name: str) -> torch.Tensor:
-        return x.to(self.dtype).bmm(self.stacked[f"{name}.weight"].to(self.dtype).mT)
+        with fast_products():
+            return x.to(self.dtype).bmm(self.stacked[f"{name}.weight"].to(self.dtype).mT)
 
     def _attend(self, qkv: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
         """RoPE depends on distances only, so the positions need not restart with each document."""

@@ -1,8 +1,10 @@
 """``torch.optim.Muon`` for sharded matrices and stacked experts."""
 
+import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from functools import cache, partial
+from contextlib import AbstractContextManager, nullcontext
+from functools import cache
 from typing import Any
 
 import torch
@@ -10,9 +12,12 @@ import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.optim._muon import _adjust_lr, _zeropower_via_newtonschulz
 
+from torchtitan_diloco.island.bfloat16 import Float32Products, cpu_has_bfloat16
 from torchtitan_diloco.island.matrix_owners import Matrix, MatrixOwners
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.outer.fragments import LAYER
+
+logger = logging.getLogger(__name__)
 
 
 class Muon(torch.optim.Muon):
@@ -29,6 +34,11 @@ class Muon(torch.optim.Muon):
         for group in params if isinstance(params[0], dict) else [{"params": params}]:
             self.add_param_group(group)
         self._plans: dict[tuple[int, ...], list[tuple[list[torch.Tensor], MatrixOwners]]] = {}
+        self._products: Callable[[], AbstractContextManager[Any]] = nullcontext
+
+    def emulate_bfloat16(self) -> None:
+        """Orthogonalize with `Float32Products`."""
+        self._products = Float32Products
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -71,11 +81,30 @@ class Muon(torch.optim.Muon):
             gradient, buffer = gradients[matrix.tensor][matrix.index], buffers[matrix.tensor][matrix.index]
             return gradient.lerp(buffer, momentum) if group["nesterov"] else buffer
 
-        options = {name: group[name] for name in ("ns_coefficients", "ns_steps", "eps")}
-        for matrix, update in owners.map(partial(_zeropower_via_newtonschulz, **options), direction):
+        def orthogonalized(whole: torch.Tensor) -> torch.Tensor:
+            with self._products():
+                return _zeropower_via_newtonschulz(
+                    whole, group["ns_coefficients"], group["ns_steps"], group["eps"]
+                )
+
+        for matrix, update in owners.map(orthogonalized, direction):
             weight = weights[matrix.tensor][matrix.index]
             rate = _adjust_lr(lr, group["adjust_lr_fn"], torch.Size(matrix.shape))
             weight.add_(update.to(weight.device), alpha=-rate)
+
+
+def choose_products(optimizers: Iterable[torch.optim.Optimizer], emulate: bool) -> None:
+    """Apply debug.emulate_bfloat16, or suggest it, if Muon runs on a CPU without bfloat16 instructions."""
+    on_cpu = [o for o in optimizers if isinstance(o, Muon) and o.param_groups[0]["params"][0].is_cpu]
+    if not on_cpu or cpu_has_bfloat16():
+        return
+    if emulate:
+        for optimizer in on_cpu:
+            optimizer.emulate_bfloat16()
+    else:
+        logger.warning(
+            "this CPU has no bfloat16 instructions; set debug.emulate_bfloat16 = true to speed up Muon"
+        )
 
 
 def split_group(group: dict[str, Any], dimensions: dict[str, int]) -> dict[str, dict[str, Any]]:

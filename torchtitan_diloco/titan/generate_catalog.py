@@ -30,7 +30,13 @@ from torchtitan_diloco.titan.version import INSTALL_03, INSTALL_04, V04
 
 _SECTIONS = {"profiling": "profiler", "validation": "validator"}
 """TOML section -> TorchTitan section, where the names differ."""
-_OWN = {"debug.pace_step_seconds", "debug.dump_sends", "debug.inject_faults", "debug.structured_logs_mb"}
+_OWN = {
+    "debug.pace_step_seconds",
+    "debug.emulate_bfloat16",
+    "debug.dump_sends",
+    "debug.inject_faults",
+    "debug.structured_logs_mb",
+}
 
 
 def _v04() -> Any:

@@ -42,6 +42,8 @@ class IslandTrainerConfig(Trainer.Config):
     """Stretch every inner step to this wall time by sleeping."""
     structured_logs_mb: int = 16
     """MiB of TorchTitan's structured logs that each rank keeps; 0 = all."""
+    emulate_bfloat16: bool = False
+    """Let Muon multiply in float32 on a CPU without bfloat16 instructions."""
     dump_sends: bool = False
     """Write the parameters at every send."""
     inject_faults: bool = False

@@ -2,6 +2,7 @@
 
 import shutil
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ import torch.distributed as dist
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.debug import CommDebugMode
 from torch.distributed.tensor.placement_types import _StridedShard
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from tests.helpers import held_out_run, tiny
 from tests.helpers.forked_ranks import facts, run_cases
@@ -25,6 +27,17 @@ MUON = [
     "--model.n_heads=4",
     "--model.ffn_dim=49",
 ]
+
+
+class ProductTypes(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.types = set()
+
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+        if func in (torch.ops.aten.mm.default, torch.ops.aten.addmm.default):
+            self.types.add(args[0].dtype)
+        return func(*args, **(kwargs or {}))
 
 
 def test_embeddings_output_and_norms_stay_with_adamw() -> None:
@@ -50,6 +63,37 @@ def test_a_resumed_run_ends_with_the_same_weights(tmp_path: Path) -> None:
     with tiny.single_rank():
         resumed = held_out_run.train(run=str(run), overrides=MUON)
     assert (resumed["weights"], resumed["logged"]) == (whole["weights"], whole["logged"][4:])
+
+
+@pytest.mark.parametrize("shape", [(48, 80), (80, 48)])
+def test_emulated_products_are_float32_and_give_nearly_the_same_update(shape):
+    torch.manual_seed(0)
+    gradient, updates, types = torch.randn(shape), [], []
+    for emulate in (False, True):
+        weight = torch.zeros(shape)
+        weight.grad, optimizer = gradient, Muon([weight], lr=1.0)
+        if emulate:
+            optimizer.emulate_bfloat16()
+        with ProductTypes() as products:
+            optimizer.step()
+        updates.append(weight)
+        types.append(products.types)
+    assert types == [{torch.bfloat16}, {torch.float32}]
+    assert (updates[1] - updates[0]).norm() < 0.02 * updates[0].norm()
+
+
+@pytest.mark.parametrize(("native", "emulate"), [(False, True), (False, False), (True, True)])
+def test_products_are_emulated_only_on_request_and_without_instructions(
+    tmp_path, monkeypatch, caplog, native, emulate
+):
+    monkeypatch.setattr("torchtitan_diloco.island.muon.cpu_has_bfloat16", lambda: native)
+    run = held_out_run.write_run(tmp_path / "run")
+    with tiny.single_rank(), mock.patch.object(Muon, "emulate_bfloat16") as emulated:
+        held_out_run.train(
+            run=str(run), overrides=[*MUON, f"--debug.emulate_bfloat16={str(emulate).lower()}"]
+        )
+    assert emulated.called == (emulate and not native)
+    assert ("debug.emulate_bfloat16 = true" in caplog.text) == (not emulate)
 
 
 SHARDINGS = [

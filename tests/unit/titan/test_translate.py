@@ -68,6 +68,7 @@ OURS = (
     "checkpoint.allow_missing",
     "checkpoint.slow_save_s",
     "debug.pace_step_seconds",
+    "debug.emulate_bfloat16",
     "debug.dump_sends",
     "debug.inject_faults",
     "debug.structured_logs_mb",
@@ -153,6 +154,7 @@ TAKEN_ELSEWHERE = {
     "validation": {"dataset": "dataloader", "dataset_path": "dataloader", "sequences": "ours"},
     "debug": {
         "pace_step_seconds": "ours",
+        "emulate_bfloat16": "ours",
         "dump_sends": "ours",
         "inject_faults": "ours",
         "structured_logs_mb": "ours",

@@ -96,6 +96,8 @@ class DebugConfig:
     """MiB of those files that each rank keeps, deleting the oldest; 0 = all. Not a v0.2.2 key."""
     pace_step_seconds: float = 0.0
     """Stretch every inner step to this many seconds of wall time by sleeping; 0 = off. Not a v0.2.2 key."""
+    emulate_bfloat16: bool = False
+    """Speed up Muon on a CPU without bfloat16 instructions, by multiplying in float32 and rounding. Not a v0.2.2 key."""
     dump_sends: bool = False
     """Write the parameters at every send to `island-<id>/sends/`. Not a v0.2.2 key."""
     inject_faults: bool = False

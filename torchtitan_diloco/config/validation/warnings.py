@@ -23,6 +23,12 @@ _OUTER_IS_NOT_USED = {
 
 _USELESS: tuple[tuple[str, tuple[str, ...], Callable[..., bool], str], ...] = (
     (
+        "debug.emulate_bfloat16",
+        ("optimizer.name",),
+        lambda emulate, optimizer: emulate and optimizer != "Muon",
+        '{0}: has no effect with optimizer.name = "{1}"',
+    ),
+    (
         "semi_sync.outer.min_lr_factor",
         ("semi_sync.outer.schedule",),
         lambda factor, schedule: schedule == "constant",

@@ -39,6 +39,7 @@ SECTIONS = tuple(
 )
 NOT_IN_THE_CONFIG = {
     "debug.pace_step_seconds",
+    "debug.emulate_bfloat16",
     "debug.dump_sends",
     "debug.inject_faults",
     "debug.structured_logs_mb",
