@@ -20,18 +20,14 @@ def _codec(wire: str, *, feedback: bool = False) -> Settings:
     return {f"semi_sync.codec.{key}": value for key, value in codec.items()}
 
 
-_STREAMING = {
-    "transport.kind": "hub",
-    "semi_sync.method": "decoupled",
-    "semi_sync.decoupled.quorum": 1,
-    "semi_sync.fragments": 10,
-    "semi_sync.overlap": 2,
-}
-"""As in the arm of the 14B recipe."""
+_STREAMING = (
+    "transport.kind",
+    *(f"semi_sync.{key}" for key in ("method", "decoupled.", "fragments", "overlap")),
+)
 
 VARIANTS = {
     "diloco_fp4": ("diloco", _codec("fp4_e3m0")),
-    "decoupled_iso_c_int4": ("iso_c_fast", _STREAMING | _codec("int4")),
+    "decoupled_iso_c_int4": ("iso_c_fast", _codec("int4")),
     "recipe_14b_fp32": ("recipe_14b", _codec("fp32")),
     "recipe_14b_int4": ("recipe_14b", _codec("int4")),
     "recipe_14b_fp4": ("recipe_14b", _codec("fp4_e3m0")),
@@ -39,6 +35,8 @@ VARIANTS = {
     "recipe_14b_muon_int4": ("recipe_14b", {"optimizer.name": "Muon"} | _codec("int4")),
 }
 """Name -> the tuned arm and its changes. A variant that equals its arm shares that arm's runs."""
+STREAMED = ("decoupled_iso_c_int4",)
+"""Variants that also take the method and the streaming of the 14B recipe's arm."""
 
 
 def load_arms(path: Path, tokens: int, rounds: int, pace_s: float = 0.0) -> dict[str, Settings]:
@@ -51,7 +49,16 @@ def load_arms(path: Path, tokens: int, rounds: int, pace_s: float = 0.0) -> dict
             f"--tuned: {path} holds no tuned settings ({error!r}); `python -m benchmarks.quality_study tune` writes them"
         ) from None
     arms |= {name: arms[parent] | changes for name, (parent, changes) in VARIANTS.items() if parent in arms}
+    for name in arms.keys() & STREAMED:
+        if "recipe_14b" in arms:
+            arms[name] |= {
+                key: value for key, value in arms["recipe_14b"].items() if key.startswith(_STREAMING)
+            }
+        else:
+            del arms[name]
     for settings in arms.values():
+        if settings.get("optimizer.name") == "Muon":
+            settings["debug.emulate_bfloat16"] = True
         # Decoupled islands skip steps to keep up with the fastest, so only a budget fixes their tokens. A run passes its
         # budget by up to the tokens between two slots.
         if settings.get("semi_sync.method") == "decoupled":
