@@ -1,6 +1,7 @@
 """Loaded values and their origins."""
 
 import dataclasses
+import pickle
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ import pytest
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
 from torchtitan_diloco.config.schema.fields import get, items, keys, kinds, sections
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.config.validation.errors import ConfigError
 from torchtitan_diloco.config.validation.rules import RANGES, broken_ranges, broken_relations
 from torchtitan_diloco.errors import UserError
 
@@ -313,3 +315,8 @@ def test_each_setting_that_has_no_effect_without_an_exchange_is_named(tmp_path: 
     assert said == ["semi_sync.fragments", "semi_sync.overlap", "semi_sync.codec.wire"]
     text = text.replace('"none"', '"diloco"')
     assert not [note for note in load(tmp_path, text).notes if "which exchanges nothing" in note]
+
+
+def test_an_error_keeps_its_problems_in_another_process():
+    copy = pickle.loads(pickle.dumps(ConfigError(["first", "second"])))
+    assert (copy.problems, str(copy)) == (["first", "second"], "first\nsecond")

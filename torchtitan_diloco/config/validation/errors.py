@@ -35,6 +35,9 @@ class ConfigError(UserError):
         super().__init__("\n".join(problems))
         self.problems = problems
 
+    def __reduce__(self) -> tuple[type, tuple[list[str]]]:
+        return type(self), (self.problems,)
+
 
 @dataclass(slots=True)
 class Problems:
