@@ -19,6 +19,8 @@ STRIDES = {INNER_LR: 2.0, MOMENTUM: 2.0, BETA1: 2.0, BETA2: 4.0, ERROR_DECAY: 4.
 """The factor of one stride. For a decay rate, it scales the horizon 1 / (1 - decay)."""
 OTHER_STRIDE = math.sqrt(2)
 MAX_DECAY = 0.9999
+MIN_DECAYS = {ERROR_DECAY: 0.01}
+"""For the decay rates that must not be 0."""
 
 
 @dataclass(frozen=True)
@@ -41,7 +43,9 @@ class Search:
         }
         point = {key: value * factors[key] for key, value in self.start.items()}
         for key in point.keys() & DECAYS:
-            point[key] = min(max(0.0, 1 - (1 - self.start[key]) / factors[key]), MAX_DECAY)
+            point[key] = min(
+                max(MIN_DECAYS.get(key, 0.0), 1 - (1 - self.start[key]) / factors[key]), MAX_DECAY
+            )
         if MOMENTUM in point:
             point[OUTER_LR] *= math.sqrt((1 - point[MOMENTUM]) / (1 - self.start[MOMENTUM]))
         return {key: float(f"{value:.4g}") for key, value in point.items()}
@@ -65,7 +69,8 @@ class Search:
         best, keys = self.best, list(self.start)
 
         def is_bounded(axis: int, sign: int) -> bool:
-            if keys[axis] in DECAYS and self.point(best)[keys[axis]] == (0 if sign < 0 else MAX_DECAY):
+            limit = MIN_DECAYS.get(keys[axis], 0) if sign < 0 else MAX_DECAY
+            if keys[axis] in DECAYS and self.point(best)[keys[axis]] == limit:
                 return True
             return any(
                 sign * (other[axis] - best[axis]) > 0 and _distance(other, best, axis) < 1

@@ -8,7 +8,7 @@ import pytest
 from benchmarks.quality_study import __main__ as command
 from benchmarks.quality_study import comparison
 from benchmarks.quality_study.comparison import Arm, Budget, Comparison, require_fair
-from benchmarks.quality_study.search import INNER_LR, MOMENTUM, OUTER_LR, Search
+from benchmarks.quality_study.search import ERROR_DECAY, INNER_LR, MOMENTUM, OUTER_LR, Search
 from benchmarks.quality_study.training import Run
 from benchmarks.quality_study.workload import Characters, Size
 from torchtitan_diloco.errors import UserError
@@ -39,6 +39,11 @@ def test_the_search_climbs_the_valley_from_low_momentum():
 def test_zero_momentum_is_no_edge():
     search = searched({OUTER_LR: 1.0, MOMENTUM: 0.5}, lambda p: p[MOMENTUM] + abs(p[OUTER_LR] - 1.4) / 4, 10)
     assert search.point(search.best)[MOMENTUM] == 0 and not search.edges()
+
+
+def test_the_error_decay_stays_in_the_range_that_the_package_accepts():
+    search = searched({ERROR_DECAY: 0.95}, lambda point: point[ERROR_DECAY], 5)
+    assert search.point(search.best) == {ERROR_DECAY: 0.01} and not search.edges()
 
 
 def test_the_search_backs_away_from_divergence():
