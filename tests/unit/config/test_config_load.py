@@ -318,5 +318,5 @@ def test_each_setting_that_has_no_effect_without_an_exchange_is_named(tmp_path: 
 
 
 def test_an_error_keeps_its_problems_in_another_process():
-    copy = pickle.loads(pickle.dumps(ConfigError(["first", "second"])))
+    copy = pickle.loads(pickle.dumps(ConfigError(["first", "second"])))  # noqa: S301
     assert (copy.problems, str(copy)) == (["first", "second"], "first\nsecond")
