@@ -6,8 +6,22 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch.nn.attention.flex_attention import create_mask
+from torch.overrides import TorchFunctionMode
 
 OutTransform = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
+
+
+class _PlainIndexing(TorchFunctionMode):
+    """Index with tensors directly. ``create_mask`` would use a differentiable function, which is much slower."""
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: dict[str, Any] | None = None
+    ) -> Any:
+        if func is torch.Tensor.__getitem__:
+            indices = args[1] if isinstance(args[1], tuple) else (args[1],)
+            if indices and all(isinstance(index, torch.Tensor) for index in indices):
+                return torch.ops.aten.index(args[0], list(indices))
+        return func(*args, **(kwargs or {}))
 
 
 def create_boolean_mask(
@@ -26,7 +40,12 @@ def create_boolean_mask(
     Returns:
         Boolean mask of shape (B or 1, H or 1, Q_LEN, KV_LEN), True where a query may see a key; one byte an element.
     """
-    return create_mask(mask_mod, B, H, Q_LEN, KV_LEN, device=device or "cpu")
+
+    def visible(b: torch.Tensor, h: torch.Tensor, q: torch.Tensor, kv: torch.Tensor) -> torch.Tensor:
+        with _PlainIndexing():
+            return mask_mod(b, h, q, kv)
+
+    return create_mask(visible, B, H, Q_LEN, KV_LEN, device=device or "cpu")
 
 
 def masked_attention(
