@@ -13,7 +13,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from benchmarks.quality_study.model import Replicas
+from benchmarks.quality_study.model import Replicas, fast_products
 from benchmarks.quality_study.settings import run_config
 from benchmarks.quality_study.workload import Workload
 from benchmarks.study.tuning import file_digest
@@ -23,7 +23,6 @@ from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.data.reading.held_out import split
 from torchtitan_diloco.data.reading.samples import Samples, open_samples
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.island.bfloat16 import fast_products
 from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import LRSchedulersContainer

@@ -1,7 +1,6 @@
 """Products of bfloat16 matrices on a CPU without bfloat16 instructions, where PyTorch's are 10 to 25 times slower."""
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from typing import Any
 
@@ -28,11 +27,6 @@ class Float32Products(TorchFunctionMode):
         if func.__name__ in _PRODUCTS and args and all(map(_is_cpu_bfloat16, args)):
             return func(*(matrix.float() for matrix in args), **(kwargs or {})).bfloat16()
         return func(*args, **(kwargs or {}))
-
-
-def fast_products() -> AbstractContextManager[Any]:
-    """Return `Float32Products` if this CPU needs it."""
-    return nullcontext() if cpu_has_bfloat16() else Float32Products()
 
 
 def _is_cpu_bfloat16(value: Any) -> bool:
