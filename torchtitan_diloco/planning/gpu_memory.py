@@ -78,7 +78,8 @@ def _step(config: RunConfig, shape: Shape) -> Bytes:
     kept = layers * layer * compute * (policy == "never" or (policy == "default" and pp > 1))
     kept += layers * layer * reduce * (pp > 1)  # gradients are reduced after the last microbatch
     saved = layers * tokens * compute * _saved_per_token(shape, config.activation_checkpoint.mode)
-    logits = tokens / LOSS_CHUNKS * shape.vocab_size * (compute + (20 if config.loss.z_loss else 12))
+    chunks = config.loss.num_chunks or LOSS_CHUNKS
+    logits = tokens / chunks * shape.vocab_size * (compute + (20 if config.loss.z_loss else 12))
     recomputed = 1.5 * tokens * compute * _saved_per_token(shape, "none")  # with its gradients
     phases = [
         (head * (compute + reduce), logits),

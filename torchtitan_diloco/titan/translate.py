@@ -10,6 +10,7 @@ from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.config.validation.titan_version import require_supported
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.generate_catalog import base_config
 from torchtitan_diloco.titan.model import is_model_of_base, model_spec, run_model
@@ -74,7 +75,9 @@ def trainer_config(
             given["loss"] = ChunkedLossWrapper.Config(loss_fn=inner)
         if isinstance(loss := given["loss"], ChunkedLossWrapper.Config):  # it needs chunks of equal size
             length = c.training.seq_len // c.parallelism.context_parallel_degree
-            loss.num_chunks = math.gcd(loss.num_chunks, length)
+            loss.num_chunks = c.loss.num_chunks or math.gcd(loss.num_chunks, length)
+        elif c.loss.num_chunks:
+            raise UserError("loss.num_chunks: the loss of job.base is not chunked; remove this key")
     if c.loss.z_loss:
         given["loss"] = with_z_loss(given["loss"], c.loss.z_loss)
     classes = {

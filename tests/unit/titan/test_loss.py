@@ -54,6 +54,17 @@ def test_the_chunked_loss_takes_any_sequence_length(tmp_path) -> None:
     assert len(done["logged"]) == 4
 
 
+def test_the_number_of_chunks_changes_only_the_rounding(tmp_path) -> None:
+    def train(chunks: int):
+        run = held_out_run.write_run(tmp_path / str(chunks))
+        with tiny.single_rank():
+            return held_out_run.train(run=str(run), overrides=[f"--loss.num_chunks={chunks}"])["logged"]
+
+    assert np.array(train(1)) == pytest.approx(np.array(train(4)), rel=1e-2)
+    with pytest.raises(UserError, match=r"loss\.num_chunks: \(7\) must divide training\.seq_len"):
+        train(7)
+
+
 def test_other_losses_are_refused() -> None:
     with pytest.raises(UserError, match=r"^loss\.z_loss: .*MSELoss"):
         with_z_loss(MSELoss.Config(), 0.1)

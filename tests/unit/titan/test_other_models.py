@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers import held_out_run, tiny
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.version import V04
 
 ONLY_04 = pytest.mark.skipif(not V04, reason="needs TorchTitan 0.4")
@@ -36,3 +37,13 @@ def test_a_model_learns_resumes_and_evaluates(model: str, layers: int, base: str
     losses, scored = held_out_run.validations(run), held_out_run.evaluate(run)["loss"]
     assert losses[7] < losses[1]
     assert scored == pytest.approx(losses[7], abs=1e-2)
+
+
+@pytest.mark.skipif(V04, reason="TorchTitan 0.4 chunks this loss")
+def test_chunks_are_refused_for_a_loss_that_has_none(tmp_path: Path) -> None:
+    run = held_out_run.write_run(tmp_path / "run", model="deepseek_v3", layers=1)
+    file = run / "config.toml"
+    text = file.read_text().replace("job = {", f'job = {{base = "{MTP}", ')
+    file.write_text(text.replace("loss.z_loss = 0.01", "loss.num_chunks = 2"))
+    with tiny.single_rank(), pytest.raises(UserError, match=r"loss\.num_chunks: .* not chunked"):
+        held_out_run.train(run=str(run), overrides=[])

@@ -145,6 +145,8 @@ class LossConfig:
 
     z_loss: float = 0.0
     """Weight of the penalty logsumexp(logits)^2 per token, typically 1e-4; 0 = off. Reported losses exclude it."""
+    num_chunks: int | None = None
+    """Parts of a sequence whose logits are computed in turn; more save memory. Absent = up to 8, or as in job.base."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -189,6 +189,7 @@ RANGES: dict[str, Range] = {
     "debug.structured_logs_mb": AT_LEAST_0,
     "debug.pace_step_seconds": Range(lambda v: 0 <= v <= LONGEST_S, f"from 0 to {LONGEST_S}"),
     "loss.z_loss": BELOW_1,
+    "loss.num_chunks": AT_LEAST_1,
     "data.held_out": BELOW_1,
     "data.seed": AT_LEAST_0,
     "island.id": AT_LEAST_0,

@@ -283,6 +283,11 @@ RULES: tuple[Rule, ...] = (
         "parallelism.context_parallel_degree ({3}) where those are used",
     ),
     _rule(
+        f"loss.num_chunks training.seq_len {_P}context_parallel_degree",
+        lambda chunks, length, context: chunks is None or length % (chunks * context) == 0,
+        "({0}) must divide training.seq_len ({1}) / parallelism.context_parallel_degree ({2})",
+    ),
+    _rule(
         f"training.local_batch_size {_P}pipeline_parallel_microbatch_size {_P}pipeline_parallel_degree",
         lambda batch, micro, pipeline: pipeline == 1 or batch % micro == 0,
         "({0}) must be a multiple of parallelism.pipeline_parallel_microbatch_size ({1})",
