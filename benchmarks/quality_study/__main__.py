@@ -51,7 +51,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
             add(
                 "--full-trials",
                 type=int,
-                default=4,
+                default=6,
                 help="full-length trials per arm after --steps; 0 for none",
             )
             add("--bfloat16", action="store_true", help="multiply in bfloat16, which is faster on some CPUs")

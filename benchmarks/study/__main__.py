@@ -33,6 +33,8 @@ from torchtitan_diloco.launcher.launch import Dependencies
 from torchtitan_diloco.planning.model_size import parameter_count
 
 ARMS_FILE = Path("outputs/study_arms.toml")
+FASTER = ["--loss.num_chunks=1", "--parallelism.fsdp_reshard_after_forward=never", "--training.gc_freq=1000"]
+"""These only save time, so they stay out of base.toml, whose digest identifies the search."""
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
@@ -81,10 +83,12 @@ def plan(arms: Mapping[str, Settings], study: report.Size) -> sweep.Sweep:
         file=BASE, arms=ARMS_FILE, seeds=study.seeds, max_runs=len(arms) * study.seeds
     )
     warmup = base.lr_scheduler.warmup_steps * study.steps // base.training.steps
-    return sweep.plan(
-        options,
-        ["--job.name=study", f"--training.steps={study.steps}", f"--lr_scheduler.warmup_steps={warmup}"],
-    )
+    lengths = {
+        "training.steps": study.steps,
+        "validation.freq": study.steps,
+        "lr_scheduler.warmup_steps": warmup,
+    }
+    return sweep.plan(options, ["--job.name=study", *FASTER, *(f"--{key}={n}" for key, n in lengths.items())])
 
 
 def train_missing(planned: sweep.Sweep, stored: StoredRuns, edges: Dependencies) -> int:

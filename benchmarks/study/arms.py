@@ -1,8 +1,9 @@
 """The study's arms: the settings that the search has tuned, and variants of them that get no trials of their own."""
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from torchtitan_diloco.errors import UserError
 
@@ -20,23 +21,40 @@ def _codec(wire: str, *, feedback: bool = False) -> Settings:
     return {f"semi_sync.codec.{key}": value for key, value in codec.items()}
 
 
-_STREAMING = (
+_METHOD = (
     "transport.kind",
     *(f"semi_sync.{key}" for key in ("method", "decoupled.", "fragments", "overlap")),
 )
 
+
+class Variant(NamedTuple):
+    """A tuned ``arm`` with ``changes``, and with the method, transport and streaming of the arm ``method_of``."""
+
+    arm: str
+    changes: Settings
+    method_of: str = ""
+
+    def settings(self, tuned: Mapping[str, Settings]) -> Settings | None:
+        """Return None if an arm that the variant needs is not tuned."""
+        if not {self.arm, self.method_of or self.arm} <= tuned.keys():
+            return None
+        method = {
+            key: value for key, value in tuned.get(self.method_of, {}).items() if key.startswith(_METHOD)
+        }
+        return tuned[self.arm] | method | self.changes
+
+
 VARIANTS = {
-    "diloco_fp4": ("diloco", _codec("fp4_e3m0")),
-    "decoupled_iso_c_int4": ("iso_c_fast", _codec("int4")),
-    "recipe_14b_fp32": ("recipe_14b", _codec("fp32")),
-    "recipe_14b_int4": ("recipe_14b", _codec("int4")),
-    "recipe_14b_fp4": ("recipe_14b", _codec("fp4_e3m0")),
-    "recipe_14b_fp4_feedback": ("recipe_14b", _codec("fp4_e3m0", feedback=True)),
-    "recipe_14b_muon_int4": ("recipe_14b", {"optimizer.name": "Muon"} | _codec("int4")),
+    "diloco_fp4": Variant("diloco", _codec("fp4_e3m0")),
+    "decoupled_like_diloco": Variant("diloco", {}, method_of="decoupled"),
+    "decoupled_iso_c_int4": Variant("iso_c_fast", _codec("int4"), method_of="recipe_14b"),
+    "recipe_14b_fp32": Variant("recipe_14b", _codec("fp32")),
+    "recipe_14b_int4": Variant("recipe_14b", _codec("int4")),
+    "recipe_14b_fp4": Variant("recipe_14b", _codec("fp4_e3m0")),
+    "recipe_14b_fp4_feedback": Variant("recipe_14b", _codec("fp4_e3m0", feedback=True)),
+    "recipe_14b_muon_int4": Variant("recipe_14b", {"optimizer.name": "Muon"} | _codec("int4")),
 }
-"""Name -> the tuned arm and its changes. A variant that equals its arm shares that arm's runs."""
-STREAMED = ("decoupled_iso_c_int4",)
-"""Variants that also take the method and the streaming of the 14B recipe's arm."""
+"""A variant that equals its arm shares that arm's runs."""
 
 
 def load_arms(path: Path, tokens: int, rounds: int, pace_s: float = 0.0) -> dict[str, Settings]:
@@ -48,14 +66,7 @@ def load_arms(path: Path, tokens: int, rounds: int, pace_s: float = 0.0) -> dict
         raise UserError(
             f"--tuned: {path} holds no tuned settings ({error!r}); `python -m benchmarks.quality_study tune` writes them"
         ) from None
-    arms |= {name: arms[parent] | changes for name, (parent, changes) in VARIANTS.items() if parent in arms}
-    for name in arms.keys() & STREAMED:
-        if "recipe_14b" in arms:
-            arms[name] |= {
-                key: value for key, value in arms["recipe_14b"].items() if key.startswith(_STREAMING)
-            }
-        else:
-            del arms[name]
+    arms |= {name: own for name, variant in VARIANTS.items() if (own := variant.settings(arms))}
     for settings in arms.values():
         if settings.get("optimizer.name") == "Muon":
             settings["debug.emulate_bfloat16"] = True

@@ -151,4 +151,4 @@ def test_full_length_trials_correct_the_short_search_and_resume(runs, monkeypatc
     for more, rate in ((["--full-trials", "0"], 0.01), (["--full-trials", "3"], 0.007071), ([], 0.005)):
         command.run(command.parse([*flags, *more]))
         assert json.loads(tuned.read_text())["arms"]["b"] == arms[1].start | {INNER_LR: rate}
-    assert lengths == [400] * 24 + [1000] * 8
+    assert lengths == [400] * 24 + [1000] * 12
