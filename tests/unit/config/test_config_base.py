@@ -154,6 +154,15 @@ def test_the_size_reaches_model_and_loss_of_a_base(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("assets")
+@pytest.mark.parametrize(
+    "base", ["llama3.llama3_debugmodel", "torchtitan.models.llama3.config_registry:llama3_debugmodel"]
+)
+def test_a_base_trains_on_sequences_that_its_loss_chunks_do_not_divide(base: str, tmp_path: Path) -> None:
+    resolved = loaded(tmp_path, base, "[training]\nseq_len = 100\n")
+    assert trainer_config(Trainer.Config, resolved.config).loss.num_chunks == 4
+
+
+@pytest.mark.usefixtures("assets")
 def test_several_parameter_groups_stay_or_are_refused_but_are_never_flattened(tmp_path: Path) -> None:
     base = "qwen3.qwen3_debugmodel_moe_param_groups"
     c = trainer_config(Trainer.Config, loaded(tmp_path, base).config)
