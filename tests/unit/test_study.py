@@ -4,7 +4,7 @@ import gzip
 import json
 import random
 import shutil
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
@@ -14,7 +14,7 @@ from benchmarks.harness.event_logs import BYTES, EventLog
 from benchmarks.harness.virtual_hub import VirtualRun
 from benchmarks.quality_study.islands import semi_sync_config
 from benchmarks.study import __main__ as study
-from benchmarks.study import corpus, report, tuning
+from benchmarks.study import corpus, report, tables, tuning
 from benchmarks.study import runs as stored_runs
 from benchmarks.study.arms import ALONE, VARIANTS
 from benchmarks.study.lockstep import measure_timing
@@ -141,6 +141,29 @@ def test_an_unfair_arm_stays_in_the_table_but_is_not_compared(change, problem):
     assert problem in results["decoupled"].problems[0]
     assert "| decoupled (failed a check) |" in report.table(results, SIZE)
     assert not any("decoupled" in line for line in report.targets(results, SIZE))
+
+
+def test_the_manuals_tables_have_every_arm_and_refuse_an_unfair_one(tmp_path):
+    shown = [*tables.METHODS, *(variant for _, variant, _ in tables.CHANGES)]
+    # The recipe is shown as the variant that names its codec.
+    assert {*shown, "recipe_14b"} == study.select_arms(study.parse([]), SIZE).keys()
+
+    losses = {"dp_muon": 1.9, "diloco": 2.001, "diloco_fp4": 2.201}
+    rows = [run for name in shown[1:] for run in runs(name, losses.get(name, 2.0), bytes=20_000)]
+    rows += runs(ALONE, 2.5, tokens_merged=SIZE.tokens // 4)
+    outer = {"optimizer.lr": 0.00799, "semi_sync.outer.lr": 0.9, "semi_sync.outer.momentum": 0.75}
+
+    def printed():
+        arms = {name: asdict(one) | {"settings": outer} for name, one in report.collect(rows, SIZE).items()}
+        (tmp_path / "study.json").write_text(json.dumps({"size": asdict(SIZE), "arms": arms}))
+        return tables.tables(tmp_path / "study.json")
+
+    methods, changes = printed()
+    assert "| DiLoCo | 2.001 (2.000–2.002) | +0.0% | **+5.3%** | 120x | 0.008 | 0.90 / 0.75 |" in methods
+    assert "| DiLoCo | fp4 | 2.201 (2.200–2.202) | **+10.0%** |" in changes
+    rows[-1]["tokens_merged"] = 5
+    with pytest.raises(UserError, match="failed a check: one_island;"):
+        printed()
 
 
 @pytest.fixture
