@@ -164,6 +164,8 @@ class DiLoCoTrainer(Trainer):
             self._stop_early(saved=True)
         if self.config.validator.enable:
             self.validator.previous_step = self.step
+            if not (saved or self.drained) and self._is_complete():  # TorchTitan validates only after a step
+                self.validator.validate(self.model_parts, self.step)
         self.drain.doing = "inner step"
         return super().batch_generator(data_iterable)
 

@@ -1,7 +1,7 @@
 """Print the character model's results as Markdown tables."""
 
 import argparse
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import Any
@@ -29,6 +29,10 @@ def order(losses: Sequence[float], others: Sequence[float]) -> str:
 
 def markdown(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     return "\n".join(f"| {' | '.join(map(str, row))} |" for row in (header, ["---"] * len(header), *rows))
+
+
+def outer_settings(settings: Mapping[str, Any]) -> str:
+    return " / ".join(f"{settings[key]:.2f}" for key in (OUTER_LR, MOMENTUM) if key in settings)
 
 
 def with_range(losses: Sequence[float]) -> str:
@@ -92,9 +96,8 @@ def rule_table(same: Results, mixed: Results) -> str:
     def cells(results: Results, name: str) -> list[str]:
         require_fair(results)
         losses, settings = results[name]["losses"], results[name]["settings"]
-        outer = " / ".join(f"{settings[key]:.2f}" for key in (OUTER_LR, MOMENTUM) if key in settings)
         against = marked_change(losses, results[rules.BASELINE]["losses"])
-        return [with_range(losses), against * (name != rules.BASELINE), outer]
+        return [with_range(losses), against * (name != rules.BASELINE), outer_settings(settings)]
 
     rest = ["Change", "Outer lr / momentum"]
     return markdown(

@@ -6,8 +6,15 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks.quality_study.comparison import read_results
-from benchmarks.quality_study.report import RESULTS, Results, markdown, marked_change, with_range
-from benchmarks.quality_study.search import INNER_LR, MOMENTUM, OUTER_LR
+from benchmarks.quality_study.report import (
+    RESULTS,
+    Results,
+    markdown,
+    marked_change,
+    outer_settings,
+    with_range,
+)
+from benchmarks.quality_study.search import INNER_LR
 from benchmarks.study.arms import DATA_PARALLEL
 from benchmarks.study.report import Size
 from torchtitan_diloco.errors import UserError
@@ -47,8 +54,8 @@ def method_table(arms: Results, study: Size) -> str:
         losses, settings, sent = arms[name]["losses"], arms[name]["settings"], fmean(arms[name]["sent"])
         gaps = [marked_change(losses, arms[other]["losses"]) * (name != other) for other in DATA_PARALLEL]
         fewer = f"{study.data_parallel_bytes / sent:,.0f}x" if sent else ""
-        outer = " / ".join(f"{settings[key]:.2f}" for key in (OUTER_LR, MOMENTUM) if key in settings)
-        rows.append([label, with_range(losses), *gaps, fewer, f"{settings[INNER_LR]:.2g}", outer])
+        tuned = [f"{settings[INNER_LR]:.2g}", outer_settings(settings)]
+        rows.append([label, with_range(losses), *gaps, fewer, *tuned])
     gap_columns = ["Against AdamW", "Against Muon"]
     return markdown(
         ["Method", "Loss (range)", *gap_columns, "Fewer bytes", "Inner lr", "Outer lr / momentum"], rows

@@ -14,8 +14,8 @@ def quiet_dependencies(corpus="a"):
     return Dependencies(prepare=lambda config, ranks: DataIdentity(manifests=[corpus]), stop=StopRequests())
 
 
-def write_run(config, loss, *, tokens=1000, error=None):
-    """Write one island's events. ``error`` is the kind of the error that ends the run."""
+def write_run(config, loss, *, tokens=1000, error=None, last_step=1):
+    """Write one island's events, with a validation at step 1. ``error`` is the kind of the error that ends the run."""
     folder = Path(run_folder(config), "island-0")
     (folder / "checkpoint").mkdir(parents=True, exist_ok=True)
     events = [
@@ -24,7 +24,7 @@ def write_run(config, loss, *, tokens=1000, error=None):
         {"event": "validation", "loss": loss, "perplexity": 1.0, "tokens": 64, "checksum": 1},
         {"event": "error", "kind": error, "message": "broken"}
         if error
-        else {"event": "end", "tokens": tokens},
+        else {"event": "end", "tokens": tokens, "step": last_step},
     ]
     common = {"island": 0, "incarnation": "a", "step": 1}
     lines = [json.dumps(common | {"t": 100.0 + i} | event) + "\n" for i, event in enumerate(events)]

@@ -24,6 +24,7 @@ from torchtitan_diloco.launcher.supervisor import Phase, Supervisor
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
+from torchtitan_diloco.observe.views.held_out import lacks_final_validation
 from torchtitan_diloco.observe.views.tokens import accounts_of
 from torchtitan_diloco.sweep.grid import FOLDER_KEYS, Point
 
@@ -130,7 +131,9 @@ def train(trial: Trial, data: DataIdentity, edges: Dependencies, *, keep_checkpo
         reason = "; ".join(filter(None, (watch.reason, f"see the logs in {trial.folder}")))
     except UserError as error:
         code, reason = None, str(error)
-    if code == EXIT_DONE:
+    if code == EXIT_DONE and lacks_final_validation(read_folders(trial.folder)):
+        outcome = Outcome("failed", "it was stopped before its final validation")
+    elif code == EXIT_DONE:
         outcome = Outcome("done", data=data)
     elif code == EXIT_RESUMABLE or edges.stop.count:
         return Outcome("unfinished")

@@ -131,6 +131,22 @@ def test_a_stopped_run_resumes_from_its_checkpoints_or_starts_over(launcher, che
     assert launcher.found_folder == [False, False, checkpoints, False]
 
 
+def test_a_run_that_was_stopped_before_its_final_validation_is_not_ranked_and_starts_over(launcher, capsys):
+    def stop_in_the_last_step(config, edges):
+        write_run(config, 0.5, last_step=2)
+        return 0
+
+    command = f"--grid {RATES}=1,2 --seeds 1"
+    launcher.special = {2: stop_in_the_last_step}
+    assert run(command) == 1
+    assert points()["outer.lr=2"]["held_out_loss"] == ""
+    assert "failed: it was stopped before its final validation" in capsys.readouterr().out
+    launcher.special = {}
+    assert run(command) == 0
+    assert launcher.take() == [(1, 1), (2, 1), (2, 1)]
+    assert not any(launcher.found_folder)
+
+
 @pytest.mark.parametrize("keep", [True, False])
 def test_checkpoints_of_finished_runs_are_deleted_unless_wanted(keep):
     run("--seeds 1" + " --keep-checkpoints" * keep)

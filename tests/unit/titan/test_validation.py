@@ -1,5 +1,6 @@
 """All islands validate on the same sample, at every interval, and for each source."""
 
+import signal
 from pathlib import Path
 from unittest import mock
 
@@ -10,8 +11,14 @@ from benchmarks.harness.events import events
 from tests.helpers import held_out_run, tiny
 from tests.helpers.held_out_run import add_source, evaluate, text_dataset, validations, write_run
 from torchtitan_diloco import cli
+from torchtitan_diloco.exchange.memory import MemoryTransport
+from torchtitan_diloco.exchange.transport import Outcome
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.semi_sync.methods.none import NoSync
+from torchtitan_diloco.trainer import DiLoCoTrainer
 
+BLOCKING = 'method = "diloco", sync_every = 4'
 UNTRAINED = "--optimizer.lr=1e-30", "--training.steps=1"
 
 
@@ -70,3 +77,40 @@ def test_an_island_that_jumps_over_an_interval_validates(tmp_path) -> None:
     with mock.patch.object(NoSync, "after_inner_step", lambda _, step, tokens: {2: 5}.get(step, step)):
         train(new_run(tmp_path / "run", 1), "--validation.freq=4")
     assert list(validations(tmp_path / "run")) == [1, 5, 7]
+
+
+def reported(run: Path) -> tuple[float | None, str]:
+    comparison = Comparison([read_folders(run)])
+    return comparison.decision().rows[0]["held_out_loss"], " ".join(comparison.warnings())
+
+
+def test_an_earlier_loss_is_not_reported_as_the_final_one(tmp_path) -> None:
+    train_step = DiLoCoTrainer.train_step
+
+    def stop_in_the_last_step(trainer, batches):
+        train_step(trainer, batches)
+        if trainer.step == 7:
+            trainer.drain.request("SIGINT")
+
+    run = new_run(tmp_path / "run", 1)
+    with mock.patch.object(DiLoCoTrainer, "train_step", stop_in_the_last_step):
+        assert train(run)["step"] == 6
+    loss, warnings = reported(run)
+    assert loss is None
+    assert "the final model was not validated" in warnings
+
+
+def test_a_job_that_has_only_the_last_exchange_left_validates_once(tmp_path) -> None:
+    reference = train(write_run(tmp_path / "reference", semi_sync=BLOCKING), "--training.steps=4")
+    run = write_run(tmp_path / "run", semi_sync=BLOCKING)
+    with (
+        mock.patch.object(
+            MemoryTransport, "offer", side_effect=lambda *_: signal.raise_signal(signal.SIGTERM)
+        ),
+        mock.patch.object(MemoryTransport, "result", lambda _, slot, timeout_s: Outcome(slot, "withdrawn")),
+    ):
+        assert train(run, "--training.steps=4")["step"] == 2
+    for _ in range(2):
+        assert train(run, "--training.steps=4")["loss"] == reference["loss"]
+    assert [event["step"] for event in events(run / "island-0", "validation")] == [1, 2, 4]
+    assert reported(run) == (reference["loss"], "")

@@ -187,6 +187,10 @@ class Summary(Struct):
         """Return the counters over time, from zero to their current values."""
         return [Totals(starts=1), *self.history.all(), self.totals]
 
+    def is_validated(self) -> bool:
+        """Whether the island has validated since its latest step."""
+        return (last := self.held_out.last()) is not None and last.step >= self.totals.step
+
     def stall_share(self) -> float | None:
         """Return the fraction of the island's time in the run that it spent blocked on exchanges."""
         lost = self.timeline.totals()

@@ -11,6 +11,7 @@ from statistics import median_low
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run, Summary
+from torchtitan_diloco.observe.views.held_out import lacks_final_validation
 from torchtitan_diloco.observe.views.loss_checks import diverged_held_out, diverged_training, rising_held_out
 from torchtitan_diloco.observe.views.states import WARMUP_S, current, is_finished, running, state_of
 from torchtitan_diloco.observe.views.tokens import accounts_of, large_losses
@@ -96,11 +97,18 @@ def _losses(run: Run) -> Iterator[Alert]:
 
 def _speak_for_the_model(run: Run, islands: dict[int, Summary]) -> bool:
     """Whether the training losses of these islands are the best evidence, with no later validation and no other island."""
-    validated = any(
-        (last := one.held_out.last()) is not None and last.step >= one.totals.step for one in islands.values()
-    )
+    validated = any(one.is_validated() for one in islands.values())
     merged = {i for one in islands.values() for merge in one.merges[-1:] for i in merge.participants}
     return not validated and (merged <= islands.keys() or len(run.islands) == 1)
+
+
+def _final_validation(run: Run) -> Iterator[Alert]:
+    if lacks_final_validation(run):
+        text = (
+            "the final model was not validated, so the latest held-out loss is that of an earlier step; "
+            "score it with `torchtitan-diloco eval`"
+        )
+        yield Alert("held_out", text, active=False)
 
 
 def _different_models(run: Run) -> Iterator[Alert]:
@@ -247,6 +255,7 @@ def _is_abandoned(run: Run, island: int) -> bool:
 
 RULES: tuple[Callable[[Run], Iterator[Alert]], ...] = (
     _losses,
+    _final_validation,
     _different_models,
     _rejected_deltas,
     _lost_work,

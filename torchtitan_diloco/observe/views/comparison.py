@@ -7,7 +7,7 @@ from statistics import fmean
 
 from torchtitan_diloco.observe.summary.model import Fault, Run
 from torchtitan_diloco.observe.views.dashboard import RunCharts
-from torchtitan_diloco.observe.views.held_out import source_table
+from torchtitan_diloco.observe.views.held_out import lacks_final_validation, source_table
 from torchtitan_diloco.observe.views.page import Json, axis, chart, content, line, table
 from torchtitan_diloco.observe.views.progress import Point, Progress
 from torchtitan_diloco.observe.views.states import state_of
@@ -145,7 +145,7 @@ class Comparison:
             "run": one.run.name,
             "method": one.run.method,
             "islands": len(one.run.islands),
-            "held_out_loss": final["held-out"],
+            "held_out_loss": None if lacks_final_validation(one.run) else final["held-out"],
             "training_loss": final["training"],
             "tokens": sum(summary.totals.tokens for summary in summaries),
             "wall_s": one.wall_s,

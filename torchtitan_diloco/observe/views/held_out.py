@@ -4,7 +4,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from statistics import fmean
 
+from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.summary.model import Run
+from torchtitan_diloco.observe.views.states import current, is_finished
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, printable
 
 _LOSS = Column("held_out_loss", "held-out loss", loss)
@@ -42,6 +44,14 @@ def source_table(runs: Sequence[Run]) -> Table:
             rows.append({"run": run.name, "source": name, "step": step, "held_out_loss": mean})
     columns = [Column("run", "run"), Column("source", "source"), Column("step", "step", count), _LOSS]
     return Table("Held-out loss by source", columns, rows)
+
+
+def lacks_final_validation(run: Run) -> bool:
+    """Whether a finished run has held-out losses, but none of a model that it ended with."""
+    if not is_finished(run) or not any(one.held_out.last() for one in run.summaries().values()):
+        return False
+    validated = [one.is_validated() for one in current(run).values()]
+    return not (all(validated) if method_traits(run.method).standalone else any(validated))
 
 
 def different_samples(run: Run) -> Iterator[str]:
