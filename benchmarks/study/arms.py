@@ -46,13 +46,11 @@ class Variant(NamedTuple):
 
 VARIANTS = {
     "diloco_fp4": Variant("diloco", _codec("fp4_e3m0")),
-    "decoupled_like_diloco": Variant("diloco", {}, method_of="decoupled"),
     "decoupled_iso_c_int4": Variant("iso_c_fast", _codec("int4"), method_of="recipe_14b"),
     "recipe_14b_fp32": Variant("recipe_14b", _codec("fp32")),
     "recipe_14b_int4": Variant("recipe_14b", _codec("int4")),
     "recipe_14b_fp4": Variant("recipe_14b", _codec("fp4_e3m0")),
     "recipe_14b_fp4_feedback": Variant("recipe_14b", _codec("fp4_e3m0", feedback=True)),
-    "recipe_14b_muon_int4": Variant("recipe_14b", {"optimizer.name": "Muon"} | _codec("int4")),
 }
 """A variant that equals its arm shares that arm's runs."""
 

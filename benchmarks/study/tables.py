@@ -38,11 +38,9 @@ METHODS = {
 }
 CHANGES = (
     ("diloco", "diloco_fp4", "fp4"),
-    ("diloco", "decoupled_like_diloco", "Decoupled"),
     ("recipe_14b_fp4", "recipe_14b_fp32", "fp32"),
     ("recipe_14b_fp4", "recipe_14b_int4", "int4"),
     ("recipe_14b_fp4", "recipe_14b_fp4_feedback", "Error feedback"),
-    ("recipe_14b_fp4", "recipe_14b_muon_int4", "Muon, int4"),
 )
 """A tuned arm, its variant, and what the variant changes."""
 
