@@ -1,6 +1,5 @@
 """All islands validate on the same sample, at every interval, and for each source."""
 
-import signal
 from pathlib import Path
 from unittest import mock
 
@@ -11,8 +10,6 @@ from benchmarks.harness.events import events
 from tests.helpers import held_out_run, tiny
 from tests.helpers.held_out_run import add_source, evaluate, text_dataset, validations, write_run
 from torchtitan_diloco import cli
-from torchtitan_diloco.exchange.memory import MemoryTransport
-from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.semi_sync.methods.none import NoSync
@@ -84,16 +81,20 @@ def reported(run: Path) -> tuple[float | None, str]:
     return comparison.decision().rows[0]["held_out_loss"], " ".join(comparison.warnings())
 
 
-def test_an_earlier_loss_is_not_reported_as_the_final_one(tmp_path) -> None:
-    train_step = DiLoCoTrainer.train_step
+def stopped_during(step: int):
+    original = DiLoCoTrainer.forward_backward_step
 
-    def stop_in_the_last_step(trainer, batches):
-        train_step(trainer, batches)
-        if trainer.step == 7:
+    def stop(trainer, **batch):
+        if trainer.step == step:
             trainer.drain.request("SIGINT")
+        return original(trainer, **batch)
 
+    return mock.patch.object(DiLoCoTrainer, "forward_backward_step", stop)
+
+
+def test_an_earlier_loss_is_not_reported_as_the_final_one(tmp_path) -> None:
     run = new_run(tmp_path / "run", 1)
-    with mock.patch.object(DiLoCoTrainer, "train_step", stop_in_the_last_step):
+    with stopped_during(7):
         assert train(run)["step"] == 6
     loss, warnings = reported(run)
     assert loss is None
@@ -103,12 +104,7 @@ def test_an_earlier_loss_is_not_reported_as_the_final_one(tmp_path) -> None:
 def test_a_job_that_has_only_the_last_exchange_left_validates_once(tmp_path) -> None:
     reference = train(write_run(tmp_path / "reference", semi_sync=BLOCKING), "--training.steps=4")
     run = write_run(tmp_path / "run", semi_sync=BLOCKING)
-    with (
-        mock.patch.object(
-            MemoryTransport, "offer", side_effect=lambda *_: signal.raise_signal(signal.SIGTERM)
-        ),
-        mock.patch.object(MemoryTransport, "result", lambda _, slot, timeout_s: Outcome(slot, "withdrawn")),
-    ):
+    with stopped_during(4):
         assert train(run, "--training.steps=4")["step"] == 2
     for _ in range(2):
         assert train(run, "--training.steps=4")["loss"] == reference["loss"]
