@@ -18,7 +18,7 @@ from tests.helpers.mutations import Fault as Planted
 from tests.helpers.mutations import plant
 from torchtitan_diloco.exchange import memory
 from torchtitan_diloco.exchange.peer import protocol
-from torchtitan_diloco.exchange.transport import Outcome
+from torchtitan_diloco.exchange.transport import Outcome, transport_class
 
 NO_FAULT = Schedule(islands=2, slots=1)
 HEADER_LOST = Schedule(2, 6, faults={3: Fault("sender crashes after"), 9: Fault("drop")}, seed=355)
@@ -57,6 +57,12 @@ def test_a_planted_fault_is_seen(planted, monkeypatch):
     plant(planted, monkeypatch)
     error = error_of(schedule)
     assert isinstance(error, AssertionError) and what in str(error)
+
+
+def test_a_planted_constant_does_not_replace_the_registered_transport(monkeypatch):
+    plant(PLANTED[-1], monkeypatch)
+    assert memory.BULK_TIMEOUT_S == 60.0
+    assert transport_class("memory") is memory.alone
 
 
 def test_a_failing_schedule_gets_as_small_as_it_can_be_and_is_described(monkeypatch):
