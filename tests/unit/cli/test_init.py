@@ -28,6 +28,11 @@ def test_every_recipe_is_written_with_its_settings_and_a_local_command(recipe, c
     assert "train_configs" not in Path(recipe.name).read_text()
 
 
+def test_the_packaged_recipes_are_links_that_cannot_go_stale():
+    packaged = sorted((REPO / "torchtitan_diloco/assets/configs").iterdir())
+    assert [path.resolve() for path in packaged] == [path.resolve() for path in RECIPES]
+
+
 def test_the_printed_command_quotes_the_output_file(capsys):
     assert dispatch(["init", "--output", "my run.toml"]) == 0
     command = shlex.split(capsys.readouterr().out.splitlines()[-1])
