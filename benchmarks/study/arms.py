@@ -48,6 +48,7 @@ VARIANTS = {
     "diloco_fp4": Variant("diloco", _codec("fp4_e3m0")),
     # With idle time in every step, the hub does not compete with the islands for cores.
     "decoupled_paced": Variant("decoupled", {"debug.pace_step_seconds": 0.2}),
+    "decoupled_like_diloco": Variant("diloco", {}, method_of="decoupled"),
     "decoupled_iso_c_int4": Variant("iso_c_fast", _codec("int4"), method_of="recipe_14b"),
     "recipe_14b_fp32": Variant("recipe_14b", _codec("fp32")),
     "recipe_14b_int4": Variant("recipe_14b", _codec("int4")),

@@ -131,6 +131,7 @@ def targets(results: Mapping[str, Result], study: Size) -> Iterator[str]:
         yield f"no checked arm sends {FEWER_BYTES} times fewer bytes than data parallel"
     yield from within("decoupled", "diloco", 0.005)
     yield from within("decoupled_paced", "diloco", 0.005)
+    yield from within("decoupled_like_diloco", "diloco", 0.005)
     yield from within("sparseloco", "diloco", 0.01)
     if {"sparseloco", "diloco_fp4"} <= fair.keys():
         share = fmean(fair["sparseloco"].sent) / fmean(fair["diloco_fp4"].sent)

@@ -38,6 +38,7 @@ METHODS = {
 }
 CHANGES = (
     ("diloco", "diloco_fp4", "fp4"),
+    ("diloco", "decoupled_like_diloco", "Decoupled"),
     ("decoupled", "decoupled_paced", "Paced steps"),
     ("recipe_14b_fp4", "recipe_14b_fp32", "fp32"),
     ("recipe_14b_fp4", "recipe_14b_int4", "int4"),

@@ -56,6 +56,8 @@ def test_every_arm_is_valid_and_plans_the_same_tokens_of_unrepeated_text(tmp_pat
             config.semi_sync.sync_every * (2 if "_rda_int4" in trial.point.arm.name else 1) == size.sync_every
         )
         assert config.debug.emulate_bfloat16 == (config.optimizer.name == "Muon")
+    assert arms["decoupled_like_diloco"].items() > arms["diloco"].items()
+    assert arms["decoupled_like_diloco"]["semi_sync.method"] == "decoupled"
     streaming = ("transport.kind", "semi_sync.method", "semi_sync.fragments", "semi_sync.overlap")
     assert all(arms["decoupled_iso_c_int4"][key] == arms["recipe_14b"][key] for key in streaming)
     assert 1.5 * size.tokens < corpus.DOCUMENTS * corpus.DOCUMENT_CHARACTERS
