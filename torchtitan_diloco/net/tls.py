@@ -8,12 +8,14 @@ from torchtitan_diloco.errors import UserError
 
 def check_certificate(cert: str, key: str) -> None:
     """Raises UserError, naming the setting, unless a hub can serve https with these two PEM files (key "": in cert)."""
-    if not cert:
-        if key:
-            raise UserError(
-                "syncer.key: a key is of no use without syncer.cert; give the certificate as well"
-            )
-        return
+    if cert:
+        server_context(cert, key)
+    elif key:
+        raise UserError("syncer.key: a key is of no use without syncer.cert; give the certificate as well")
+
+
+def server_context(cert: str, key: str) -> ssl.SSLContext:
+    """Create a TLS context that serves this certificate. Raises UserError naming the setting."""
     for setting, path in (("syncer.cert", cert), ("syncer.key", key)):
         if path:
             _require_readable(setting, path)
@@ -24,8 +26,9 @@ def check_certificate(cert: str, key: str) -> None:
         encrypted = True
         return ""
 
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
-        ssl.create_default_context(ssl.Purpose.CLIENT_AUTH).load_cert_chain(cert, key or None, password)
+        context.load_cert_chain(cert, key or None, password)
     except ssl.SSLError as error:
         named = f"syncer.key: {key}" if key else f"syncer.cert: {cert}"
         if encrypted:
@@ -39,6 +42,7 @@ def check_certificate(cert: str, key: str) -> None:
         else:
             message = f"syncer.cert: {cert} and {named} are not a certificate and key ({_reason(error)}); give PEM files"
         raise UserError(message) from None
+    return context
 
 
 def client_context(ca_file: str, setting: str = "transport.ca_file") -> ssl.SSLContext:

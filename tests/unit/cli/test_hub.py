@@ -159,6 +159,24 @@ def test_a_damaged_file_leaves_the_previous_version_in_use(name, setting, caplog
         )
 
 
+def test_a_certificate_that_is_replaced_during_a_reload_leaves_the_hub_reachable(monkeypatch, caplog):
+    load = ssl.SSLContext.load_cert_chain
+    old = Path("hub/hub.pem").read_bytes()
+
+    def load_then_replace(*arguments):
+        load(*arguments)
+        if Path("hub/hub.pem").read_bytes() == old:
+            Path("other/hub.pem").replace("hub/hub.pem")  # its key never follows
+
+    assert hub(INIT.replace("hub", "other")) == 0
+    with serving() as server:
+        assert is_accepted(server, 0, token_of(0))
+        monkeypatch.setattr(ssl.SSLContext, "load_cert_chain", load_then_replace)
+        Path("hub/hub.key").touch()
+        until(lambda: "the key of another certificate" in caplog.text)
+        assert is_accepted(server, 0, token_of(0))
+
+
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed")
 def test_an_authority_made_with_openssl_can_renew():
     script = """

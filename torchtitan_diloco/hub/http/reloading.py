@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import os
+import ssl
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, TypeVar
@@ -12,7 +13,7 @@ import uvicorn
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.net.auth_tokens import read_tokens
-from torchtitan_diloco.net.tls import check_certificate
+from torchtitan_diloco.net.tls import server_context
 
 logger = logging.getLogger(__name__)
 
@@ -52,10 +53,10 @@ def reload_credentials(config: uvicorn.Config, access: Access, tokens: str) -> N
     cert, key = str(config.ssl_certfile or ""), str(config.ssl_keyfile or "")
     watched: list[WatchedFiles[Any]] = []
 
-    def load_certificate(_: None) -> None:
-        """Open connections keep the certificate with which they began."""
+    def serve(context: ssl.SSLContext) -> None:
+        """Switch new connections to ``context``. A failed load into the server's own would leave it without a key."""
         assert config.ssl is not None
-        config.ssl.load_cert_chain(cert, key or None)
+        config.ssl.sni_callback = lambda connection, _name, _initial: setattr(connection, "context", context)
 
     async def check() -> None:
         for files in watched:
@@ -63,9 +64,7 @@ def reload_credentials(config: uvicorn.Config, access: Access, tokens: str) -> N
 
     if tokens:
         watched.append(WatchedFiles([tokens], partial(read_tokens, tokens), access.replace))
-    if cert:  # check it first, since a failed load could leave the server's context without a key
-        watched.append(
-            WatchedFiles([cert, key or cert], partial(check_certificate, cert, key), load_certificate)
-        )
+    if cert:
+        watched.append(WatchedFiles([cert, key or cert], partial(server_context, cert, key), serve))
     if watched:
         config.callback_notify, config.timeout_notify = check, 0
