@@ -1,6 +1,6 @@
 """Train every tuned arm through the real trainer with `sweep`, and compare held-out loss and traffic.
 
-    python -m benchmarks.study                                               # about four hours on two cores
+    python -m benchmarks.study                                               # about nine hours on two cores
     python -m benchmarks.study --arms dp_adamw diloco --seeds 1 --steps 80   # a trial
 
 Run the same command to resume. Each finished run is stored in the --results file and reused unless its settings change, so

@@ -143,6 +143,11 @@ def test_an_unfair_arm_stays_in_the_table_but_is_not_compared(change, problem):
     assert not any("decoupled" in line for line in report.targets(results, SIZE))
 
 
+def test_the_docs_hold_the_tables_of_the_committed_results():
+    for table, page in zip(tables.tables(), ("tuning.md", "quality.md"), strict=True):
+        assert table in (tables.COMMITTED.parents[2] / "docs" / page).read_text()
+
+
 def test_the_manuals_tables_have_every_arm_and_refuse_an_unfair_one(tmp_path):
     shown = [*tables.METHODS, *(variant for _, variant, _ in tables.CHANGES)]
     # The recipe is shown as the variant that names its codec.
