@@ -41,7 +41,7 @@ def test_training_over_https_ends_though_a_proxy_cuts_every_connection(
     proxy.close()
     assert islands[0].state.lineage == islands[1].state.lineage == undisturbed[0].state.lineage
     assert proxy.tunnels > 10 and proxy.cut >= 5, (proxy.tunnels, proxy.cut)
-    assert any(island.transport._connection.link._chunks.size < CHUNK for island in islands)  # type: ignore[union-attr]
+    assert any(island.transport._connection.link._uploads.size < CHUNK for island in islands)  # type: ignore[union-attr]
 
 
 def test_a_proxy_that_knows_get_put_and_post_only_is_enough(

@@ -131,7 +131,7 @@ class TransportConfig:
     max_rate: float = 0.0
     """Rate limit for outgoing payloads in Mbit/s; 0 = none. A limit 5 % below the link rate keeps packet loss low."""
     streams: int | None = None
-    """Parallel connections per fragment payload; absent = 1 between islands (gloo), 8 to the hub."""
+    """Parallel connections per fragment payload; absent = 1 between islands (gloo), 8 in each direction to the hub."""
     urls: list[str] = field(default_factory=list)
     """Hub addresses (`http://HOST:PORT`) for kind "hub", in failover order; `run` starts a hub and fills this in."""
     ca_file: str = ""

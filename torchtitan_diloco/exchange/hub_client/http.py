@@ -70,7 +70,7 @@ class HubLink:
 
     Args:
         config: Lists the addresses of one hub; the first that responds is used.
-        streams: Number of payload connections.
+        streams: Number of payload connections in each direction.
         pace: Upload rate limit.
     """
 
@@ -97,9 +97,10 @@ class HubLink:
         self._messages = client(32, REQUEST_S)
         self._beats = [client(1, REQUEST_S) for _ in range(LINES)]
         self._hedge = Hedge(self._beats)
-        direct = DirectTransport(trusted, streams) if is_direct() else None
-        self._bulk = client(streams, CHUNK_S, direct)
-        self._chunks = Chunks(streams, "hub-bulk")
+        direct = DirectTransport(trusted, 2 * streams) if is_direct() else None
+        self._bulk = client(2 * streams, CHUNK_S, direct)
+        # A transfer occupies its streams until it ends, so shared ones would leave one direction of the link idle.
+        self._uploads, self._downloads = Chunks(streams, "hub-upload"), Chunks(streams, "hub-download")
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Unpickle as another gateway's own link, which transfers its chunks. Rank 0 schedules and rate-limits them."""
@@ -110,9 +111,8 @@ class HubLink:
         return self._urls[self._at % len(self._urls)]
 
     def close(self) -> None:
-        self._chunks.close()
-        for client in (self._messages, self._bulk, *self._beats):
-            client.close()
+        for part in (self._uploads, self._downloads, self._messages, self._bulk, *self._beats):
+            part.close()
 
     def ask(
         self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int
@@ -145,7 +145,7 @@ class HubLink:
             visit_bytes(data, start, stop, partial(self._put_chunk, path, query))
             moved(stop - start)
 
-        self._chunks.each(send, ranges)
+        self._uploads.each(send, ranges)
 
     def _put_chunk(self, path: str, query: dict[str, int], start: int, chunk: memoryview) -> None:
         where, headers = {"offset": start, **query}, {CHECKSUM: xxhash.xxh3_64_hexdigest(chunk)}
@@ -156,7 +156,7 @@ class HubLink:
 
         Raises Unreachable or RequestError; received ranges are kept.
         """
-        self._chunks.fetch(path, into, partial(self._get_chunk, path), moved)
+        self._downloads.fetch(path, into, partial(self._get_chunk, path), moved)
 
     def _get_chunk(self, path: str, start: int, room: memoryview) -> str | None:
         where = {"offset": start, "size": len(room)}
