@@ -111,8 +111,10 @@ class HubLink:
         return self._urls[self._at % len(self._urls)]
 
     def close(self) -> None:
-        for part in (self._uploads, self._downloads, self._messages, self._bulk, *self._beats):
-            part.close()
+        self._uploads.close()
+        self._downloads.close()
+        for client in (self._messages, self._bulk, *self._beats):
+            client.close()
 
     def ask(
         self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int
