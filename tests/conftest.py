@@ -1,5 +1,6 @@
 """Assign tiers and timeouts by folder, fix all seeds, and keep tests on loopback, on the CPU and on one thread."""
 
+import gc
 import json
 import os
 import random
@@ -72,6 +73,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("slow")
         if item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(TIMEOUTS_S[folder]))
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules and the test items from garbage collection, whose pauses stop a test's threads."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

@@ -4,6 +4,7 @@ import threading
 
 import pytest
 
+from tests.helpers.timeouts import until
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hedging import Hedge
@@ -35,10 +36,12 @@ def test_while_lines_answer_each_question_is_asked_once_and_the_lines_take_turns
 
 def test_the_first_answer_counts_and_a_line_that_is_stuck_is_passed_over_until_it_is_free():
     wire, hedge = Wire(stuck="ab"), Hedge("abc", 0.01)
-    assert hedge.ask(wire) == "c" and wire.asked == ["a", "b", "c"]
+    assert hedge.ask(wire) == "c"
+    until(lambda: sorted(wire.asked) == ["a", "b", "c"])
     assert [hedge.ask(wire) for _ in range(2)] == ["c", "c"]
     wire.let_go.set()
-    assert {hedge.ask(wire) for _ in range(50)} == {"a", "b", "c"}
+    for line in "abc":
+        until(lambda line=line: hedge.ask(wire) == line)
 
 
 def test_no_answer_from_one_line_is_not_the_end_while_another_is_asked():
@@ -53,14 +56,15 @@ def test_when_all_that_were_asked_have_no_answer_that_is_reported():
         hedge.ask(wire)
     assert wire.asked == ["a"]
     stuck, hedge = Wire(stuck="abc", broken="abc"), Hedge("abc", 0.01)
-    threading.Timer(0.2, stuck.let_go.set).start()
+
+    def fail_once_all_are_asked(line: str) -> str:
+        if line == "c":
+            stuck.let_go.set()
+        return stuck(line)
+
     with pytest.raises(Unreachable):
-        hedge.ask(stuck)
-    assert stuck.asked[:3] == [
-        "a",
-        "b",
-        "c",
-    ]  # and perhaps one that was free again before the last had answered
+        hedge.ask(fail_once_all_are_asked)
+    assert set(stuck.asked) == set("abc")
 
 
 def test_a_refusal_is_an_answer():

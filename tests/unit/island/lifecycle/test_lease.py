@@ -91,9 +91,13 @@ def test_a_remote_duplicate_is_rejected_at_the_holders_next_heartbeat(
 ) -> None:
     elsewhere(tmp_path)
     said: list[str] = []
-    threading.Timer(0.3, lambda: elsewhere(tmp_path, beats=1)).start()
+
+    def beat_during_the_wait(message: str) -> None:
+        said.append(message)
+        elsewhere(tmp_path, beats=1)
+
     with pytest.raises(LeaseHeld, match=r"process 41 on node7, Slurm job 815, since 2023-11-14 22:13:20 UTC"):
-        lease(tmp_path, "mine", stale_s=20.0).take(said.append)
+        lease(tmp_path, "mine", stale_s=20.0).take(beat_during_the_wait)
     assert len(said) == 1 and "waiting at most 20 s" in said[0] and "node7" in said[0]
     assert holder(tmp_path)["incarnation"] == "theirs"
 
