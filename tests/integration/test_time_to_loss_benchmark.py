@@ -29,7 +29,10 @@ def tiny_experiment() -> str:
     table["common"]["optimizer"]["lr"] = 8e-3
     for arm in table["arms"].values():
         arm["search"] = {"optimizer": {"lr": [8e-3, 1.6e-2]}}
-    table["arms"]["data_parallel"]["settings"]["training"]["local_batch_size"] = 1
+    table["arms"]["data_parallel"]["settings"] |= {
+        "training": {"local_batch_size": 1},
+        "optimizer": {"lr": 8e-3, "beta2": 0.99},
+    }
     table["arms"]["torchft"]["settings"]["semi_sync"] |= {"sync_every": 8, "fragments": 2}
     table["arms"]["ours"]["settings"]["semi_sync"] |= {"sync_every": 8, "fragments": 2, "overlap": 2}
     return tomli_w.dumps(table)

@@ -60,7 +60,9 @@ def test_torchft_islands_sync_at_the_same_time_and_read_different_text():
 
 
 def test_an_unpaced_step_stands_for_its_time_on_a_full_link():
-    assert layout("data_parallel").predicted_step_s(LINK) == pytest.approx(12 / 2 * 4 / 3)
+    for batch, step_s in ((4, 12 / 2 * 4 / 3), (100, 10)):  # the longer of transfer and computation
+        parallel = layout("data_parallel", {"training.local_batch_size": batch})
+        assert parallel.predicted_step_s(LINK) == pytest.approx(step_s)
     blocking = layout("torchft", {"semi_sync.sync_every": 96, "delay_share": 0})
     assert blocking.predicted_step_s(LINK) == pytest.approx(0.1 + 16 / 48)
     assert layout("torchft", {"semi_sync.sync_every": 768}).predicted_step_s(LINK) == pytest.approx(0.1)
