@@ -26,9 +26,9 @@ END_OF_TEXT = "end of the text"
 
 
 def with_range(values: Sequence[float], form: str, unit: str = "") -> str:
-    """Return the median of the seeds, and their range if there are several."""
+    """Return the median of the seeds, and their range if they differ."""
     middle, low, high = (format(pick(values), form) for pick in (median, min, max))
-    return f"{middle}{unit}" + (f" ({low} to {high})" if len(values) > 1 else "")
+    return f"{middle}{unit}" + (f" ({low} to {high})" if low != high else "")
 
 
 def time_cell(runs: Sequence[Results]) -> str:
@@ -157,13 +157,16 @@ def plot(results: Results, path: Path) -> None:
             for run in runs:
                 if points := [(seconds, loss) for seconds, _, loss in run["curve"] if loss is not None]:
                     style = f"C{color}{'--' if 'extrapolated' in run else '-'}"
-                    label = f"{NAMES[arm]}: {time_cell(runs)}" if run is runs[0] else None
+                    label = f"{NAMES[arm]}: {time_cell(runs).partition(';')[0]}" if run is runs[0] else None
                     panel.plot(*zip(*points, strict=True), style, label=label)
                     panel.plot(*points[-1], f"C{color}{'o' if run['reached'] else 'x'}")
         for fault in results["experiment"]["faults"] if case == "faults" else ():
             panel.axvspan(fault["at"] * pace_s, (fault["at"] + fault["down"]) * pace_s, color="0.9")
         panel.axhline(target, color="k", linestyle=":", linewidth=1)
         panel.set(title=title, xlabel="Wall time (s)", xscale="log")
+        panel.xaxis.get_major_locator().set_params(subs=(1, 2, 5))
+        panel.xaxis.set_major_formatter("{x:g}")
+        panel.xaxis.set_minor_formatter("")
         panel.legend(loc="upper center", bbox_to_anchor=(0.5, -0.17), frameon=False)
         panel.grid(alpha=0.3)
     panels[0].set(ylabel="Held-out loss", ylim=(target - 0.1, target + 1.5))
