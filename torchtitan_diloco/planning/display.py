@@ -17,14 +17,24 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console) -> None:
     causes = ", ".join(
         f"{cause} {duration(seconds)}" for cause, seconds in plan.exchange_s.items() if seconds
     )
+    interval, merging = (
+        duration(plan.interval_s),
+        f"{duration(plan.merge_core_s)} on one core per sync interval",
+    )
+    if plan.sync_period_s > plan.interval_s:
+        interval = (
+            f"{duration(plan.sync_period_s)}, because exchanges cannot keep up with the configured {interval}"
+        )
+    if 0 < plan.merge_wall_s < 0.99 * plan.merge_core_s:
+        merging += f", {duration(plan.merge_wall_s)} in parallel"
     summary = Table.grid(padding=(0, 2))
     for row in {
         "Model": f"{plan.parameters:,} parameters",
         "Utilization": f"{plan.utilization:.1%}",
         "Bottleneck": plan.bottleneck,
-        "Sync interval": duration(plan.interval_s),
+        "Sync interval": interval,
         "One exchange": causes and f"{duration(sum(plan.exchange_s.values()))}: {causes}",
-        "Merge rule": plan.merge_core_s and f"{duration(plan.merge_core_s)} on one core per sync interval",
+        "Merge rule": plan.merge_core_s and merging,
         "Traffic": f"{size(plan.bytes_sent)} sent and {size(plan.bytes_received)} received per island and sync "
         f"interval, {size(plan.total_bytes)} in total",
         "Run": f"{duration(plan.wall_s)}, {plan.node_hours:,.1f} node-hours",

@@ -62,6 +62,10 @@ class Estimate:
     """The token budget."""
     merge_core_s: float = 0.0
     """Time on one core of the merge rules per sync interval, beyond the mean's."""
+    merge_wall_s: float = 0.0
+    """The same on the threads and islands that share the work."""
+    sync_period_s: float = 0.0
+    """Time between two syncs of a fragment. It exceeds ``interval_s`` if exchanges cannot keep up."""
 
 
 def estimate(scenario: Scenario) -> Estimate:
@@ -115,6 +119,8 @@ def estimate(scenario: Scenario) -> Estimate:
         steps=math.ceil(steps),
         tokens=config.training.tokens,
         merge_core_s=merging.core_s,
+        merge_wall_s=merging.wall_s,
+        sync_period_s=timing.sync_period_s,
     )
 
 

@@ -12,7 +12,7 @@ from torchtitan_diloco.planning.estimate import fits_gpu, fits_memory
 from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY
 from torchtitan_diloco.planning.length import run_steps
 from torchtitan_diloco.planning.scenario import Scenario
-from torchtitan_diloco.planning.timing import GOOD_UTILIZATION, WINDOW, predict
+from torchtitan_diloco.planning.timing import GOOD_UTILIZATION, MERGE_RULE, WINDOW, predict
 from torchtitan_diloco.planning.traffic import codec_bytes, fragment_count
 
 Settings = dict[str, Any]
@@ -54,9 +54,16 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
         if score >= min(best_score + 0.01, GOOD_UTILIZATION) and is_valid(_flags(scenario, changes)):
             best, best_score = changes, score
     chosen = scenario.changed(best)
+    slow_rule = (
+        0 <= _score(scenario) <= best_score < GOOD_UTILIZATION and predict(chosen).bottleneck == MERGE_RULE
+    )
+    if slow_rule:  # a longer H would cost quality and still miss the target
+        best, chosen = {}, scenario
     timing = predict(chosen)
     settings = {key: get(chosen.config, key) for key in KEYS} | best
     notes = [] if best_score >= GOOD_UTILIZATION else [_shortfall(chosen), *_own_intervals(chosen)]
+    if slow_rule:
+        notes.append("The merge rule is the limit: choose a cheaper one, or see --merge-threads.")
     if best and _score(scenario) < 0 <= best_score:
         notes.insert(0, "The current settings do not fit the nodes' host memory.")
     if any(fits_gpu(island, scenario.parameters) is False for island in chosen.islands):
@@ -112,17 +119,16 @@ def _candidates(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> It
     if any(island.config.island.own_sync_every for island in scenario.islands):
         longer = []
     smaller = [wire for wire in CODECS if codec_bytes(CodecConfig(wire=wire)) < codec_bytes(sync.codec)]
-    more = (
-        []
-        if sync.module_fqns_per_fragment
-        else [count for count in FRAGMENTS if count > fragment_count(sync)]
-    )
+    counts = () if sync.module_fqns_per_fragment else FRAGMENTS
+    other = [count for count in counts if count > fragment_count(sync)]
+    if predict(scenario).bottleneck == MERGE_RULE:  # larger fragments keep more threads busy
+        other += [count for count in reversed(counts) if count < fragment_count(sync)]
     for every, base, wire, overlap, fragments in itertools.product(
         [sync.sync_every, *longer],
         _methods(scenario, is_valid),
         [sync.codec.wire, *smaller],
         [sync.overlap, *(steps for steps in OVERLAPS if steps > sync.overlap)],
-        [sync.fragments, *more],
+        [sync.fragments, *other],
     ):
         streaming = overlap > 0 or fragments > 1
         traits = method_traits(base["semi_sync.method"])

@@ -31,6 +31,7 @@ RULE_S = RDA_S
 """Kept for programs written against earlier versions; use `planning.merging.merge_cost`."""
 GOOD_UTILIZATION = 0.95
 
+MERGE_RULE = "merge rule"
 WINDOW = "transport.streams"
 """The bottleneck of connections that keep too few bytes in flight for the link's delay."""
 
@@ -137,7 +138,7 @@ def _exchange(scenario: Scenario, slots: int) -> dict[str, float]:
     if sync.traits.per_step:
         return causes
     if rule_s := merge_cost(scenario).wall_s:
-        causes["merge rule"] = rule_s / slots
+        causes[MERGE_RULE] = rule_s / slots
     per_gateway = values / min(map(_gateways, islands))
     encode_s, decode_s = (
         (SPARSE_ENCODE_S, SPARSE_DECODE_S) if sync.codec.wire in SPARSE else (ENCODE_S, DECODE_S)

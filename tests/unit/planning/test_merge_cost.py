@@ -65,6 +65,23 @@ def test_a_rule_that_outlasts_the_round_is_the_bottleneck_and_a_warning(plan):
     assert one["hub_memory"]["merge rule"] < many["hub_memory"]["merge rule"] <= 2 * many["parameters"]
 
 
+def test_a_slow_rule_gets_fewer_fragments_or_no_flags_instead_of_a_longer_interval(plan):
+    fewer = plan("iso_c_fast", "--merge-threads 32 --semi_sync.fragments 40 --semi_sync.overlap 9")
+    assert fewer["recommendation"]["settings"]["semi_sync.sync_every"] == 200
+    assert fewer["recommendation"]["settings"]["semi_sync.fragments"] < 40
+    hopeless = plan("iso_c")["recommendation"]
+    assert hopeless["flags"] == [] and "merge rule is the limit" in hopeless["notes"][-1]
+
+
+def test_the_summary_shows_the_interval_that_the_rule_allows(tmp_path, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "200")
+    (file := tmp_path / "run.toml").write_text(RUN.format(rule="iso_c_fast", kind="hub", mean="lm_head"))
+    options = "--wan 2Gbit,25ms --step-s 1 --merge-threads 2 --semi_sync.method decoupled"
+    main([str(file), *options.split()])
+    shown = capsys.readouterr().out
+    assert "because exchanges cannot keep up with the configured 3.4 min" in shown and "in parallel" in shown
+
+
 @pytest.mark.parametrize("rule", ["rda", "iso_c", "fisher"])
 def test_threads_are_not_counted_for_rules_that_merge_one_tensor_at_a_time(rule, plan):
     one, many = plan(rule), plan(rule, "--merge-threads 32")
