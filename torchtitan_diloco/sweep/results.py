@@ -71,6 +71,8 @@ class Results:
         yield from self._comparison.warnings()
         yield from self._unequal_tokens()
         yield from self._best_on_edge()
+        if resumed := ["{point}, seed {seed}".format_map(row) for row in self.runs if row["faults"]]:
+            yield f"the wall time of these runs includes an interruption: {'; '.join(resumed)}"
 
     def csv_files(self) -> dict[str, str]:
         """Return the CSV documents by file name."""

@@ -1,6 +1,7 @@
 """`sweep` with a launcher that trains nothing. The loss is lowest at an outer rate of 1, and rises with the seed."""
 
 import csv
+import json
 import re
 import shlex
 from contextlib import closing
@@ -163,6 +164,16 @@ def test_unequal_tokens_and_each_arms_best_point_on_an_edge_are_reported(capsys)
     assert len(warnings) == 2
     assert re.search(r"from 1,000 \(small .*\) to 2,000 \(large ", warnings[0])
     assert f"best point of large has the lowest {RATES} of the grid (2)" in warnings[1]
+
+
+def test_a_wall_time_that_includes_an_interruption_is_reported(capsys):
+    run(f"--grid {RATES}=1 --seeds 1")
+    (log,) = FOLDER.glob("runs/*/island-0/events.jsonl")
+    killed = json.loads(log.read_text().splitlines()[0]) | {"incarnation": "killed", "t": 50.0}
+    log.write_text(f"{json.dumps(killed)}\n{log.read_text()}")
+    assert "interruption" not in capsys.readouterr().out
+    run(f"--grid {RATES}=1 --seeds 1")
+    assert "includes an interruption: outer.lr=1, seed 1" in capsys.readouterr().out
 
 
 def test_a_second_sweep_cannot_touch_the_runs_of_the_first(launcher):
