@@ -84,7 +84,7 @@ class HubServer:
                 self._pool.close()
             raise
         if hub.run.state is not None:
-            logger.info("resuming from the state of slot %d", hub.run.state.slot)
+            logger.info("resuming at slot %d", hub.run.state.slot)
         service = Service(hub, run_id, self._broken, access, relay)
         reader = lambda spool: SpoolReader(spool, service, run_id, spool_timeout_s, self._broken)
 

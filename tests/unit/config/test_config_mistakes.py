@@ -308,7 +308,7 @@ def test_what_is_not_used_or_spelt_in_capitals_is_no_mistake(tmp_path: Path) -> 
 def test_sources_after_one_without_a_path_keep_their_numbers_and_lines(tmp_path: Path) -> None:
     text = '[[data.sources]]\nweight = 2\n[[data.sources]]\npath = "a"\npresent = "x"\n[data]\nshards = 1\n'
     assert [p.partition(": must")[0] for p in problems(tmp_path, text)] == [
-        "FILE:1: data.sources[0].path: is missing",
+        "FILE:1: data.sources[0].path: is missing; it must be a non-empty string",
         "FILE:5: data.sources[1].present",
     ]
 

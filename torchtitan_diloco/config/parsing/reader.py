@@ -20,6 +20,7 @@ from torchtitan_diloco.config.schema.legacy import (
     Moved,
 )
 from torchtitan_diloco.config.validation.errors import Problems
+from torchtitan_diloco.config.validation.ranges import TABLE_RANGES
 
 Refusal = Callable[[str], str | None]
 """Key -> reason it is not allowed here, or None."""
@@ -162,7 +163,9 @@ class Reader:
                 self.problem(here, str(e))
         missing = [name for name in required(table) if name not in written]
         for name in missing:
-            self.problems.add(self.at(path), dotted((*path, name)), "is missing")
+            allowed = TABLE_RANGES.get(table, {}).get(name)
+            remedy = f"; it must be {allowed.wording}" if allowed else ""
+            self.problems.add(self.at(path), dotted((*path, name)), f"is missing{remedy}")
         if missing:
             self.layer.bad.add(dotted(path[len(self.root) :]))
         return values if all(name in values for name in required(table)) else None

@@ -11,6 +11,8 @@ SPARSE = ("topk", "topk_2bit")
 
 ALL_GATHER_ISLANDS = 4
 """Most islands that send each other whole payloads over gloo, as in `outer.merge.slices`."""
+DENSITY_STEPS = {"topk": 2048, "topk_2bit": 512}
+"""Codec -> the number of densities that it can send, which are evenly spaced."""
 
 
 def merges_by_tensor(sync: SemiSyncConfig) -> bool:
@@ -24,7 +26,7 @@ def broken_codec(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
         yield (
             ("semi_sync.codec.result",),
             '("exact") supports only the plain mean, without semi_sync.merge.rules, consensus or moment averaging; '
-            'use "fp32" or "int8"',
+            'remove those, or use "int4", "int8" or "fp32", with which islands download the whole model in that codec',
         )
 
 
@@ -46,6 +48,10 @@ def codec_notes(config: RunConfig) -> Iterator[str]:
     if codec.rounding == "stochastic" and not rounds:
         why = "does not round" if codec.wire == "fp32" else "always takes the nearest level"
         yield f"semi_sync.codec.rounding: has no effect with {wire}, which {why}"
+    if codec.density and (steps := DENSITY_STEPS.get(codec.wire)):
+        sent = max(1, round(codec.density * steps)) / steps
+        if abs(sent / codec.density - 1) > 0.1:
+            yield f"semi_sync.codec.density: {wire} rounds {codec.density:g} to {sent:.3g}, a multiple of 1/{steps}"
     if codec.error_decay != 1 and not codec.error_feedback:
         yield "semi_sync.codec.error_decay: has no effect without semi_sync.codec.error_feedback = true"
     if not has_result and codec.result not in ("wire", "exact"):

@@ -6,6 +6,7 @@ import pytest
 
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.codec.registry import make_codec
 
 NO_EFFECT = {
     "feedback of what loses nothing": (
@@ -67,6 +68,19 @@ def test_a_sparse_result_is_remarked_upon_unless_it_is_exact(tmp_path: Path) -> 
     assert notes(tmp_path, text + 'result = "exact"') == []
     with pytest.raises(UserError, match=r"semi_sync\.codec\.result.*only the plain mean"):
         notes(tmp_path, text + 'result = "exact"\n[semi_sync.merge]\nmethod = "rda"')
+
+
+@pytest.mark.parametrize("wire", ["topk", "topk_2bit"])
+def test_a_density_that_the_codec_cannot_send_is_remarked_upon(tmp_path: Path, wire: str) -> None:
+    text = f'[semi_sync.codec]\nwire = "{wire}"\ndensity = '
+    (note,) = notes(tmp_path, text + "0.0001")
+    assert f"rounds 0.0001 to {make_codec(wire, density=0.0001).k / 4096:.3g}" in note
+    assert notes(tmp_path, text + "0.01") == []
+
+
+def test_a_merge_group_without_a_method_lists_the_rules(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r'rules\[0\]\.method: is missing; it must be "mean", "rda"'):
+        notes(tmp_path, '[semi_sync.merge]\nrules = [{ match = "lm_head", lr_factor = 2.0 }]')
 
 
 def test_parameters_in_bfloat16_are_remarked_upon(tmp_path: Path) -> None:
