@@ -94,7 +94,7 @@ class Comparison:
         return target, tuning
 
     def tune(self, arm: str, target: float) -> Result:
-        """Search the arm's settings. A trial stops as soon as it can no longer beat the best one."""
+        """Search the arm's settings. A trial stops as soon as it can no longer beat the best one, and a tie does not."""
         experiment, trials, ranks = self._experiment, [], []
         search, settings = experiment.arms[arm].search, experiment.arms[arm].settings
         limit_s = experiment.target_steps * experiment.pace_s if arm == ALONE else self._limit_s(arm)
@@ -110,7 +110,7 @@ class Comparison:
             trials.append({"settings": point, "seconds": seconds, "loss": loss} | details)
             outcome = f"target after {seconds:.1f} s" if result["reached"] else result["ended"]
             print(f"{arm}, trial {len(trials)}: {point}: {outcome}, loss {loss:.4f}", flush=True)
-            return ranks[-1] < best
+            return seconds < best[0] if result["reached"] else ranks[-1] < best
 
         start = {key: (self._defaults | settings)[key] for key in search}
         best, converged = climb(start, search, experiment.trials, improves)

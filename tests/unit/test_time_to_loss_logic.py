@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import sys
 from dataclasses import asdict, replace
 from unittest.mock import Mock
@@ -180,6 +181,15 @@ def test_a_trial_stops_at_the_best_time_so_far(capsys):
     assert [run.limit_s for run in runs] == [0.05 * EXPERIMENT.limit_steps, 52, 50]
 
 
+def test_a_tie_in_time_does_not_move_the_search(capsys):
+    def execute(run):
+        return {"reached": True, "curve": [[50, 1, 4.0 - run.layout.settings["optimizer.lr"]]]}
+
+    arm = replace(EXPERIMENT.arms["ours"], search={"optimizer.lr": [2e-3, 4e-3]})
+    tuning = Comparison(replace(EXPERIMENT, arms={"ours": arm}), LINK, execute, {}).tune("ours", 4.0)
+    assert tuning["tuned"] == {"optimizer.lr": 2e-3} and len(tuning["trials"]) == 2
+
+
 def arm_of(*times, **other):
     run = {"reached": True, "ended": "time limit", "repeated": 0, "crashes": 0} | other
     runs = [run | {"seconds": seconds, "curve": [[seconds, 1, 4.0]]} for seconds in times]
@@ -214,6 +224,12 @@ def test_the_report_labels_bounds_extrapolations_and_overruns():
 )
 def test_a_goal_is_met_only_on_every_seed(times, cells):
     assert cells in report.text(results_of(ours=arm_of(100, 110, 90), torchft=arm_of(*times)))
+
+
+def test_the_docs_hold_the_table_of_the_committed_results():
+    results = json.loads((REPO / "benchmarks/results/time_to_loss.json").read_text())
+    table = re.sub(r" \(goal [^)]*\)", "", "\n".join(report.table(results)))
+    assert table in (REPO / "docs/performance.md").read_text()
 
 
 def test_the_figure_shows_several_seeds(tmp_path, monkeypatch):
