@@ -232,7 +232,7 @@ def test_a_mistake_in_a_table_is_named_with_its_line(text: str, expected: str, t
 def test_tables_after_one_without_an_id_keep_their_numbers(tmp_path: Path) -> None:
     text = "[[islands]]\nranks = 1\n[[islands]]\nid = 1\nranks = 0\n[[islands]]\nid = 3\n"
     assert problems(tmp_path, text) == [
-        "FILE:1: islands[0].id: is missing",
+        "FILE:1: islands[0].id: is missing; it must be at least 0",
         "FILE:5: islands[1].ranks: must be at least 1, got 0",
         "FILE:7: islands[2].id: (3) must be below the number of [[islands]] tables (3): ids count from 0",
     ]
