@@ -45,7 +45,7 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
         is_valid: Whether the run's file accepts these command-line settings.
     """
     best: Settings = {}
-    best_score = _score(scenario)
+    best_score = current_score = _score(scenario)
     for changes in _candidates(scenario, is_valid):
         if best_score >= GOOD_UTILIZATION:
             break
@@ -55,7 +55,7 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
             best, best_score = changes, score
     chosen = scenario.changed(best)
     slow_rule = (
-        0 <= _score(scenario) <= best_score < GOOD_UTILIZATION and predict(chosen).bottleneck == MERGE_RULE
+        0 <= current_score <= best_score < GOOD_UTILIZATION and predict(chosen).bottleneck == MERGE_RULE
     )
     if slow_rule:  # a longer H would cost quality and still miss the target
         best, chosen = {}, scenario
@@ -64,7 +64,7 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
     notes = [] if best_score >= GOOD_UTILIZATION else [_shortfall(chosen), *_own_intervals(chosen)]
     if slow_rule:
         notes.append("The merge rule is the limit: choose a cheaper one, or see --merge-threads.")
-    if best and _score(scenario) < 0 <= best_score:
+    if best and current_score < 0 <= best_score:
         notes.insert(0, "The current settings do not fit the nodes' host memory.")
     if any(fits_gpu(island, scenario.parameters) is False for island in chosen.islands):
         notes.insert(0, f"No sync setting makes the model fit the GPUs; first {LESS_GPU_MEMORY}.")

@@ -6,6 +6,7 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.codec import ALL_GATHER_ISLANDS, merges_by_tensor
+from torchtitan_diloco.outer.sparsity import CHUNK, DEFAULT_DENSITY, kept_per_chunk
 
 FLOAT32 = 4
 
@@ -21,19 +22,20 @@ class Traffic:
 
 def codec_bytes(codec: CodecConfig) -> float:
     """Return the encoded bytes per value. A third-party codec counts as float32."""
+    density = codec.density or DEFAULT_DENSITY
     return {
         "bf16": 2,
         "int8": 1 + 2 / (codec.block or 64),
         "int4": 0.5 + 2 / (codec.block or 64),
         "fp4_e3m0": 0.5 + 1 / (codec.block or 32),
-        "topk": (2 + 5 * max(1, round((codec.density or 1 / 64) * 2048))) / 4096,
-        "topk_2bit": _two_bit_chunk(8 * max(1, round((codec.density or 1 / 64) * 512))) / 4096,
+        "topk": (2 + 2.5 * kept_per_chunk("topk", density)) / CHUNK,
+        "topk_2bit": _two_bit_chunk(kept_per_chunk("topk_2bit", density)) / CHUNK,
     }.get(codec.wire, FLOAT32)
 
 
 def _two_bit_chunk(k: int) -> float:
-    low_bits = (4096 // k).bit_length() - 1
-    return 4 + (k * (3 + low_bits) + (4096 >> low_bits)) / 8
+    low_bits = (CHUNK // k).bit_length() - 1
+    return 4 + (k * (3 + low_bits) + (CHUNK >> low_bits)) / 8
 
 
 def result_bytes(sync: SemiSyncConfig) -> float:

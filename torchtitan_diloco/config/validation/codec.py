@@ -6,13 +6,12 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.schema.outer import is_plain_mean
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.outer.registry import WIRE_SETTINGS
+from torchtitan_diloco.outer.sparsity import CHUNK, MULTIPLE, kept_per_chunk
 
-SPARSE = ("topk", "topk_2bit")
+SPARSE = tuple(MULTIPLE)
 
 ALL_GATHER_ISLANDS = 4
 """Most islands that send each other whole payloads over gloo, as in `outer.merge.slices`."""
-DENSITY_STEPS = {"topk": 2048, "topk_2bit": 512}
-"""Codec -> the number of densities that it can send, which are evenly spaced."""
 
 
 def merges_by_tensor(sync: SemiSyncConfig) -> bool:
@@ -48,8 +47,8 @@ def codec_notes(config: RunConfig) -> Iterator[str]:
     if codec.rounding == "stochastic" and not rounds:
         why = "does not round" if codec.wire == "fp32" else "always takes the nearest level"
         yield f"semi_sync.codec.rounding: has no effect with {wire}, which {why}"
-    if codec.density and (steps := DENSITY_STEPS.get(codec.wire)):
-        sent = max(1, round(codec.density * steps)) / steps
+    if codec.density and codec.wire in SPARSE:
+        sent, steps = kept_per_chunk(codec.wire, codec.density) / CHUNK, CHUNK // MULTIPLE[codec.wire]
         if abs(sent / codec.density - 1) > 0.1:
             yield f"semi_sync.codec.density: {wire} rounds {codec.density:g} to {sent:.3g}, a multiple of 1/{steps}"
     if codec.error_decay != 1 and not codec.error_feedback:

@@ -17,8 +17,8 @@ import torch
 from torchtitan_diloco.outer.codec.codec import Codec, Kernel, Wire
 from torchtitan_diloco.outer.codec.constants import int32
 from torchtitan_diloco.outer.codec.integer import Quantizer
+from torchtitan_diloco.outer.sparsity import CHUNK, DEFAULT_DENSITY, kept_per_chunk
 
-CHUNK = 4096
 PLACE_BITS = 12
 MAGNITUDE_BITS = 0x7FFFF000
 
@@ -27,7 +27,7 @@ MAGNITUDE_BITS = 0x7FFFF000
 class TopK(Codec):
     """Send a fraction ``density`` of the values, rounded to an even k per chunk; (2.5 k + 2) / 4096 bytes per value."""
 
-    density: float = 1 / 64
+    density: float = DEFAULT_DENSITY
     stochastic: bool = False
 
     def __post_init__(self) -> None:
@@ -36,7 +36,7 @@ class TopK(Codec):
 
     @property
     def k(self) -> int:
-        return max(2, 2 * round(self.density * CHUNK / 2))
+        return kept_per_chunk("topk", self.density)
 
     @property
     def unit(self) -> int:

@@ -21,7 +21,8 @@ from numpy.typing import NDArray
 
 from torchtitan_diloco.outer.codec.codec import Codec, Kernel, Wire
 from torchtitan_diloco.outer.codec.elias_fano import EliasFano
-from torchtitan_diloco.outer.codec.topk import CHUNK, MAGNITUDE_BITS
+from torchtitan_diloco.outer.codec.topk import MAGNITUDE_BITS
+from torchtitan_diloco.outer.sparsity import CHUNK, DEFAULT_DENSITY, kept_per_chunk
 
 LEVEL_BYTES = 4
 STEPS = 4095
@@ -36,7 +37,7 @@ Keys = NDArray[np.int32]
 class TopK2Bit(Codec):
     """Send a fraction ``density`` of the values, rounded to a multiple of 8 per chunk. CPU only."""
 
-    density: float = 1 / 64
+    density: float = DEFAULT_DENSITY
 
     def __post_init__(self) -> None:
         if not 0 < self.density <= 1:
@@ -44,7 +45,7 @@ class TopK2Bit(Codec):
 
     @property
     def k(self) -> int:
-        return 8 * max(1, round(self.density * CHUNK / 8))
+        return kept_per_chunk("topk_2bit", self.density)
 
     @property
     def unit(self) -> int:
