@@ -81,6 +81,10 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # Triton's bindings would report the frozen objects as leaks, below the summary
+
+
 @pytest.fixture(autouse=True)
 def seed_global_generators() -> None:
     """Make unseeded draws independent of the tests that ran earlier in this process."""
