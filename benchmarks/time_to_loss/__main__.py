@@ -24,8 +24,9 @@ Tuning. Each arm gets the same search and number of trials, without faults. Our 
 per step does not depend on time, so their trials run unpaced and are ranked by their time on a full link. A trial that
 crashes is repeated once and never stored. The timed runs use the best settings on each of --seeds other seeds.
 
-Extrapolation. Data parallel would take hours. It runs on the link only until a few steps after the last fault, and its
-remaining steps to the target, from an unpaced run, are counted at the measured step time.
+Extrapolation. Data parallel would take hours. It runs on the link once per case, until a few steps after the last fault, and
+computes only one sequence per step there, so that the transfer hides its computation. Each seed's remaining steps to the
+target, from an unpaced run, are counted at the measured step time.
 """
 
 import argparse
@@ -43,6 +44,7 @@ from typing import Any
 
 from benchmarks.paired import machine, require_counts
 from benchmarks.time_to_loss import report
+from benchmarks.time_to_loss.earlier import load_earlier
 from benchmarks.time_to_loss.experiment import ALONE, ARMS, DEFAULT, Experiment, load_experiment, scale_link
 from torchtitan_diloco.errors import UserError
 
@@ -54,6 +56,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--experiment", type=Path, default=DEFAULT, help="default: experiment.toml")
     parser.add_argument("--recipe", type=Path, help="take our arm's [semi_sync] from this run file")
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS)
+    parser.add_argument("--extend", type=Path, help="keep the target and the other arms of this results file")
     parser.add_argument("--seeds", type=int, default=3, help="timed runs of each arm and case")
     parser.add_argument(
         "--folder",
@@ -66,7 +69,9 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     return arguments
 
 
-def measure(experiment: Experiment, arms: Sequence[str], seeds: int, folder: Path) -> dict[str, Any]:
+def measure(
+    experiment: Experiment, arms: Sequence[str], seeds: int, folder: Path, extend: Path | None = None
+) -> dict[str, Any]:
     """Return the results of ``arms``, reusing the finished runs in ``folder``. Imports TorchTitan, which takes seconds."""
     import torch
 
@@ -111,9 +116,14 @@ def measure(experiment: Experiment, arms: Sequence[str], seeds: int, folder: Pat
     comparison = Comparison(
         experiment, link, StoredRuns(runs, link, Runner(corpus, link, evaluator)), defaults
     )
-    (target, alone), found = comparison.fix_target(), {}
+    if extend:
+        earlier = load_earlier(extend, experiment, link, arms, seeds)
+        head, target, tunings, found = {"extends": earlier.origin}, earlier.target, {}, dict(earlier.arms)
+    else:
+        target, alone = comparison.fix_target()
+        head, tunings, found = {}, {ALONE: alone}, {}
     for arm in arms:
-        tuning = alone if arm == ALONE else comparison.tune(arm, target)
+        tuning = tunings.get(arm) or comparison.tune(arm, target)
         found[arm] = {"tuning": tuning} | {
             case: [
                 comparison.time(arm, tuning["settings"], target, seed, case == "faults")
@@ -121,7 +131,7 @@ def measure(experiment: Experiment, arms: Sequence[str], seeds: int, folder: Pat
             ]
             for case in report.CASES
         }
-    return {
+    return head | {
         "experiment": asdict(experiment),
         "link": asdict(link),
         "target": target,
@@ -137,7 +147,7 @@ def main(argv: Sequence[str]) -> int:
         experiment = load_experiment(arguments.experiment, arguments.recipe)
         if os.geteuid():
             raise UserError("network namespaces need root; run this with sudo")
-        found = measure(experiment, arguments.arms, arguments.seeds, folder)
+        found = measure(experiment, arguments.arms, arguments.seeds, folder, arguments.extend)
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2

@@ -141,7 +141,7 @@ class Comparison:
     def _extrapolated(self, run: Run) -> Result:
         """Combine the losses of an unpaced run with the step times of a short run on the link, through all faults."""
         step_s = run.layout.predicted_step_s(self._link)
-        timed = self._execute(replace(run, target=-math.inf, limit_s=SAMPLE_LIMIT_S))
+        timed = self._execute(replace(run, seed=TUNING_SEED, target=-math.inf, limit_s=SAMPLE_LIMIT_S))
         unpaced = self._execute(replace(run, timed=False, faults=False))
         steps = timed["steps"]
         return unpaced | {

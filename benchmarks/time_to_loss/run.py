@@ -21,7 +21,7 @@ import tomli_w
 from benchmarks.emulated_wan import Wan
 from benchmarks.harness.events import events
 from benchmarks.time_to_loss import programs
-from benchmarks.time_to_loss.arms import SHARDS, Layout
+from benchmarks.time_to_loss.arms import BATCH, SHARDS, Layout
 from benchmarks.time_to_loss.curve import Curve
 from benchmarks.time_to_loss.evaluator import Evaluator
 from benchmarks.time_to_loss.experiment import DATA_PARALLEL, OURS, TORCHFT, ScaledLink, nested
@@ -78,6 +78,8 @@ def write_config(run: Run, island: int, corpus: Path, server: str, folder: Path)
         "debug.pace_step_seconds": layout.step_s(island) * run.timed,
         "debug.enable_structured_logging": False,
     }
+    if run.is_sample:  # this machine's computation of the full batch would add to the transfer
+        settings[BATCH] = 1
     if layout.uses_hub:
         settings |= {"transport.urls": [server], "transport.token_file": f"island-{island}.token"}
     elif len(layout.islands) > 1:

@@ -64,3 +64,5 @@ def test_every_arm_reaches_the_target_with_and_without_a_fault(tmp_path):
     assert arms["torchft"]["faults"]["rejoined"] == arms["ours"]["faults"]["rejoined"] == {"0": True}
     assert arms["torchft"]["faults"]["repeated"] == 0
     assert run() == arms  # a repeated run would have other times
+    command += ["--arms", "data_parallel", "--extend", str(tmp_path / "results.json")]
+    assert run() == arms

@@ -15,6 +15,7 @@ from benchmarks.time_to_loss import report
 from benchmarks.time_to_loss.arms import SHARDS, Layout
 from benchmarks.time_to_loss.comparison import Comparison, StoredRuns, extrapolate
 from benchmarks.time_to_loss.curve import Curve
+from benchmarks.time_to_loss.earlier import load_earlier
 from benchmarks.time_to_loss.experiment import ARMS, DEFAULT, REPO, ScaledLink, load_experiment, scale_link
 from benchmarks.time_to_loss.probe import RunFiles, next_snapshot
 from benchmarks.time_to_loss.run import (
@@ -49,7 +50,7 @@ def test_every_island_has_a_valid_file_and_its_own_pace(arm, tmp_path):
     run = Run(layout(arm), seed=1, timed=True, faults=True)
     for island in run.layout.islands:
         config = load_config(write_config(run, island, tmp_path, "http://10.77.0.4:1", tmp_path)).config
-        per_sequence = config.debug.pace_step_seconds / config.training.local_batch_size
+        per_sequence = config.debug.pace_step_seconds / run.layout.settings["training.local_batch_size"]
         assert per_sequence == pytest.approx(0.05 * EXPERIMENT.slowdowns[island])
 
 
@@ -200,6 +201,40 @@ def arm_of(*times, **other):
 def results_of(**arms):
     seeds = len(arms["ours"]["faults"])
     return {"experiment": asdict(EXPERIMENT), "link": asdict(LINK), "target": 4, "seeds": seeds, "arms": arms}
+
+
+def test_extending_keeps_the_target_and_the_arms_that_are_not_measured_again(tmp_path):
+    path = tmp_path / "results.json"
+    path.write_text(json.dumps(results_of(ours=arm_of(100), torchft=arm_of(180)) | {"command": "first"}))
+    changed = replace(EXPERIMENT, arms=load_experiment(recipe=REPO / "train_configs" / "decoupled.toml").arms)
+    earlier = load_earlier(path, changed, LINK, ["ours"], 1)
+    assert (earlier.target, earlier.arms) == (4, {"torchft": arm_of(180)})
+    assert earlier.origin == {"command": "first"}
+    for experiment, link, arms, seeds, said in [
+        (changed, LINK, ["torchft"], 1, "values of arms.ours;"),
+        (replace(EXPERIMENT, pace_s=9), LINK, ["ours"], 1, "values of pace_s;"),
+        (EXPERIMENT, replace(LINK, rate=1), ["ours"], 2, "values of link, seeds;"),
+        (EXPERIMENT, LINK, ARMS, 1, "give --arms without it"),
+    ]:
+        with pytest.raises(UserError, match=said):
+            load_earlier(path, experiment, link, arms, seeds)
+
+
+@pytest.mark.parametrize("text", ["", "[]", "{}", '{"arms": 1}'])
+def test_only_a_results_file_can_be_extended(text, tmp_path):
+    (tmp_path / "results.json").write_text(text)
+    with pytest.raises(UserError, match="not a results file"):
+        load_earlier(tmp_path / "results.json", EXPERIMENT, LINK, ["ours"], 1)
+
+
+def test_data_parallel_on_the_link_computes_one_sequence_at_the_pace_of_its_batch(tmp_path):
+    arm = layout("data_parallel")
+    timed, unpaced = (
+        load_config(write_config(Run(arm, 1, on_link), 0, tmp_path, "http://127.0.0.1:1", tmp_path)).config
+        for on_link in (True, False)
+    )
+    assert (timed.training.local_batch_size, unpaced.training.local_batch_size) == (1, 85)
+    assert timed.debug.pace_step_seconds == pytest.approx(85 * EXPERIMENT.pace_s)
 
 
 def test_the_report_labels_bounds_extrapolations_and_overruns():
