@@ -14,6 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from tests.helpers import held_out_run, tiny
 from tests.helpers.forked_ranks import facts, run_cases
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import ModelConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.titan.api import Trainer
@@ -148,7 +149,7 @@ def test_every_layout_learns(tmp_path: Path) -> None:
         "ddp": (2, [*MUON, "--parallelism.data_parallel_replicate_degree=2"]),
         "pipeline": (4, [*MUON, "--parallelism.pipeline_parallel_degree=2"]),
         "tensor": (4, [*MUON, "--parallelism.tensor_parallel_degree=2", "--model.ffn_dim=48"]),
-        "experts": (2, [*MUON[:2], *experts]),
+        "experts": (2, [*MUON[:2], *experts, "--debug.emulate_bfloat16=true"]),
     }
     cases = {
         name: {
@@ -159,7 +160,7 @@ def test_every_layout_learns(tmp_path: Path) -> None:
         }
         for name, (size, options) in layouts.items()
     }
-    run_cases(tmp_path, cases, 120)
+    run_cases(tmp_path, cases, HANG_S)
     for name in layouts:
         logged = facts(tmp_path, name)[-1]["logged"]
         assert logged[-1][0] < logged[0][0] - 0.5, name
