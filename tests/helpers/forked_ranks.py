@@ -17,18 +17,17 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.harness.ports import free_port
+from tests.helpers.timeouts import HANG_S
 
 REPO = Path(__file__).parents[2]
 
 
-def run_cases(folder: Path, cases: Mapping[str, dict[str, Any]], timeout_s: float = 60) -> None:
+def run_cases(folder: Path, cases: Mapping[str, dict[str, Any]]) -> None:
     """Run each named case on ``case["size"]`` ranks: ``case["call"]`` ("module:function") with the other items.
 
-    A case's ranks are killed after ``timeout_s``. Use ``facts`` to read the return values.
+    A case's ranks are killed after ``HANG_S``. Use ``facts`` to read the return values.
     """
-    order = [
-        {"name": name, "timeout_s": timeout_s, "port": free_port(), **case} for name, case in cases.items()
-    ]
+    order = [{"name": name, "port": free_port(), **case} for name, case in cases.items()]
     (folder / "order.json").write_text(json.dumps(order))
     with open(folder / "cases.log", "wb") as log:
         command = [
@@ -61,7 +60,7 @@ def start_rank(rank: int, case: dict[str, Any], log: int, result: Path) -> int:
     from tests.helpers import tiny
 
     module, function = case["call"].split(":")
-    arguments = {k: v for k, v in case.items() if k not in ("name", "size", "port", "timeout_s", "call")}
+    arguments = {k: v for k, v in case.items() if k not in ("name", "size", "port", "call")}
     os.environ.update(tiny.rank_environment(rank, case["size"], case["port"]))
     try:
         outcome = {"facts": getattr(importlib.import_module(module), function)(**arguments)}
@@ -76,7 +75,7 @@ def run_case(case: dict[str, Any], folder: Path) -> list[dict[str, Any]]:
     results = [folder / f"{case['name']}.rank-{rank}.json" for rank in range(case["size"])]
     with open(folder / f"{case['name']}.log", "wb") as log:
         running = {start_rank(rank, case, log.fileno(), result) for rank, result in enumerate(results)}
-        end = time.monotonic() + case["timeout_s"]
+        end = time.monotonic() + HANG_S
         while running:
             for pid in list(running):
                 if os.waitpid(pid, os.WNOHANG)[0]:

@@ -42,7 +42,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
                 "run": str(add_source(write_run(folder / f"{name}-{data}", layers=2))),
                 "overrides": [*layout, *setting, "--validation.sequences=5", "--training.steps=1"],
             }
-    run_cases(folder, cases, timeout_s=180)
+    run_cases(folder, cases)
     return folder
 
 

@@ -86,7 +86,7 @@ class Runs:
         }
 
     def train(self):
-        run_cases(self.folder, self.cases, timeout_s=240)
+        run_cases(self.folder, self.cases)
         assert all(rank["finished"] for name in self.cases for rank in facts(self.folder, name))
         self.cases = {}
         self.servers.close()

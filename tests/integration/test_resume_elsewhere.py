@@ -88,7 +88,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[P
     folder = tmp_path_factory.mktemp("elsewhere")
     server = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=500, quorum_tick_ms=20)
     address = f"http://127.0.0.1:{server.address().rsplit(':', 1)[1]}"
-    run_cases(folder, cases(folder, corpus, address), timeout_s=120)
+    run_cases(folder, cases(folder, corpus, address))
     yield folder
     server.shutdown()
 

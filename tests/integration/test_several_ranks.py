@@ -72,7 +72,7 @@ def folder(alone):
             "gathered_elsewhere": str(folder / f"alone-{variant}.safetensors"),
         }
     cases["refused"] = {"call": "tests.helpers.layouts:refused", "size": 2}
-    run_cases(folder, cases, timeout_s=40)
+    run_cases(folder, cases)
     return folder
 
 

@@ -47,7 +47,7 @@ def everything(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("every-phase")
     case: dict[str, Any] = {"call": f"{OURS}:in_every_phase", "size": 1, "folder": str(folder / "run")}
     with LighthouseProcess(folder) as lighthouse:
-        run_cases(folder, {"every phase": {**case, "lighthouse": lighthouse.settings()}}, timeout_s=200)
+        run_cases(folder, {"every phase": {**case, "lighthouse": lighthouse.settings()}})
     return folder
 
 

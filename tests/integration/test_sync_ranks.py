@@ -46,7 +46,7 @@ def folder(tmp_path_factory):
                 "ranks": ranks,
                 "options": options,
             }
-        run_cases(folder, cases, timeout_s=60)
+        run_cases(folder, cases)
     return folder
 
 

@@ -52,7 +52,7 @@ def train(python: str, runs: dict[Path, tuple[int, str]], call: str = "train") -
         for run, (ranks, settings) in runs.items()
     }
     with mock.patch.object(sys, "executable", python):
-        run_cases(folder, cases, timeout_s=200)
+        run_cases(folder, cases)
     return {run: [loss for loss, _ in facts(folder, run.name)[0]["logged"]] for run in runs}
 
 

@@ -39,7 +39,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
         }
         for name, (size, options) in {"off": (1, {}), "single": (1, {}), **LAYOUTS}.items()
     }
-    run_cases(folder, cases, timeout_s=180)
+    run_cases(folder, cases)
     return folder
 
 

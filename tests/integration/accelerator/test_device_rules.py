@@ -45,9 +45,7 @@ Run = Callable[..., list[Any]]
 def on_two_ranks(simulator: dict[str, str], tmp_path: Path) -> Run:
     def run(function: Callable[..., Any], **arguments: Any) -> list[Any]:
         with mock.patch.dict(os.environ, simulator):
-            run_cases(
-                tmp_path, {"case": {"size": 2, "call": f"{HERE}:{function.__name__}", **arguments}}, 120
-            )
+            run_cases(tmp_path, {"case": {"size": 2, "call": f"{HERE}:{function.__name__}", **arguments}})
         return facts(tmp_path, "case")
 
     return run

@@ -203,7 +203,7 @@ def test_several_gateways_write_a_milestone_that_one_process_reads(tmp_path):
     }
     thread = hub.in_thread()
     try:
-        run_cases(tmp_path, {"gateways": case}, HANG_S)
+        run_cases(tmp_path, {"gateways": case})
     finally:
         hub.stop()
         thread.join()

@@ -14,7 +14,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from tests.helpers import held_out_run, tiny
 from tests.helpers.forked_ranks import facts, run_cases
-from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import ModelConfig, OptimizerConfig, RunConfig
 from torchtitan_diloco.island.muon import Muon
 from torchtitan_diloco.titan.api import Trainer
@@ -160,7 +159,7 @@ def test_every_layout_learns(tmp_path: Path) -> None:
         }
         for name, (size, options) in layouts.items()
     }
-    run_cases(tmp_path, cases, HANG_S)
+    run_cases(tmp_path, cases)
     for name in layouts:
         logged = facts(tmp_path, name)[-1]["logged"]
         assert logged[-1][0] < logged[0][0] - 0.5, name
