@@ -40,7 +40,7 @@ def live(cluster: Cluster, folder: Path, island: int, stops: Stops, busy: set[in
     for phase, nth in [*stops, (None, 0)]:
         trainer = cluster.start(island, folder)
         if phase is not None:
-            cluster.strike(trainer, phase, nth)
+            cluster.inject_fault(trainer, phase, nth)
         else:
             asked_when(trainer, partial(nobody_is, busy, cluster, island))
         trainer.train()
@@ -125,7 +125,7 @@ def test_kill_9_of_all_islands_costs_at_most_the_steps_since_the_last_checkpoint
             trainers = [cluster.start(i, tmp_path) for i in (0, 1)]
             phase = rng.choice([p for p in PHASES if p not in ("start-up", "validation")])
             once = phase == "membership wait"
-            cluster.strike(rng.choice(trainers), phase, 1 if once else rng.randint(1, 5), kills=True)
+            cluster.inject_fault(rng.choice(trainers), phase, 1 if once else rng.randint(1, 5), kills=True)
             with pytest.raises(Killed):
                 cluster.turns.run([trainer.train for trainer in trainers])
             for i, trainer in enumerate(trainers):

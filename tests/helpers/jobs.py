@@ -13,7 +13,7 @@ from unittest import mock
 
 from tests.golden.turns import Turns, TurnsTransport
 from tests.helpers import tiny
-from tests.helpers.phase_faults import Struck, strike
+from tests.helpers.phase_faults import FaultyDrainFlag, inject_fault
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
 from torchtitan_diloco.exchange.memory import Boundary, Delivery, MemoryNet
@@ -93,24 +93,24 @@ class Cluster:
         self.corpus, self.settings = corpus, settings
         self.turns = Turns(MemoryNet(self._boundary))
         self.founders = 2
-        self.struck: dict[int, Struck] = {}
+        self.faulty_flags: dict[int, FaultyDrainFlag] = {}
         self.latest: dict[int, DiLoCoTrainer] = {}  # by island
 
     def _boundary(self, boundary: Boundary) -> Delivery:
-        for drain in self.struck.values():
+        for drain in self.faulty_flags.values():
             if callable(drain.doing):  # the phase of its slot
                 drain.look()
         return Delivery()
 
-    def strike(self, trainer: DiLoCoTrainer, phase: Phase, nth: int, kills: bool = False) -> None:
+    def inject_fault(self, trainer: DiLoCoTrainer, phase: Phase, nth: int, kills: bool = False) -> None:
         """Signal the island when it enters the phase for the nth time. With ``kills``, simulate SIGKILL of all islands."""
 
-        def blow() -> None:
+        def fault() -> None:
             if kills:
                 raise Killed
             trainer.drain.request("SIGTERM")
 
-        self.struck[trainer.config.island.id] = strike(trainer.drain, phase, nth, blow)
+        self.faulty_flags[trainer.config.island.id] = inject_fault(trainer.drain, phase, nth, fault)
 
     def start(self, island: int, folder: Path, **settings: Any) -> DiLoCoTrainer:
         """Build the island's trainer, which resumes from its run folder under ``folder``."""

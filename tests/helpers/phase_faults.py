@@ -6,12 +6,12 @@ from typing import Any
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag, Phase
 
 
-class Struck(DrainFlag):
-    """Calls ``blow`` when the island enters ``phase`` for the ``nth`` time. ``strike`` creates it from a trainer's flag."""
+class FaultyDrainFlag(DrainFlag):
+    """Calls ``fault`` when the island enters ``phase`` for the ``nth`` time. See ``inject_fault``."""
 
     target: Phase
     nth: int
-    blow: Callable[[], None]
+    fault: Callable[[], None]
 
     def __setattr__(self, name: str, value: Any) -> None:
         super().__setattr__(name, value)
@@ -24,13 +24,13 @@ class Struck(DrainFlag):
         if doing == self.target:
             self.nth -= 1
             if self.nth == 0:
-                self.blow()
+                self.fault()
 
 
-def strike(drain: DrainFlag, phase: Phase, nth: int, blow: Callable[[], None]) -> Struck:
+def inject_fault(drain: DrainFlag, phase: Phase, nth: int, fault: Callable[[], None]) -> FaultyDrainFlag:
     """Install the trigger. Call this before training starts."""
-    drain.__class__ = Struck
-    assert isinstance(drain, Struck)
-    drain.target, drain.nth, drain.blow = phase, nth, blow
+    drain.__class__ = FaultyDrainFlag
+    assert isinstance(drain, FaultyDrainFlag)
+    drain.target, drain.nth, drain.fault = phase, nth, fault
     drain.look()
     return drain

@@ -23,7 +23,7 @@ from benchmarks.harness.events import events
 from benchmarks.harness.ports import free_port
 from tests.helpers import tiny
 from tests.helpers.jobs import EndlessLoader
-from tests.helpers.phase_faults import Struck, strike
+from tests.helpers.phase_faults import FaultyDrainFlag, inject_fault
 from tests.helpers.random_signals import LONG_S, ended
 from torchtitan_diloco.checkpoint import saving
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
@@ -143,8 +143,8 @@ def in_every_phase(lighthouse: dict[str, Any], folder: str) -> dict[str, Any]:
     for phase in PHASES:
         process = start(_island, folders, 0, lighthouse, port, phase)
         found = left_behind(folders[0], process)
-        struck = json.loads((folders[0] / "struck").read_text())
-        stops.append({**found, "phase": phase, "seconds": found["ended"] - struck})
+        signal_time = json.loads((folders[0] / "signal_time").read_text())
+        stops.append({**found, "phase": phase, "seconds": found["ended"] - signal_time})
     assert other.pid is not None
     os.kill(other.pid, signal.SIGTERM)
     return {"stops": stops, "other": left_behind(folders[1], other)}
@@ -166,22 +166,22 @@ def _island(
     else:
         slow = folders[1] / SLOW
         slow.touch() if phase == "confirm" else slow.unlink(missing_ok=True)
-        _signal_in(trainer, phase, folders[island] / "struck")
+        _signal_in(trainer, phase, folders[island] / "signal_time")
     trainer.train()
     trainer.close()
 
 
-def _signal_in(trainer: DiLoCoTrainer, phase: Phase, struck: Path) -> None:
-    def blow() -> None:
-        struck.write_text(json.dumps(time.time()))
+def _signal_in(trainer: DiLoCoTrainer, phase: Phase, time_file: Path) -> None:
+    def fault() -> None:
+        time_file.write_text(json.dumps(time.time()))
         os.kill(os.getpid(), signal.SIGTERM)
 
-    drain = strike(trainer.drain, phase, 1, blow)
+    drain = inject_fault(trainer.drain, phase, 1, fault)
 
     threading.Thread(target=_look, args=(drain,), daemon=True).start()
 
 
-def _look(drain: Struck) -> None:
+def _look(drain: FaultyDrainFlag) -> None:
     """Poll the slot's phase, since changes are not announced."""
     while drain.nth > 0:
         time.sleep(0.001)
@@ -358,10 +358,10 @@ def one_rank_signalled(folder: str, phase: Phase) -> dict[str, Any]:
         trainer = trainer_of(own, **options)
     if rank == 1:
 
-        def blow() -> None:
+        def fault() -> None:
             threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGTERM)).start()
 
-        drain = strike(trainer.drain, phase, 1, blow)
+        drain = inject_fault(trainer.drain, phase, 1, fault)
         threading.Thread(target=_look, args=(drain,), daemon=True).start()
     trainer.train()
     trainer.close()
