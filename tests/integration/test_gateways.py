@@ -233,7 +233,9 @@ def test_sparseloco_gives_the_same_bits_on_every_transport_and_after_a_restart(r
     for name, number in itertools.product(("hub", "spool", "resumed"), (0, 1)):
         assert_same_outer_state(runs.island("one", number), runs.island(name, number), 12)
     assert read_outer(runs.island("one") / "checkpoint/step-12")[1]["residual.0"].any()
-    assert digests(runs.island("decoupled")) == digests(runs.island("decoupled", 1)) != {}
+    # A decoupled run starts with the first island to join, so the other may miss the first slots.
+    late, early = sorted((digests(runs.island("decoupled", number)) for number in (0, 1)), key=len)
+    assert late.items() <= early.items() and max(late) == max(early)
 
 
 def test_a_result_codec_gives_the_same_bits_with_gateways_and_workers(runs):

@@ -3,6 +3,7 @@
 import copy
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, Opti
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -69,6 +71,15 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 def train(islands: list[Island], until: Callable[[], object] = lambda: False) -> None:
     together([lambda island=island: island.run(until) for island in islands])
+
+
+def require_all(islands: list[Island], hub: HubServer) -> None:
+    """Make the hub's slots wait for every island. It waits only for those whose step time it knows."""
+    rounds, members = hub._hub.rounds, hub._hub.context.membership.members
+    rounds._options = replace(rounds._options, quorum=len(islands))
+    for island in islands:
+        island.run(lambda island=island: island.toy.trained >= 2)
+        until(lambda island=island: members[island.setup.island].step_s)
 
 
 def finish(islands: list[Island]) -> torch.Tensor:
@@ -132,6 +143,7 @@ def test_a_delta_is_merged_once_if_the_hub_loses_its_slot(
         waiting = [island.method.gateway for island in islands[received:]]
         for gateway in waiting:
             gateway.follower._allowed = -1
+        require_all(islands, hub)
         has_receipts = lambda gateway: sum(bool(sent.receipt) for sent in gateway._sent.copy().values()) == 2
         is_applied = lambda: all(island.merges_with(1) >= 2 for island in islands[:received])
         train(islands, lambda: all(map(has_receipts, waiting)) and is_applied())
