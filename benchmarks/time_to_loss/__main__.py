@@ -26,7 +26,8 @@ crashes is repeated once and never stored. The timed runs use the best settings 
 
 Extrapolation. Data parallel would take hours. It runs on the link once per case, until a few steps after the last fault, and
 computes only one sequence per step there, so that the transfer hides its computation. Each seed's remaining steps to the
-target, from an unpaced run, are counted at the measured step time.
+target, from an unpaced run, are counted at the measured step time. To repeat only the runs on the link, pass
+`--extend RESULTS --retime` and a new --folder.
 """
 
 import argparse
@@ -45,7 +46,15 @@ from typing import Any
 from benchmarks.paired import machine, require_counts
 from benchmarks.time_to_loss import report
 from benchmarks.time_to_loss.earlier import load_earlier
-from benchmarks.time_to_loss.experiment import ALONE, ARMS, DEFAULT, Experiment, load_experiment, scale_link
+from benchmarks.time_to_loss.experiment import (
+    ALONE,
+    ARMS,
+    DATA_PARALLEL,
+    DEFAULT,
+    Experiment,
+    load_experiment,
+    scale_link,
+)
 from torchtitan_diloco.errors import UserError
 
 
@@ -55,7 +64,11 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument("--experiment", type=Path, default=DEFAULT, help="default: experiment.toml")
     parser.add_argument("--recipe", type=Path, help="take our arm's [semi_sync] from this run file")
-    parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS)
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS)
+    selection.add_argument(
+        "--retime", action="store_true", help="with --extend: repeat only data parallel's runs on the link"
+    )
     parser.add_argument("--extend", type=Path, help="keep the target and the other arms of this results file")
     parser.add_argument("--seeds", type=int, default=3, help="timed runs of each arm and case")
     parser.add_argument(
@@ -66,11 +79,18 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     )
     arguments = parser.parse_args(argv)
     require_counts(parser, arguments, "seeds")
+    if arguments.retime and not arguments.extend:
+        parser.error("--retime needs --extend with the results to time again")
     return arguments
 
 
 def measure(
-    experiment: Experiment, arms: Sequence[str], seeds: int, folder: Path, extend: Path | None = None
+    experiment: Experiment,
+    arms: Sequence[str],
+    seeds: int,
+    folder: Path,
+    extend: Path | None = None,
+    retime: bool = False,
 ) -> dict[str, Any]:
     """Return the results of ``arms``, reusing the finished runs in ``folder``. Imports TorchTitan, which takes seconds."""
     import torch
@@ -117,16 +137,22 @@ def measure(
         experiment, link, StoredRuns(runs, link, Runner(corpus, link, evaluator)), defaults
     )
     if extend:
-        earlier = load_earlier(extend, experiment, link, arms, seeds)
+        earlier = load_earlier(extend, experiment, link, [] if retime else arms, seeds)
         head, target, tunings, found = {"extends": earlier.origin}, earlier.target, {}, dict(earlier.arms)
     else:
         target, alone = comparison.fix_target()
         head, tunings, found = {}, {ALONE: alone}, {}
+    losses = [None] * seeds
+    if retime:
+        if DATA_PARALLEL not in found:
+            raise UserError(f"--retime: {extend} has no such runs; add them with --arms {DATA_PARALLEL}")
+        arms, losses = [DATA_PARALLEL], found[DATA_PARALLEL]["no_faults"]
+        tunings[DATA_PARALLEL] = found[DATA_PARALLEL]["tuning"]
     for arm in arms:
         tuning = tunings.get(arm) or comparison.tune(arm, target)
         found[arm] = {"tuning": tuning} | {
             case: [
-                comparison.time(arm, tuning["settings"], target, seed, case == "faults")
+                comparison.time(arm, tuning["settings"], target, seed, case == "faults", losses[seed - 1])
                 for seed in range(1, seeds + 1)
             ]
             for case in report.CASES
@@ -147,7 +173,9 @@ def main(argv: Sequence[str]) -> int:
         experiment = load_experiment(arguments.experiment, arguments.recipe)
         if os.geteuid():
             raise UserError("network namespaces need root; run this with sudo")
-        found = measure(experiment, arguments.arms, arguments.seeds, folder, arguments.extend)
+        found = measure(
+            experiment, arguments.arms, arguments.seeds, folder, arguments.extend, arguments.retime
+        )
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
         return 2

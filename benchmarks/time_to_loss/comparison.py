@@ -127,10 +127,21 @@ class Comparison:
             "trials": trials,
         }
 
-    def time(self, arm: str, settings: Settings, target: float, seed: int, faults: bool) -> Result:
-        """Return a timed run's result, in which ``seconds`` is the time to the target or to the last loss."""
+    def time(
+        self,
+        arm: str,
+        settings: Settings,
+        target: float,
+        seed: int,
+        faults: bool,
+        losses: Result | None = None,
+    ) -> Result:
+        """Return a timed run's result, in which ``seconds`` is the time to the target or to the last loss.
+
+        For data parallel, an earlier result of the same settings and seed may provide the ``losses``.
+        """
         run = Run(Layout(self._experiment, arm, settings), seed, True, faults, target, self._limit_s(arm))
-        result = self._extrapolated(run) if arm == DATA_PARALLEL else self._execute(run)
+        result = self._extrapolated(run, losses) if arm == DATA_PARALLEL else self._execute(run)
         seconds = result["curve"][-1][0] if result["curve"] else 0.0
         print(
             f"{arm}, seed {seed}, {'with' if faults else 'without'} faults: {result['ended']} after {seconds:.1f} s",
@@ -138,20 +149,18 @@ class Comparison:
         )
         return result | {"seconds": seconds}
 
-    def _extrapolated(self, run: Run) -> Result:
+    def _extrapolated(self, run: Run, losses: Result | None) -> Result:
         """Combine the losses of an unpaced run with the step times of a short run on the link, through all faults."""
-        step_s = run.layout.predicted_step_s(self._link)
         timed = self._execute(replace(run, seed=TUNING_SEED, target=-math.inf, limit_s=SAMPLE_LIMIT_S))
-        unpaced = self._execute(replace(run, timed=False, faults=False))
+        unpaced = losses or self._execute(replace(run, timed=False, faults=False))
         steps = timed["steps"]
         return unpaced | {
             "curve": [[extrapolate(steps, step), step, loss] for _, step, loss in unpaced["curve"]],
-            "extrapolated": {
-                "steps": steps,
+            "extrapolated": {key: timed[key] for key in ("machine", "crashes", "bytes", "steps")}
+            | {
                 "step_s": extrapolate(steps, steps[-1][1] + 1) - steps[-1][0],
-                "predicted_step_s": step_s,
+                "predicted_step_s": run.layout.predicted_step_s(self._link),
             },
-            "crashes": timed["crashes"] + unpaced["crashes"],
         }
 
     def _limit_s(self, arm: str) -> float:

@@ -132,9 +132,9 @@ def warnings(results: Results) -> Iterator[str]:
                 yield f"{name}: steps overran their pace by {run['overrun']:.1%}; raise pace_s, or use an idle machine"
             if case == "no_faults" and run["repeated"] > MAX_REPEATED:
                 yield f"{name}: {run['repeated']:.1%} of the text was repeated"
-            if run["crashes"]:
-                yield f"{name}: {run['crashes']} processes exited by themselves; their logs are in the runs folder"
-            basis = run.get("extrapolated")
+            basis = run.get("extrapolated", {})
+            if crashes := run["crashes"] + basis.get("crashes", 0):
+                yield f"{name}: {crashes} processes exited by themselves; their logs are in the runs folder"
             if basis and basis["step_s"] > (1 + MAX_STEP_ERROR) * basis["predicted_step_s"]:
                 yield f"{name}: a step took {basis['step_s'] / basis['predicted_step_s']:.2f} times that of a full link"
 

@@ -44,8 +44,8 @@ def test_every_arm_reaches_the_target_with_and_without_a_fault(tmp_path):
     command = [sys.executable, "-m", "benchmarks.time_to_loss", "--folder", str(tmp_path)]
     command += ["--experiment", str(tmp_path / "tiny.toml"), "--seeds", "1"]
 
-    def run():
-        done = subprocess.run(command, cwd=REPO, capture_output=True, text=True, check=False)
+    def run(*more):
+        done = subprocess.run([*command, *more], cwd=REPO, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
         arms = json.loads((tmp_path / "results.json").read_text())["arms"]
         return {
@@ -53,6 +53,7 @@ def test_every_arm_reaches_the_target_with_and_without_a_fault(tmp_path):
         }
 
     arms = run()
+    assert not any(arms["data_parallel"][case]["extrapolated"]["crashes"] for case in ("no_faults", "faults"))
     assert sorted(arms) == sorted(ARMS)
     for name, arm in arms.items():
         for case in ("no_faults", "faults"):
@@ -64,5 +65,6 @@ def test_every_arm_reaches_the_target_with_and_without_a_fault(tmp_path):
     assert arms["torchft"]["faults"]["rejoined"] == arms["ours"]["faults"]["rejoined"] == {"0": True}
     assert arms["torchft"]["faults"]["repeated"] == 0
     assert run() == arms  # a repeated run would have other times
-    command += ["--arms", "data_parallel", "--extend", str(tmp_path / "results.json")]
-    assert run() == arms
+    command += ["--extend", str(tmp_path / "results.json")]
+    assert run("--arms", "data_parallel") == arms
+    assert run("--retime") == arms

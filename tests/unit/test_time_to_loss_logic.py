@@ -156,6 +156,23 @@ def test_extrapolation_keeps_the_cost_of_a_fault_without_repeating_it():
     assert [extrapolate(steps, step) for step in (1, 2, 4, 104)] == [10, 60, 80, 1080]
 
 
+def test_retiming_data_parallel_keeps_its_losses_and_runs_only_on_the_link(capsys):
+    runs = []
+
+    def execute(run):
+        runs.append(run)
+        return {"steps": [[9, 1], [18, 2]], "machine": "idle", "crashes": 1, "bytes": 5}
+
+    earlier = arm_of(999, extrapolated={"step_s": 27})["no_faults"][0] | {"curve": [[999, 37, 4.0]]}
+    settings = layout("data_parallel").settings
+    result = Comparison(EXPERIMENT, LINK, execute, {}).time("data_parallel", settings, 4, 1, True, earlier)
+    assert [(run.is_sample, run.faults) for run in runs] == [(True, True)]
+    assert result["curve"] == [[333, 37, 4.0]] and result["seconds"] == 333
+    arm = arm_of(1) | {"faults": [result]}
+    (warning,) = report.warnings(results_of(ours=arm_of(1), data_parallel=arm))
+    assert "1 processes exited by themselves" in warning
+
+
 def test_a_stored_run_is_repeated_only_if_its_inputs_change(tmp_path):
     executed = []
     stored = StoredRuns(tmp_path, LINK, lambda run, _: executed.append(run) or {"crashes": 0})
