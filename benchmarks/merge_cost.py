@@ -1,6 +1,6 @@
 """Time the merge rules on one matrix and one thread, and compare fast Iso-C with the SVD.
 
-    python -m benchmarks.merge_cost --rules iso_c iso_c_fast --repeats 3
+    python -m benchmarks.merge_cost --rules iso_c iso_c_fast    # 9 minutes
 
 The deltas are Gaussian. An SVD's time depends on the matrix's orientation, so both are timed.
 """
