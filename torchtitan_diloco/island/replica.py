@@ -124,10 +124,16 @@ class Replica:
         return sha.hexdigest()
 
     def reshard(self) -> None:
-        """Drop FSDP's unsharded copies after the parameters were overwritten."""
+        """Drop FSDP's unsharded copies and any state left by an evaluation. Call between steps.
+
+        Without a backward pass, a chunked loss leaves the head's unit in its forward pass. The next step would then reduce
+        the units in a different order than an island that did not evaluate.
+        """
         for part in self.model_parts:
             for module in part.modules():
                 if isinstance(module, FSDPModule):
+                    if module._get_fsdp_state()._is_root:  # None until the first forward pass
+                        module.reset_iter_state()
                     module.reshard()
 
 

@@ -135,10 +135,10 @@ def resume(suite: Suite) -> str:
     return seen
 
 
-def rejoin(suite: Suite, name: str = "diloco") -> str:
+def rejoin(suite: Suite, name: str = "diloco", options: Options | None = None) -> str:
     """Kill an island that has no checkpoint. It has to heal from the run and contribute again."""
     endless: Options = {"training.steps": 100_000, "checkpoint.interval": 100_000, "max-restarts": 1}
-    trial = suite.trial(f"rejoin-{name}", METHODS[name] | PACED | endless)
+    trial = suite.trial(f"rejoin-{name}", METHODS[name] | PACED | endless | (options or {}))
     with trial.running():
         trial.wait_for(
             lambda: any(one["step"] >= 16 for one in trial.joint_rounds(1)), "slots with both islands"

@@ -95,7 +95,8 @@ def test_each_check_of_selftest_passes(suite: Suite, name: str) -> None:
 def test_a_killed_island_heals(suite: Suite, method: str) -> None:
     if suite.gpus < 2:
         pytest.skip("needs 2 GPUs")
-    assert "rejoined" in checks.rejoin(suite, method)
+    # With `sync`, the island's first step then follows its peer's validation.
+    assert "rejoined" in checks.rejoin(suite, method, {"validation.freq": 1} if method == "sync-nccl" else {})
 
 
 @pytest.mark.parametrize("devices", [1, 8])

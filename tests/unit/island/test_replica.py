@@ -9,6 +9,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
+from torchtitan.components.loss import ChunkedLossWrapper
 
 from tests.helpers import tiny
 from torchtitan_diloco.island.replica import Replica, combine
@@ -136,3 +137,44 @@ def test_a_digest_is_of_every_bit_and_of_the_order_of_ranks():
     after = Replica([changed], []).digest()
     assert before == Replica([copy.deepcopy(model)], []).digest() != after
     assert combine([before, after]) != combine([after, before])
+
+
+class Decoder(nn.Module):
+    """Leaves its head to the loss, like TorchTitan's models with a chunked loss."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding, self.layer = nn.Embedding(7, 4), nn.Linear(4, 4)
+        self.norm, self.head = nn.RMSNorm(4), nn.Linear(4, 7)
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:
+        return self.norm(self.layer(self.embedding(tokens)))
+
+
+@pytest.mark.parametrize("trained", [False, True])
+def test_an_evaluation_does_not_change_the_order_in_which_units_are_averaged(trained):
+    tokens = torch.arange(4)[None]
+    with tiny.single_rank():
+        dist.init_process_group("gloo")
+        mesh = init_device_mesh("cpu", (1,))
+
+        def averaged_sizes(evaluated: bool) -> list[int]:
+            model, sizes = Decoder(), []
+            for unit in (model.embedding, model.layer, [model.norm, model.head], model):
+                fully_shard(unit, mesh=mesh)
+            chunked = ChunkedLossWrapper.Config(num_chunks=2).build()
+            chunked.set_lm_head(model.head)
+            replica = Replica([model], [])
+            assert replica.hook(lambda tensor: sizes.append(tensor.numel()))
+            replica.reshard()  # before FSDP's first forward pass
+            if trained:
+                chunked(model(tokens), tokens)[0].backward()
+            if evaluated:
+                with torch.no_grad():
+                    chunked(model(tokens), tokens)
+                replica.reshard()
+            sizes.clear()
+            chunked(model(tokens), tokens)[0].backward()
+            return sizes
+
+        assert averaged_sizes(evaluated=True) == averaged_sizes(evaluated=False) != []
