@@ -41,6 +41,7 @@ class Site:
     """An island with a run folder of its own. Its steps after ``SPIKE`` poison the model, until it follows a rollback."""
 
     others: ClassVar[list["Site"]] = []
+    checkpointed = False
 
     def __init__(self, tmp_path, number, config, transport, lighthouse=QUICK):
         Site.others.append(self)
@@ -82,6 +83,9 @@ class Site:
         method = self.island.method
         if step == 17 and not method.rollbacks:
             self._checkpoint(16)
+            self.checkpointed = True
+            if self._config.method == "decoupled":  # an island that is behind would jump over this step
+                until(lambda: all(site.checkpointed for site in Site.others), "every site's checkpoint")
         if step > SPIKE and not method.rollbacks:
             for weight in learner.model:
                 weight.data[POISON] += 1
