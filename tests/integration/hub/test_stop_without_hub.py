@@ -1,5 +1,6 @@
 """An island stopped during a hub outage saves promptly, and its contribution never counts twice."""
 
+import contextlib
 import threading
 import time
 from copy import deepcopy
@@ -113,8 +114,11 @@ def test_an_island_behind_a_spool_does_not_wait_for_a_mirror_that_is_away(make_h
     # The other has said nothing, so the hub has no outcome; it does not read what comes from here on.
     mirrored.unlink()
     assert drain(island, [0]) == ["withdrawn"]
-    delete(mirrored)  # the hub has made it again
-    mirrored.symlink_to(site)
+    while not mirrored.is_symlink():
+        # The hub creates the folder again at every scan, also between these two calls.
+        with contextlib.suppress(FileExistsError):
+            delete(mirrored)
+            mirrored.symlink_to(site)
     other.transport.leave("done")
 
 
