@@ -118,6 +118,21 @@ def test_a_run_that_diverges_from_the_start_is_no_success():
     assert active(log, after_s=24 * HOUR) == [("diverged", None)] and has_diverged(read(log))
 
 
+def test_a_diverged_model_has_recovered_only_near_its_best_loss():
+    log = validate(started(), 8.0, 5.6, 9.4)
+    assert active(log) == [("held_out", None)]
+    assert active(validate(log, 16.0, 9.4)) == [("diverged", None)] and has_diverged(read(log))
+    assert active(validate(log, 7.0, 9.4)) == [("held_out", None)]
+
+
+def test_a_rollback_clears_a_divergence_also_far_above_the_best_loss():
+    logs = [validate(started(i, 2), 8.0, 7.5, 5.6, 16.0) for i in range(2)]
+    assert active(*logs) == [("diverged", None)]
+    logs[1].event("drain")
+    logs[0].start(10).event("rewind", step=1, generation=1, to=1).join(1)
+    assert active(validate(logs[0], 7.5), logs[1]) == []
+
+
 def test_the_training_loss_tells_a_bad_island_from_a_bad_model():
     good, bad = (started(i, 2).train(40) for i in range(2))
     assert active(good, bad.train(2, loss=30.0)) == [], "a short spike"

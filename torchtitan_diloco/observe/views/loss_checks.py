@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from statistics import median
 
 from torchtitan_diloco.observe.summary.model import LATEST, IslandReport, Sample, Summary
@@ -35,13 +35,16 @@ def diverged_held_out(reports: Sequence[IslandReport]) -> str:
     samples = _held_out(reports)
     if not samples:
         return ""
-    last, best = samples[-1], min(_value(one.value) for one in samples)
+    values = [_value(one.value) for one in samples]
+    last, best = samples[-1], min(values)
     limit = DIVERGED_FACTOR * best + DIVERGED_NATS
     summaries = (report.summary for report in reports)
     if untrained := [one.first_loss for one in summaries if one.first_step == 1 and one.first_loss]:
         # Early in a run, the best loss is still close to that of the initial weights.
-        limit = min(limit, max(*untrained, _value(samples[0].value), UNTRAINED) + DIVERGED_NATS)
-    if last.value is not None and last.value <= limit:
+        limit = min(limit, max(*untrained, values[0], UNTRAINED) + DIVERGED_NATS)
+    # A diverged loss fluctuates around the limit, so it has recovered only when it is near its best again.
+    since_healthy = takewhile(lambda value: value > best + DIVERGED_NATS, reversed(values))
+    if last.value is not None and all(value <= limit for value in since_healthy):
         return ""
     return _diverged("held-out", last.value, last.step, best)
 
