@@ -12,6 +12,8 @@ from tests.helpers.timeouts import until
 
 HEARTBEAT_S = 1.5
 """Heartbeat timeout after which an island is considered dead."""
+PATIENT = {"heartbeat_s": 60, "join_s": 10}
+"""For tests that need every island in every slot: the shorter timeout drops one that pauses on a busy machine."""
 
 
 class LighthouseProcess:
@@ -23,8 +25,9 @@ class LighthouseProcess:
         host: str = "127.0.0.1",
         prefix: Sequence[str] = (),
         heartbeat_s: float = HEARTBEAT_S,
+        join_s: float = 0.5,
     ) -> None:
-        self._heartbeat_s = heartbeat_s
+        self._heartbeat_s, self._join_s = heartbeat_s, join_s
         self._folder, self._host, self._prefix, self.port = folder, host, list(prefix), 0
         self.log = folder / "lighthouse.log"
         self._process: subprocess.Popen[bytes] | None = None
@@ -60,7 +63,7 @@ class LighthouseProcess:
         port_file.unlink(missing_ok=True)
         command = [
             *self._prefix, sys.executable, "-m", "torchtitan_diloco", "lighthouse", "--bind", f"{self._host}:{self.port}",
-            "--port-file", str(port_file), "--join-timeout-ms", "500", "--quorum-tick-ms", "50",
+            "--port-file", str(port_file), "--join-timeout-ms", str(int(1000 * self._join_s)), "--quorum-tick-ms", "50",
             "--heartbeat-timeout-ms", str(int(1000 * self._heartbeat_s)),
         ]  # fmt: skip
         with open(self.log, "ab") as log:

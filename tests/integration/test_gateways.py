@@ -15,7 +15,7 @@ from benchmarks.harness.events import events
 from benchmarks.harness.ports import free_port
 from benchmarks.harness.real_run import CONFIG, local_run
 from tests.helpers.forked_ranks import facts, run_cases
-from tests.helpers.lighthouse_process import LighthouseProcess
+from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.unit.compat import scenario
 from tests.unit.compat.interface import RELEASED
 from torchtitan_diloco.checkpoint.outer import read_outer
@@ -61,7 +61,7 @@ class Runs:
             settings += f" --transport.kind spool --transport.dir {spool}"
         else:
             (home := self.folder / f"lighthouse-{name}").mkdir(exist_ok=True)
-            lighthouse = self.servers.enter_context(LighthouseProcess(home, heartbeat_s=60))  # as in SMALL
+            lighthouse = self.servers.enter_context(LighthouseProcess(home, **PATIENT))
             settings += f" --lighthouse.address {lighthouse.address}"
         common = f"{SMALL} {settings} --job.name {name} --semi_sync.num_islands {len(islands)}"
         self.queue(

@@ -9,12 +9,15 @@ from benchmarks.harness import real_run
 from benchmarks.harness.events import events
 from benchmarks.harness.real_run import REPO, HandStarted, local_run, write_config
 from tests.helpers import event_schema
-from tests.helpers.lighthouse_process import LighthouseProcess
+from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.integration.hub.test_released_peers import released  # noqa: F401 - a fixture
 from tests.integration.test_gateways import FEEDBACK, STREAMING, runs  # noqa: F401 - a fixture
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 
-SMALL = "--model.n_layers=1 --lighthouse.heartbeat_timeout_s=60 --semi_sync.num_islands=3"
+SMALL = (
+    "--model.n_layers=1 --semi_sync.num_islands=3 "
+    "--lighthouse.heartbeat_timeout_s=60 --lighthouse.join_timeout_s=10"
+)
 FAULT = "--optimizer.lr=0.1"
 
 
@@ -46,7 +49,7 @@ def test_an_island_with_two_gateways_is_rejected_and_reset(runs):  # noqa: F811
         rounds = [events(runs.island(name, island), "round") for island in range(3)]
         assert any(event.get("local_delta_norm") for event in rounds[2])
         if name == "gloo":  # under "decoupled", timing decides how many steps a delta covers
-            assert all(event["participants"] == [0, 1] for event in rounds[0])
+            assert [event["participants"] for event in rounds[0]] == [[0, 1]] * 5
             assert all(event["rejected"] == [2] for event in rounds[2] if "local_delta_norm" in event)
         assert len({each[-1]["digest"] for each in rounds}) == 1
 
@@ -57,7 +60,7 @@ def test_over_gloo_a_released_peer_turns_a_rejection_into_a_warning(tmp_path, co
     """It selects the participants itself, so the islands would otherwise disagree."""
     config, islands = write_config(tmp_path, corpus), []
     with ExitStack() as stack:
-        lighthouse = stack.enter_context(LighthouseProcess(tmp_path, heartbeat_s=60))
+        lighthouse = stack.enter_context(LighthouseProcess(tmp_path, **PATIENT))
         for island, (source, own) in enumerate([(released, ""), (REPO, ""), (REPO, "--optimizer.lr=30")]):
             settings = f"--island.id {island} {SMALL} --lighthouse.address={lighthouse.address} --training.steps=5 {own}"
             with mock.patch.object(real_run, "REPO", source):
