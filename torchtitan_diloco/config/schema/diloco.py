@@ -107,7 +107,7 @@ class LighthouseConfig:
     heartbeat_interval_s: float = 0.5
     """Time between two heartbeats of an island."""
     heartbeat_timeout_s: float = 5.0
-    """Time without a heartbeat before the Lighthouse evicts an island."""
+    """Time without a heartbeat before the Lighthouse evicts an island; to tolerate pauses, also raise `join_timeout_s`."""
     join_timeout_s: float = 1.0
     """How long a quorum waits for live islands that have not requested it; with method "sync", `run` uses at least
     transport.exchange_timeout_s."""
