@@ -1,9 +1,7 @@
 """`run` rejects invalid input within seconds, with a one-sentence error that names the setting and no partial output."""
 
 import socket
-import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +10,7 @@ import pytest
 
 from benchmarks.harness.real_run import offline, write_config
 from tests.helpers.disks import small_disk
+from tests.helpers.timed_command import TimedCommand
 from torchtitan_diloco.data.preparing.prepare import prepare
 
 
@@ -23,18 +22,10 @@ class Refusal:
 
 
 def refuse(cwd: Path, config: Path, *arguments: str) -> Refusal:
-    began = time.monotonic()
-    done = subprocess.run(
-        [sys.executable, "-m", "torchtitan_diloco", "run", str(config), *arguments],
-        cwd=cwd,
-        env=offline(),
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    command = [sys.executable, "-m", "torchtitan_diloco", "run", str(config), *arguments]
+    done = TimedCommand(command, cwd=cwd, env=offline()).finish()
     assert done.stdout == ""
-    return Refusal(done.returncode, done.stderr, time.monotonic() - began)
+    return Refusal(done.code, done.stderr, done.seconds)
 
 
 @pytest.fixture
@@ -126,7 +117,7 @@ def test_run_refuses_in_one_sentence_that_names_the_setting_and_writes_nothing(
     assert refusal.words.startswith("error: " + begins.format(config=config, line=line)), refusal.words
     assert says in refusal.words and "Traceback" not in refusal.words
     assert sorted(tmp_path.iterdir()) == before
-    assert refusal.seconds < 30  # mostly a margin for a busy machine
+    assert refusal.seconds < 30
 
 
 def test_run_refuses_a_taken_island_port(config: Path, tmp_path: Path, taken_port: int) -> None:

@@ -16,6 +16,7 @@ import pytest
 from benchmarks.emulated_wan import Wan
 from benchmarks.harness.real_run import offline
 from tests.helpers.firewalled_ports import closed, dropping, silent
+from tests.helpers.timed_command import TimedCommand
 from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight import network
@@ -33,20 +34,16 @@ class Preflight:
     """The command, started; ``rows`` are of its table, outcome by "what way"."""
 
     def __init__(self, file: Path, *arguments: str, within: tuple[str, ...] = ()) -> None:
-        self.began = time.monotonic()
         environment = {k: v for k, v in offline().items() if not k.lower().endswith("_proxy")}
-        self._process = subprocess.Popen(
+        self._command = TimedCommand(
             [*within, sys.executable, "-m", "torchtitan_diloco", "preflight", str(file), *arguments],
             env=environment,
-            stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            text=True,
         )
 
     def end(self) -> "Preflight":
-        self.output, _ = self._process.communicate(timeout=30)
-        self.seconds = time.monotonic() - self.began
-        self.code = self._process.returncode
+        done = self._command.finish()
+        self.code, self.output, self.seconds = done.code, done.stdout, done.seconds
         found = re.findall(r"^ (ok|warn|fail) +(\S.*?)  +(out ->|<- in|here) ", self.output, re.MULTILINE)
         named = {f"{name} {way}": outcome for outcome, name, way in found}
         # What else is looked at on this machine is another test's.
