@@ -34,7 +34,7 @@ def released(tmp_path_factory):
         pytest.skip(f"needs git and a history that includes {RELEASE}")
     folder = tmp_path_factory.mktemp("released")
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        files.extractall(folder, filter="data")
+        files.extractall(folder)
     # An installed copy of the package must not take precedence.
     found = subprocess.check_output(
         [sys.executable, "-c", "import torchtitan_diloco; print(torchtitan_diloco.__file__)"],
