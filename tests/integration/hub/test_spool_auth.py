@@ -68,14 +68,19 @@ def test_only_who_has_an_islands_token_speaks_for_it(make_hub, tmp_path: Path, s
     near = HubIsland(0, [hub.url], transport_config=TransportConfig(urls=[hub.url], token_file=files[0]))
     far = behind(spool, token_file=files[1])
     together([whole(near, 3), whole(far, 3)], 60)
-    for stranger in ("", token_file(tmp_path, "some-other-token"), files[0]):
+    # Each has its own incarnation, so that none reads the refusal of an earlier one.
+    for number, wrong in enumerate(("", token_file(tmp_path, "some-other-token"), files[0])):
         with pytest.raises(
             UserError, match=r"^transport\.token_file .* that syncer\.tokens has for island-1$"
         ):
-            behind(spool, token_file=stranger, incarnation="stranger", started=1e9).join()
+            behind(spool, token_file=wrong, incarnation=f"intruder{number}", started=1e9).join()
     together([lambda i=i: i.run(6) for i in (near, far)], 60)
     assert [outcome.participants for outcome in near.outcomes] == [(0, 1)] * 6
-    assert not any(token.encode() in path.read_bytes() for token in TOKENS for path in spool.rglob("*.json"))
+    messages = []
+    for path in spool.rglob("*.json"):
+        with contextlib.suppress(FileNotFoundError):  # each heartbeat deletes the previous one
+            messages.append(path.read_text())
+    assert messages and not any(token in message for token in TOKENS for message in messages)
     for island in (near, far):
         island.transport.leave("done")
 
