@@ -3,29 +3,22 @@
 import socket
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from benchmarks.harness.real_run import offline, write_config
 from tests.helpers.disks import small_disk
-from tests.helpers.timed_command import TimedCommand
+from tests.helpers.timed_command import Finished, TimedCommand
 from torchtitan_diloco.data.preparing.prepare import prepare
 
 
-@dataclass(frozen=True)
-class Refusal:
-    code: int
-    words: str
-    seconds: float
-
-
-def refuse(cwd: Path, config: Path, *arguments: str) -> Refusal:
+def refuse(cwd: Path, config: Path, *arguments: str) -> Finished:
     command = [sys.executable, "-m", "torchtitan_diloco", "run", str(config), *arguments]
     done = TimedCommand(command, cwd=cwd, env=offline()).finish()
     assert done.stdout == ""
-    return Refusal(done.code, done.stderr, done.seconds)
+    assert done.seconds < 60
+    return done
 
 
 @pytest.fixture
@@ -114,8 +107,8 @@ def test_run_refuses_in_one_sentence_that_names_the_setting_and_writes_nothing(
     text = config.read_text().splitlines() if config.exists() else []
     line = next((n for n, words in enumerate(text, 1) if "evry" in words), 0)
     assert refusal.code == 2
-    assert refusal.words.startswith("error: " + begins.format(config=config, line=line)), refusal.words
-    assert says in refusal.words and "Traceback" not in refusal.words
+    assert refusal.stderr.startswith("error: " + begins.format(config=config, line=line)), refusal.stderr
+    assert says in refusal.stderr and "Traceback" not in refusal.stderr
     assert sorted(tmp_path.iterdir()) == before
     assert refusal.seconds < 30
 
@@ -123,7 +116,7 @@ def test_run_refuses_in_one_sentence_that_names_the_setting_and_writes_nothing(
 def test_run_refuses_a_taken_island_port(config: Path, tmp_path: Path, taken_port: int) -> None:
     refusal = refuse(tmp_path, config, "--islands", "1", "--island.port", str(taken_port))
     assert refusal.code == 2 and refusal.seconds < 10
-    assert refusal.words == (
+    assert refusal.stderr == (
         f"error: island.port: {taken_port} is taken on this machine; choose another, or 0 for a free one\n"
     )
     assert not (tmp_path / "outputs").exists()
@@ -143,8 +136,8 @@ def test_run_refuses_a_full_disk_and_leaves_nothing_on_it(
     refusal = refuse(tmp_path, config, "--job.dump_folder", str(full_disk / "runs"))
     assert refusal.code == 2 and refusal.seconds < 10
     assert (
-        refusal.words.startswith("error: job.dump_folder: cannot write ")
-        and "the disk is full" in refusal.words
+        refusal.stderr.startswith("error: job.dump_folder: cannot write ")
+        and "the disk is full" in refusal.stderr
     )
     assert [path.name for path in full_disk.iterdir()] == ["ballast"]
 
@@ -155,7 +148,9 @@ def test_run_refuses_to_prepare_a_corpus_on_a_full_disk_and_leaves_nothing_on_it
     replaced(config, _line(config, "path"), f'path = "{full_disk}/corpus"\nprepare_from = "bundled:kjv"')
     refusal = refuse(tmp_path, config)
     assert refusal.code == 2 and refusal.seconds < 30
-    assert refusal.words.startswith(f"error: data.sources.path: not enough space to write {full_disk}/corpus")
+    assert refusal.stderr.startswith(
+        f"error: data.sources.path: not enough space to write {full_disk}/corpus"
+    )
     assert [p.name for p in full_disk.iterdir() if p.name.startswith("corpus") or p.is_dir()] == []
     assert not (tmp_path / "outputs").exists()
 

@@ -43,6 +43,7 @@ class Preflight:
 
     def end(self) -> "Preflight":
         done = self._command.finish()
+        assert done.seconds < 30, done.stdout
         self.code, self.output, self.seconds = done.code, done.stdout, done.seconds
         found = re.findall(r"^ (ok|warn|fail) +(\S.*?)  +(out ->|<- in|here) ", self.output, re.MULTILINE)
         named = {f"{name} {way}": outcome for outcome, name, way in found}
