@@ -57,7 +57,8 @@ def test_who_reaches_a_hub_while_it_ends_is_hung_up_on(
         with contextlib.suppress(ConnectionError):  # as soon as it lets nobody in any more
             while True:
                 socket.create_connection(("127.0.0.1", hub.port), 20).close()
-        with contextlib.suppress(ssl.SSLEOFError, ConnectionResetError):  # it was too late
+        # The hub may close before the handshake ends. Which error that raises depends on the Python version.
+        with contextlib.suppress(ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionError):
             assert trusted.wrap_socket(link, server_hostname="127.0.0.1").recv(1) == b""
 
 
