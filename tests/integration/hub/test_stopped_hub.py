@@ -58,7 +58,7 @@ def test_who_reaches_a_hub_while_it_ends_is_hung_up_on(
             while True:
                 socket.create_connection(("127.0.0.1", hub.port), 20).close()
         # The hub may close before the handshake ends. Which error that raises depends on the Python version.
-        with contextlib.suppress(ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionError):
+        with contextlib.suppress(ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionResetError):
             assert trusted.wrap_socket(link, server_hostname="127.0.0.1").recv(1) == b""
 
 
