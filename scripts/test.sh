@@ -9,10 +9,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/venv.sh
 install_package .installed-dev ".[dev]"
 
-# One thread per process: the tests start several ranks on few cores.
-export OMP_NUM_THREADS="${OMP_NUM_THREADS:-1}" PYTHONHASHSEED="${PYTHONHASHSEED:-0}"
-# Without cached bytecode, each of the hundreds of processes would compile the package again.
-unset PYTHONDONTWRITEBYTECODE
+. scripts/test_env.sh
+install_gc_hook .venv
 
 pytest=(.venv/bin/python -m pytest)
 if [ "${1:-}" = --full ]; then

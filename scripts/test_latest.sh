@@ -6,6 +6,7 @@
 # TORCH=2.15 selects another PyTorch.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
+. scripts/test_env.sh
 
 [ -x .venv/bin/uv ] || .venv/bin/python -m pip install -q uv
 [ -x .venv-latest/bin/python ] || .venv/bin/uv venv -q --python .venv/bin/python .venv-latest
@@ -16,11 +17,9 @@ printf '%s\n' 'torchtitan==0.4.*' "torch==${TORCH:-2.16}.*" > .venv-latest/overr
 titan03=.venv-latest/titan03
 [ -x $titan03/bin/python ] || .venv/bin/uv venv -q --python .venv/bin/python $titan03
 .venv/bin/uv pip install -q --python $titan03 --no-deps 'torchtitan==0.3.*' spmd_types==0.2.3 torchdata
-site_packages() { "$1/bin/python" -c 'import site; print(site.getsitepackages()[0])'; }
 echo "import site; site.addsitedir('$(site_packages .venv-latest)')" > "$(site_packages $titan03)/latest.pth"
 
-export OMP_NUM_THREADS="${OMP_NUM_THREADS:-1}" PYTHONHASHSEED="${PYTHONHASHSEED:-0}"
-unset PYTHONDONTWRITEBYTECODE
+install_gc_hook .venv-latest
 pytest=(.venv-latest/bin/python -m pytest)
 
 case "${1:-}" in
