@@ -110,7 +110,7 @@ def test_a_run_bootstrapped_by_few_gathers_whole_payloads_when_a_fifth_island_co
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_fault_at_some_boundaries_between_owners(kind: str) -> None:
-    """In the second slot, when owners have residuals to lose; the integration tier goes through all of its boundaries."""
+    """In the second slot, when owners have residuals to lose; the full tier goes through all of its boundaries."""
     sample = boundaries_between_owners()[::4]
     assert {b.stage for b in sample} == {None, "slices", "merged"}
     for boundary in sample:

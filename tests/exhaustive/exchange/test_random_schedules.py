@@ -47,6 +47,7 @@ def test_random_schedules_of_faults(
         assert afterwards > schedules // 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_fault_at_every_boundary_between_owners(kind: str) -> None:
     """Headers, both stages of the bulk, and confirmations of a slot of five islands."""
