@@ -1,16 +1,19 @@
-# Sourced by the other scripts: a function that makes or reuses .venv in the working directory and installs the package.
+# Sourced by the other scripts: functions that make or reuse .venv in the working directory and install the package.
+
+make_venv() {
+    local python="${PYTHON:-python3}"
+    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || {
+        echo "$0: needs Python 3.11 or newer, and $python is missing or older; set PYTHON to one" >&2
+        exit 2
+    }
+    "$python" -m venv .venv
+}
 
 # install_package STAMP PACKAGE [SUPERSET_STAMP]: pip install -e PACKAGE, unless it or a superset is already installed for
 # this pyproject.toml. Stamps are files in .venv that contain the hash of pyproject.toml.
 install_package() {
-    local python="${PYTHON:-python3}" fingerprint
-    if [ ! -x .venv/bin/python ]; then
-        "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || {
-            echo "$0: needs Python 3.11 or newer, and $python is missing or older; set PYTHON to one" >&2
-            exit 2
-        }
-        "$python" -m venv .venv
-    fi
+    local fingerprint
+    [ -x .venv/bin/python ] || make_venv
     fingerprint="$(sha256sum < pyproject.toml)"
     local stamp
     for stamp in "$1" "${3:-$1}"; do
