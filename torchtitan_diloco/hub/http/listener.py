@@ -28,20 +28,24 @@ class ListeningSocket(socket.socket):
         super().__init__(fileno=listening.detach())
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-        self._fd_limit, self._warned = min(most - FILES, CONNECTIONS), float("-inf")
+        self._fd_limit, self._warned = most - FILES, float("-inf")
         self._links: WeakSet[socket.socket] = WeakSet()
 
     def accept(self) -> tuple[socket.socket, Any]:
         link, address = super().accept()
-        if link.fileno() < self._fd_limit:  # a new descriptor is the lowest that is free
+        if len(self._links) >= CONNECTIONS:  # closed ones remain until they are garbage collected
+            self._links = WeakSet(each for each in self._links if each.fileno() >= 0)
+        # A new descriptor is the lowest that is free.
+        if len(self._links) < CONNECTIONS and link.fileno() < self._fd_limit:
             self._links.add(link)
             return link, address
         link.close()
         if time.monotonic() - self._warned > WARN_S:
             self._warned = time.monotonic()
             logger.warning(
-                "%d files and connections are open; rejecting further connections, most recently from %s",
-                self._fd_limit, address[0],
+                "rejecting further connections, most recently from %s: the limits are %d connections, and %d files "
+                "and connections together (ulimit -Hn)",
+                address[0], CONNECTIONS, self._fd_limit,
             )  # fmt: skip
         raise BlockingIOError("connection limit reached")
 

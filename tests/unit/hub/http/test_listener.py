@@ -1,0 +1,27 @@
+"""The limit on connections."""
+
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+from torchtitan_diloco.hub.http import listener
+
+
+def test_only_open_connections_count_towards_the_limit(monkeypatch, caplog):
+    monkeypatch.setattr(listener, "CONNECTIONS", 2)  # fewer than the files that any process has open
+    with ExitStack() as stack:
+        server = stack.enter_context(listener.ListeningSocket(socket.create_server(("127.0.0.1", 0))))
+
+        def connect():
+            stack.enter_context(socket.create_connection(server.getsockname()))
+            return stack.enter_context(server.accept()[0])
+
+        first, _ = connect(), connect()
+        with pytest.raises(BlockingIOError):
+            connect()
+        assert "the limits are 2 connections" in caplog.text
+        first.close()
+        connect()
+        with pytest.raises(BlockingIOError):
+            connect()
