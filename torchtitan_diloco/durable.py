@@ -20,6 +20,27 @@ def sync(path: Path) -> None:
         os.close(descriptor)
 
 
+class InPlaceFile:
+    """A small file that is overwritten too often to be replaced atomically."""
+
+    def __init__(self, path: Path) -> None:
+        """Open or create the file, and keep its contents. Raises OSError."""
+        self._file = FileIO(os.open(path, os.O_CREAT | os.O_WRONLY, 0o666), "w")
+
+    def write(self, data: bytes, durable: bool = False) -> None:
+        """Replace the contents, unless the file is closed. ``durable`` also flushes them to disk. Raises OSError."""
+        if self._file.closed:
+            return
+        os.pwrite(self._file.fileno(), data, 0)
+        self._file.truncate(len(data))
+        if durable:
+            os.fsync(self._file.fileno())
+
+    def close(self) -> None:
+        """Close the file. Idempotent."""
+        self._file.close()
+
+
 class Lines:
     """Thread-safe, append-only file of lines. Only a kill during a write can leave a partial line.
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.durable import InPlaceFile, write_whole
 
 
 def test_a_failed_rewrite_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -45,3 +45,26 @@ def test_of_two_that_write_one_file_at_once_with_the_same_pid_each_writes_it_who
         writer.join(HANG_S)
     assert len(read) == 2 and set(read) <= {b"first", b"the second"}
     assert [p.name for p in tmp_path.iterdir()] == ["lease.json"]
+
+
+def test_an_in_place_file_changes_only_by_a_write_while_it_is_open(tmp_path):
+    path = tmp_path / "file"
+    path.write_bytes(b"long contents")
+    file = InPlaceFile(path)
+    assert path.read_bytes() == b"long contents"
+    file.write(b"short", durable=True)
+    file.close()
+    file.write(b"late")
+    assert path.read_bytes() == b"short"
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_an_in_place_file_that_is_not_closed_releases_its_descriptor(tmp_path):
+    def is_open():
+        return any(os.path.realpath(link) == str(path) for link in Path("/proc/self/fd").iterdir())
+
+    path = tmp_path.resolve() / "file"
+    file = InPlaceFile(path)
+    assert is_open()
+    del file
+    assert not is_open()

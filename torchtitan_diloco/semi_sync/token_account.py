@@ -5,7 +5,6 @@ merged tokens, so that it does not depend on restarts.
 """
 
 import logging
-import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -14,6 +13,7 @@ from typing import Any
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from torchtitan_diloco.durable import InPlaceFile
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.tokens import CAUSES, Cause, TokenCounts
 from torchtitan_diloco.outer.lineage import MARK, has_ancestor
@@ -72,7 +72,7 @@ class TokenAccount:
     def __init__(self, trace: Trace, run_id: str, sizes: Sequence[int]) -> None:
         self._trace, self._shares = trace, [size / sum(sizes) for size in sizes]
         self._stored = Stored(run_id, [FragmentAccount() for _ in sizes])
-        self._file: int | None = None
+        self._file: InPlaceFile | None = None
         self._reach: tuple[str, int] | None = None  # of the latest delta
         self._is_open, self._changed, self._reported_steps = False, False, 0
         if trace.folder is not None:
@@ -236,7 +236,7 @@ class TokenAccount:
         self._changed = True
         self.publish()
         if self._file is not None:
-            os.close(self._file)
+            self._file.close()
         self._file, self._is_open = None, False
 
     # ---- storing and reporting -------------------------------------------------------------------------------------
@@ -305,11 +305,8 @@ class TokenAccount:
         data = msgspec.json.encode(self._stored) + b"\n"
         with suppress(OSError):  # the disk may be full; the next step retries
             if self._file is None:
-                self._file = os.open(self._trace.folder / FILE, os.O_CREAT | os.O_WRONLY, 0o666)
-            os.pwrite(self._file, data, 0)
-            os.ftruncate(self._file, len(data))
-            if durable:
-                os.fsync(self._file)
+                self._file = InPlaceFile(self._trace.folder / FILE)
+            self._file.write(data, durable)
 
 
 def _survives(entry: Mapping[str, Any], version: int, lineage: str) -> bool:

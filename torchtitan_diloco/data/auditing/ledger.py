@@ -17,7 +17,6 @@ that are on no chain any more, and ``audit`` skips them. Lines are JSON objects 
 """
 
 import json
-import os
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -25,7 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.data.auditing.entries import is_entry
-from torchtitan_diloco.durable import Lines
+from torchtitan_diloco.durable import InPlaceFile, Lines
 from torchtitan_diloco.outer.rollback import Rollback
 
 LEDGER = "ledger.jsonl"
@@ -46,7 +45,7 @@ class Ledger:
         self._open: dict[str, tuple[int, int]] = {}
         self._lineage = ""
         self._file = Lines(self._path)
-        self._reading = os.open(self._reading_path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o666)
+        self._reading = InPlaceFile(self._reading_path)
 
     def begin(self, description: Mapping[str, Any], holds: Mapping[str, str]) -> None:
         """Record a new incarnation, and the uncommitted reads of the previous one."""
@@ -80,10 +79,8 @@ class Ledger:
         """Record all samples trained on since the last committed slot, replacing the previous record."""
         self._open = dict(streams)
         text = json.dumps({"lineage": self._lineage, "streams": self._open}, separators=(",", ":")) + "\n"
-        data = text.encode()
         with suppress(OSError):  # the disk may be full; the next step retries
-            os.pwrite(self._reading, data, 0)
-            os.ftruncate(self._reading, len(data))
+            self._reading.write(text.encode())
 
     def drop(self, cause: str) -> None:
         """Record that the uncommitted reads are no longer part of the weights."""
@@ -136,9 +133,8 @@ class Ledger:
         return ends
 
     def close(self) -> None:
-        if not self._file.closed:
-            self._file.close()
-            os.close(self._reading)
+        self._file.close()
+        self._reading.close()
 
     def _write(self, kind: str, **values: Any) -> None:
         line = {"t": self._clock(), "kind": kind, "island": self.island, **values}
