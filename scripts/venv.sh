@@ -23,5 +23,7 @@ install_package() {
     done
     echo "installing $2 and what it needs into .venv (once; PyTorch alone is several GB, so minutes)"
     .venv/bin/python -m pip install -q -e "$2"
-    printf '%s\n' "$fingerprint" > ".venv/$1"
+    write_stamp "$1"
 }
+
+write_stamp() { sha256sum < pyproject.toml > ".venv/$1"; }
