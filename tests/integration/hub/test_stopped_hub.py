@@ -1,20 +1,31 @@
-"""A hub with syncer.save_every above 1 saves its latest versions at shutdown."""
+"""A hub's shutdown: it ends whatever it is serving, and saves its latest versions."""
 
+import asyncio
 import contextlib
 import json
 import signal
 import socket
 import ssl
+import threading
 from collections.abc import Callable
 from pathlib import Path
 
 import httpx
 import pytest
+import torch
 
-from benchmarks.harness.hub_islands import HubIsland, together
+from benchmarks.harness.hub_islands import RUN, HubIsland, fragments_of, settings_of, together
 from benchmarks.harness.threaded_run import serving
 from tests.helpers.hub_process import HubProcess
+from torchtitan_diloco.config.schema.diloco import CodecConfig
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.hub.storage.write_queue import WriteQueue
+from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.net.spool_files import Outbox, folders
+from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.state import OuterState
 
 SIZES, SLOTS = (1000, 300), 5
 
@@ -42,6 +53,36 @@ def test_a_hub_that_is_stopped_in_good_order_holds_everything_when_it_comes_back
             island.transport.leave("done")
     finally:
         hub.kill()
+
+
+@pytest.mark.parametrize("listed", ["site", "*"])
+def test_a_hub_stops_while_spool_requests_wait_for_its_disk(
+    tmp_path: Path, listed: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Shutdown cancels the spool's task at most twice, so two waiting requests could absorb both cancellations."""
+    waiting = threading.Event()
+
+    async def slow_disk(queue: WriteQueue) -> None:
+        waiting.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(WriteQueue, "flushed", slow_disk)
+    spec = RunSpec(RUN, settings_of(2, CodecConfig(), 4000), (100,), False)
+    state = OuterState.found(
+        fragments_of((100,)), OuterSGD(0.7, 0.9, True), [torch.zeros(100)], 1, hand_over=False
+    )
+    hello = {"terms": spec.to_json(), "step": 0, "state": state.describe()}
+    outbox = Outbox(folders(tmp_path / "spools" / "site", RUN)[0])
+    for sequence in (1, 2):
+        outbox.send("join", Member(0, "first"), sequence, 0.0, hello)
+    hub = HubServer("127.0.0.1", 0, RUN, Timeouts(), tmp_path / "hub", spools=[tmp_path / "spools" / listed])
+    thread = hub.in_thread()
+    was_waiting = waiting.wait(60)
+    hub.stop()
+    thread.join(60)
+    assert was_waiting
+    assert not thread.is_alive()
+    assert not json.loads((tmp_path / "hub" / "reports" / "hub.json").read_bytes())["running"]
 
 
 def test_who_reaches_a_hub_while_it_ends_is_hung_up_on(

@@ -23,7 +23,7 @@ from starlette.routing import Route
 
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
-from torchtitan_diloco.hub.http.auth import ISLANDS, OPERATORS, READERS, Access
+from torchtitan_diloco.hub.http.auth import ISLANDS, OPERATORS, READERS, SPOOL, Access
 from torchtitan_diloco.hub.http.status import status_of
 from torchtitan_diloco.hub.remote_tensor import RemoteUpload, digest_of, place_of
 from torchtitan_diloco.hub.storage.store import Fenced
@@ -146,8 +146,8 @@ class Service:
     # ---- every request ---------------------------------------------------------------------------------------------
 
     async def _answer(self, handler: Handler, who: frozenset[str], request: Request) -> Response:
+        headers, peer = request.headers, request.client.host if request.client else ""
         try:
-            headers, peer = request.headers, request.client.host if request.client else ""
             self.access.check(who, headers.get(ISLAND), headers.get("authorization"), peer)
             if who is ISLANDS and headers.get(RUN) != as_header(self._run_id):
                 raise RequestError("refused", f"{OTHER_RUN} {self._run_id}")
@@ -161,7 +161,8 @@ class Service:
             if isinstance(error, Busy):
                 response.headers["retry-after"] = str(math.ceil(error.retry_s))
         except asyncio.CancelledError:  # shutdown while waiting for a hung worker
-            if not self.ending():
+            # A spool's requests run in its reader's task, which must end too.
+            if peer == SPOOL or not self.ending():
                 raise
             response = problem("the hub is shutting down", "broken", 503)
         except ClientDisconnect:
