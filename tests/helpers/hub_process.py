@@ -12,6 +12,7 @@ from typing import Any
 import psutil
 
 from benchmarks.harness.hub_islands import RUN
+from tests.helpers.timeouts import HANG_S
 
 REPO = Path(__file__).parents[2]
 
@@ -39,7 +40,7 @@ class HubProcess:
     def url(self) -> str:
         return f"http://{self._host}:{self.port}"
 
-    def start(self, seconds: float = 60.0) -> None:
+    def start(self, seconds: float = HANG_S) -> None:
         """Start the hub and wait until it listens."""
         port_file = self._folder / "port"
         port_file.unlink(missing_ok=True)
@@ -78,7 +79,7 @@ class HubProcess:
         time.sleep(seconds)
         self._process.send_signal(signal.SIGCONT)
 
-    def ended(self, seconds: float = 30.0) -> int:
+    def ended(self, seconds: float = HANG_S) -> int:
         """Wait for the hub to exit and return its exit code."""
         assert self._process is not None
         code = self._process.wait(seconds)
@@ -91,7 +92,7 @@ class HubProcess:
             self._process.wait()
             self._process = None
 
-    def terminate(self, seconds: float = 30.0, number: int = signal.SIGTERM) -> int:
+    def terminate(self, seconds: float = HANG_S, number: int = signal.SIGTERM) -> int:
         """Request a graceful shutdown and return the exit code."""
         assert self._process is not None
         self._process.send_signal(number)

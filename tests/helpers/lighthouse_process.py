@@ -70,7 +70,7 @@ class LighthouseProcess:
             self._process = process = subprocess.Popen(
                 command, cwd=REPO, env={**os.environ, "PYTHONPATH": str(REPO)}, stdout=log, stderr=log
             )
-        until(lambda: port_file.exists() or process.poll() is not None, "a Lighthouse", 30)
+        until(lambda: port_file.exists() or process.poll() is not None, "a Lighthouse")
         assert process.poll() is None, self.log.read_text()
         self.port = int(port_file.read_text())
 

@@ -10,6 +10,7 @@ import psutil
 import pytest
 
 from benchmarks.emulated_wan import Link, Wan
+from tests.helpers.timeouts import HANG_S
 from tests.helpers.wan import REPO, needs_root, running
 
 pytestmark = needs_root
@@ -51,7 +52,7 @@ def wan():
 def server(wan, tmp_path):
     log = tmp_path / "server.log"
     with running(wan.command(0, [sys.executable, "-c", SERVER, wan.address(0)]), log) as process:
-        deadline = time.monotonic() + 20
+        deadline = time.monotonic() + HANG_S
         while "ready" not in log.read_text():
             assert process.poll() is None and time.monotonic() < deadline, log.read_text()
             time.sleep(0.05)
@@ -60,7 +61,7 @@ def server(wan, tmp_path):
 
 def ask(wan, size: int) -> dict[str, float]:
     command = wan.command(1, [sys.executable, "-c", CLIENT, wan.address(0), str(size)])
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
@@ -89,16 +90,16 @@ def test_a_cut_link_drops_packets_and_recovers(wan, server):
     code = "import socket, sys; socket.create_connection((sys.argv[1], 5001), timeout=1)"
     connect = wan.command(1, [sys.executable, "-c", code, wan.address(0)])
     wan.set(0.0, 0.0, up=False)
-    cut = subprocess.run(connect, capture_output=True, text=True, timeout=30, check=False)
+    cut = subprocess.run(connect, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert "TimeoutError" in cut.stderr, "somebody has answered"
     wan.set(0.0, 0.0)
-    assert subprocess.run(connect, timeout=30, check=False).returncode == 0
+    assert subprocess.run(connect, timeout=HANG_S, check=False).returncode == 0
 
 
 def test_the_host_is_unreachable(wan):
     code = "import socket; socket.create_connection(('192.0.2.1', 80), timeout=1)"
     command = wan.command(0, [sys.executable, "-c", code])
-    tried = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+    tried = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=False)
     assert "Network is unreachable" in tried.stderr
 
 

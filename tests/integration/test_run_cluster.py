@@ -17,6 +17,7 @@ from benchmarks.harness.real_run import HandStarted, offline, traces_of_ours, wr
 from tests.golden.compare import check_run, read_send
 from tests.golden.reference import Outer
 from tests.helpers import event_schema
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.cli.data import main as data_command
 from torchtitan_diloco.data.preparing.prepare import prepare
 
@@ -33,7 +34,7 @@ def lighthouse(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         [sys.executable, "-m", "torchtitan_diloco", *command], cwd=folder, env=offline()
     )
     try:
-        deadline = time.monotonic() + 60
+        deadline = time.monotonic() + HANG_S
         while not (folder / "port").exists():
             assert server.poll() is None and time.monotonic() < deadline
             time.sleep(0.05)
@@ -93,7 +94,7 @@ def amended() -> list[subprocess.CompletedProcess[str]]:
 def amend(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "torchtitan_diloco", "amend", *map(str, arguments)],
-        cwd=Path(str(arguments[0])).parent, env=offline(), capture_output=True, text=True, timeout=90, check=False,
+        cwd=Path(str(arguments[0])).parent, env=offline(), capture_output=True, text=True, timeout=HANG_S, check=False,
     )  # fmt: skip
 
 
@@ -274,7 +275,7 @@ def test_a_trainer_refuses_an_unknown_key_with_its_line(tmp_path: Path, corpus: 
     line = next(n for n, words in enumerate(config.read_text().splitlines(), 1) if "evry" in words)
     done = subprocess.run(
         [sys.executable, "-m", "torchtitan_diloco.train", "--job.config_file", str(config)],
-        cwd=tmp_path, env=offline(), capture_output=True, text=True, timeout=60, check=False,
+        cwd=tmp_path, env=offline(), capture_output=True, text=True, timeout=HANG_S, check=False,
     )  # fmt: skip
     assert done.returncode == 2
     assert done.stderr.startswith(f"error: {config}:{line}: semi_sync.sync_evry: unknown key")

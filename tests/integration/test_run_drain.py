@@ -12,6 +12,7 @@ import pytest
 
 from benchmarks.harness.real_run import LocalRun, local_run, offline, write_config
 from tests.helpers import event_schema
+from tests.helpers.timeouts import HANG_S
 
 STEPS, SYNC_EVERY, INTERVAL = 45, 5, 10
 KILLED_AFTER = 32
@@ -43,7 +44,7 @@ def second_copy(run: LocalRun) -> subprocess.CompletedProcess[str]:
     ]
     return subprocess.run(
         [sys.executable, *words], cwd=run.path.parents[1], env=offline() | rank, capture_output=True, text=True,
-        timeout=60, check=False,
+        timeout=HANG_S, check=False,
     )  # fmt: skip
 
 

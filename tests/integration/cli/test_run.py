@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from tests.helpers.launcher import Run, eventually
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.load import load_config
 
 Start = Callable[..., Run]
@@ -302,7 +303,7 @@ def test_missing_tokenizer_and_missing_data_are_refused_before_anything_is_writt
             [sys.executable, "-m", "torchtitan_diloco", "run", str(config), *arguments],
             capture_output=True,
             text=True,
-            timeout=30,
+            timeout=HANG_S,
         )
         assert done.returncode == 2 and named in done.stderr and "Traceback" not in done.stderr, done.stderr
         assert not (tmp_path / "out").exists()

@@ -27,7 +27,6 @@ def slots(everybody: Sequence[GatewayProcess], count: int) -> None:
     until(
         lambda: all(len(g.rounds()) >= b + count for g, b in zip(everybody, before, strict=True)),
         f"{count} more slots",
-        30,
     )
 
 
@@ -69,7 +68,7 @@ def test_a_lighthouse_that_is_back_after_five_seconds_costs_no_inner_step_and_sp
             both[1].kill()
             slots(both[:1], 2)
             both[1].start()
-            until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back", 40)
+            until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back")
             slots(both, 2)
 
 
@@ -105,7 +104,7 @@ def test_an_island_frozen_while_the_lighthouse_comes_back_is_gone_without_and_jo
             lighthouse.start()
             slots(both[:1], 2)
             both[1].signal(signal.SIGCONT)
-            until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back", 40)
+            until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back")
             slots(both, 2)
             check_one_history(both, alone=1000)
 

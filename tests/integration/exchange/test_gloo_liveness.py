@@ -35,7 +35,7 @@ def in_the_middle_of_a_bulk(victim: GatewayProcess, after: int = 1) -> int:
         moved = victim.moving()
         return moved if moved and moved[0] >= after and 1 << 20 <= moved[1] < 3 << 20 else None
 
-    return int(until(middle, "an exchange under way", 60)[0])
+    return int(until(middle, "an exchange under way")[0])
 
 
 def settled_without(
@@ -68,7 +68,7 @@ def back_with_the_same_bits(everybody: Sequence[GatewayProcess], since: int) -> 
         ]
         return sorted(set.intersection(*full))
 
-    until(lambda: len(common()) >= 2, "two slots of all islands", 60)
+    until(lambda: len(common()) >= 2, "two slots of all islands")
     digests: dict[int, str] = {}
     for event in itertools.chain(*(g.rounds() for g in everybody)):
         assert digests.setdefault(event["round"], event["digest"]) == event["digest"], event

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.certificates import DOCS, HOST
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.load import load_config
 
 BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```$", DOCS.read_text(), flags=re.MULTILINE | re.DOTALL)
@@ -51,7 +52,7 @@ def test_documented_commands_work(tmp_path: Path) -> None:
                 words = [*shlex.split(block), "--port-file", "port", "--syncer.bind", "127.0.0.1:0"]
                 log = open(tmp_path / "log", "wb")  # noqa: SIM115 - the child's
                 hub = subprocess.Popen(words, cwd=tmp_path, env=env, stderr=log)
-                deadline = time.monotonic() + 60
+                deadline = time.monotonic() + HANG_S
                 while not (tmp_path / "port").exists():
                     assert hub.poll() is None and time.monotonic() < deadline, (tmp_path / "log").read_text()
                     time.sleep(0.1)

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.timeouts import HANG_S
+
 SCRIPT = Path(__file__).parents[3] / "scripts" / "spool_mirror.sh"
 ONCE = ("--once", "--retries", "2", "--wait", "0")
 
@@ -20,7 +22,7 @@ pytestmark = [
 
 def mirror(*words: str | Path, **options) -> subprocess.CompletedProcess[str]:
     command = ["bash", str(SCRIPT), *map(str, words)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=50, check=False, **options)
+    return subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=False, **options)
 
 
 @pytest.fixture

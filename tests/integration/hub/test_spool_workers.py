@@ -92,7 +92,7 @@ def test_the_coordinator_never_holds_a_fragment(tmp_path):
     hub = HubProcess(tmp_path, workers=1, spools=[str(spool)], result_log_size=0.1)
     with ExitStack() as stack:
         stack.callback(hub.kill)
-        hub.start(240)
+        hub.start()
         status = Path(f"/proc/{hub.workers()[0].ppid()}/status")
         peak = lambda: 1024 * int(re.findall(r"VmHWM:\s+(\d+)", status.read_text())[0])
         idle = peak()
@@ -105,4 +105,4 @@ def test_the_coordinator_never_holds_a_fragment(tmp_path):
         second.transport.leave("done")
         print("coordinator", peak() - idle)
         assert peak() - idle < 4 * sizes[0] / 2
-        assert hub.terminate(120) == 0
+        assert hub.terminate() == 0

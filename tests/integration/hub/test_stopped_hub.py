@@ -17,6 +17,7 @@ import torch
 from benchmarks.harness.hub_islands import RUN, HubIsland, fragments_of, settings_of, together
 from benchmarks.harness.threaded_run import serving
 from tests.helpers.hub_process import HubProcess
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import CodecConfig
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
@@ -77,9 +78,9 @@ def test_a_hub_stops_while_spool_requests_wait_for_its_disk(
         outbox.send("join", Member(0, "first"), sequence, 0.0, hello)
     hub = HubServer("127.0.0.1", 0, RUN, Timeouts(), tmp_path / "hub", spools=[tmp_path / "spools" / listed])
     thread = hub.in_thread()
-    was_waiting = waiting.wait(60)
+    was_waiting = waiting.wait(HANG_S)
     hub.stop()
-    thread.join(60)
+    thread.join(HANG_S)
     assert was_waiting
     assert not thread.is_alive()
     assert not json.loads((tmp_path / "hub" / "reports" / "hub.json").read_bytes())["running"]
