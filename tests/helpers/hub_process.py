@@ -12,7 +12,7 @@ from typing import Any
 import psutil
 
 from benchmarks.harness.hub_islands import RUN
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.timeouts import HANG_S, port_of
 
 REPO = Path(__file__).parents[2]
 
@@ -40,7 +40,7 @@ class HubProcess:
     def url(self) -> str:
         return f"http://{self._host}:{self.port}"
 
-    def start(self, seconds: float = HANG_S) -> None:
+    def start(self) -> None:
         """Start the hub and wait until it listens."""
         port_file = self._folder / "port"
         port_file.unlink(missing_ok=True)
@@ -61,11 +61,7 @@ class HubProcess:
             self._process = subprocess.Popen(
                 command, cwd=self._folder, env=environment, stdout=log, stderr=log
             )
-        end = time.monotonic() + seconds
-        while not port_file.exists():
-            assert self._process.poll() is None and time.monotonic() < end, self.log.read_text()[-3000:]
-            time.sleep(0.02)
-        self.port = int(port_file.read_text())
+        self.port = port_of(self._process, port_file, self.log)
 
     def workers(self) -> list[psutil.Process]:
         """The processes that the hub has started."""

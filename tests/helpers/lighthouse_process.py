@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.helpers.gateway_process import REPO
-from tests.helpers.timeouts import until
+from tests.helpers.timeouts import port_of
 
 HEARTBEAT_S = 1.5
 """Heartbeat timeout after which an island is considered dead."""
@@ -67,12 +67,10 @@ class LighthouseProcess:
             "--heartbeat-timeout-ms", str(int(1000 * self._heartbeat_s)),
         ]  # fmt: skip
         with open(self.log, "ab") as log:
-            self._process = process = subprocess.Popen(
+            self._process = subprocess.Popen(
                 command, cwd=REPO, env={**os.environ, "PYTHONPATH": str(REPO)}, stdout=log, stderr=log
             )
-        until(lambda: port_file.exists() or process.poll() is not None, "a Lighthouse")
-        assert process.poll() is None, self.log.read_text()
-        self.port = int(port_file.read_text())
+        self.port = port_of(self._process, port_file, self.log)
 
     def kill(self) -> None:
         if self._process is not None:

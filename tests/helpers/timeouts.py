@@ -1,7 +1,9 @@
 """The time limit for anything that a test expects to happen, and polling within it."""
 
+import subprocess
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 HANG_S = 300
@@ -15,3 +17,20 @@ def until(condition: Callable[[], Any], what: str = "the condition", seconds: fl
         assert time.monotonic() < deadline, f"not within {seconds:g} s: {what}"
         time.sleep(0.02)
     return value
+
+
+def until_ready(process: subprocess.Popen, is_ready: Callable[[], Any], log: Path | None = None) -> None:
+    """Wait for a process to start. Fail with the end of its log if it exits first or hangs."""
+    try:
+        until(lambda: is_ready() or process.poll() is not None, f"the start of {process.args}")
+        assert is_ready(), f"exit code {process.returncode} during the start of {process.args}"
+    except AssertionError as error:
+        if log is not None:
+            error.add_note(log.read_text()[-3000:])
+        raise
+
+
+def port_of(process: subprocess.Popen, port_file: Path, log: Path | None = None) -> int:
+    """Wait until a server that was started with ``--port-file`` listens, and return its port."""
+    until_ready(process, port_file.exists, log)
+    return int(port_file.read_text())

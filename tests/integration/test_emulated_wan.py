@@ -4,13 +4,12 @@ import contextlib
 import json
 import subprocess
 import sys
-import time
 
 import psutil
 import pytest
 
 from benchmarks.emulated_wan import Link, Wan
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.timeouts import HANG_S, until_ready
 from tests.helpers.wan import REPO, needs_root, running
 
 pytestmark = needs_root
@@ -52,10 +51,7 @@ def wan():
 def server(wan, tmp_path):
     log = tmp_path / "server.log"
     with running(wan.command(0, [sys.executable, "-c", SERVER, wan.address(0)]), log) as process:
-        deadline = time.monotonic() + HANG_S
-        while "ready" not in log.read_text():
-            assert process.poll() is None and time.monotonic() < deadline, log.read_text()
-            time.sleep(0.05)
+        until_ready(process, lambda: "ready" in log.read_text(), log)
         yield process
 
 

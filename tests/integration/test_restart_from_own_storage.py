@@ -17,7 +17,7 @@ from benchmarks.harness.hub_islands import RUN
 from benchmarks.harness.real_run import HandStarted, offline, traces_of_ours, write_config
 from tests.helpers import event_schema
 from tests.helpers.hub_process import HubProcess
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.timeouts import port_of
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 
 SYNC_EVERY, PACE_S = 5, 0.25
@@ -88,11 +88,7 @@ def lighthouse(folder: Path) -> Iterator[tuple[str, ...]]:
         env=offline(),
     )
     try:
-        deadline = time.monotonic() + HANG_S
-        while not (folder / "port").exists():
-            assert server.poll() is None and time.monotonic() < deadline
-            time.sleep(0.05)
-        yield ("--lighthouse.address", f"http://127.0.0.1:{(folder / 'port').read_text().strip()}")
+        yield ("--lighthouse.address", f"http://127.0.0.1:{port_of(server, folder / 'port')}")
     finally:
         server.kill()
         server.wait()

@@ -17,7 +17,7 @@ from benchmarks.harness.real_run import HandStarted, offline, traces_of_ours, wr
 from tests.golden.compare import check_run, read_send
 from tests.golden.reference import Outer
 from tests.helpers import event_schema
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.timeouts import HANG_S, port_of
 from torchtitan_diloco.cli.data import main as data_command
 from torchtitan_diloco.data.preparing.prepare import prepare
 
@@ -34,11 +34,7 @@ def lighthouse(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         [sys.executable, "-m", "torchtitan_diloco", *command], cwd=folder, env=offline()
     )
     try:
-        deadline = time.monotonic() + HANG_S
-        while not (folder / "port").exists():
-            assert server.poll() is None and time.monotonic() < deadline
-            time.sleep(0.05)
-        yield f"http://127.0.0.1:{(folder / 'port').read_text().strip()}"
+        yield f"http://127.0.0.1:{port_of(server, folder / 'port')}"
         server.terminate()
         assert server.wait(10) == 0
     finally:

@@ -6,14 +6,12 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.timeouts import HANG_S, until
 
 HERE = Path(__file__).parent
 CONFIG = """
@@ -85,12 +83,4 @@ class Run:
         return json.loads((self.folder / "run.json").read_text())
 
     def wait_for_step(self, step: int, islands: tuple[int, ...] = (0, 1)) -> None:
-        eventually(lambda: all(any(e["step"] >= step for e in self.events(i)) for i in islands))
-
-
-def eventually(holds: Callable[[], object], within_s: float = HANG_S) -> None:
-    """Wait until `holds` is true; fail after `within_s`."""
-    deadline = time.monotonic() + within_s
-    while not holds():
-        assert time.monotonic() < deadline, f"did not come true within {within_s} s"
-        time.sleep(0.02)
+        until(lambda: all(any(e["step"] >= step for e in self.events(i)) for i in islands))

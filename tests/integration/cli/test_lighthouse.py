@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.launcher import eventually
+from tests.helpers.timeouts import port_of
 from torchtitan_diloco.cli import lighthouse
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.server import require_reachable
@@ -31,11 +31,11 @@ def test_it_writes_its_port_listens_on_loopback_and_ends_well_on_sigterm(tmp_pat
     ]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
         try:
-            eventually(port_file.exists, within_s=30)
+            port = port_of(server, port_file)
             assert server.stderr is not None
             said = server.stderr.readline()
-            assert said == f"the Lighthouse listens on 127.0.0.1:{port_file.read_text().strip()}\n"
-            require_reachable(f"http://127.0.0.1:{int(port_file.read_text())}", *LIGHTHOUSE)
+            assert said == f"the Lighthouse listens on 127.0.0.1:{port}\n"
+            require_reachable(f"http://127.0.0.1:{port}", *LIGHTHOUSE)
             server.send_signal(signal.SIGTERM)
             assert server.wait(timeout=10) == 0
         finally:

@@ -12,8 +12,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.helpers.launcher import Run, eventually
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.launcher import Run
+from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.config.load import load_config
 
 Start = Callable[..., Run]
@@ -142,7 +142,7 @@ def test_a_second_stop_signal_kills_islands_that_do_not_leave(start_run: Start) 
     run.signal()
     run.signal()
     time.sleep(1.2)
-    eventually(lambda: run.state(0)["state"] == "resume")
+    until(lambda: run.state(0)["state"] == "resume")
     assert run.process.poll() is None, "two signals at once are one: `timeout` does that"
     run.signal()
     assert run.end() == 1
@@ -155,7 +155,7 @@ def test_an_island_whose_torchrun_is_killed_comes_back_alone_and_the_run_ends_we
     (torchrun,) = [p for p in run.matching("fake_torchrun.py") if p.cmdline()[-1] == "1"]
     workers = torchrun.children()
     torchrun.kill()
-    eventually(lambda: not any(w.is_running() for w in workers), within_s=3)
+    until(lambda: not any(w.is_running() for w in workers), "the workers exit", 3)
     assert run.end() == 0, run.output
     assert "island 1 ended with signal SIGKILL; starting it again in 1 s" in run.output
     assert len(incarnations(run, 1)) == 2 and len(incarnations(run, 0)) == 1
@@ -203,9 +203,7 @@ def test_nothing_is_left_three_seconds_after_the_launcher_is_killed(start_run: S
     tree = run.tree()
     assert len(tree) == 6, "two torchruns with two workers each"
     os.kill(run.process.pid, signal.SIGKILL)
-    eventually(
-        lambda: not [p for p in tree if p.is_running() and p.status() != psutil.STATUS_ZOMBIE], within_s=3
-    )
+    until(lambda: not [p for p in tree if p.is_running() and p.status() != psutil.STATUS_ZOMBIE], seconds=3)
 
 
 def test_a_second_run_in_the_same_folder_is_refused_and_harms_nothing(start_run: Start) -> None:
@@ -281,7 +279,7 @@ def test_a_run_starts_its_own_lighthouse_passes_its_address_and_takes_it_down(st
     assert [address.ip for address in ports] == ["127.0.0.1"]
     assert f'"--lighthouse.address", "http://127.0.0.1:{ports[0].port}"' in logs(run, 0)
     lighthouse.kill()
-    eventually(lambda: set(run.matching("torchtitan_diloco lighthouse")) - {lighthouse})
+    until(lambda: set(run.matching("torchtitan_diloco lighthouse")) - {lighthouse})
     run.signal()
     assert run.end() == 75, run.output
     assert "Lighthouse ended with code -9" in run.output and "Lighthouse started again" in run.output

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.helpers.launcher import eventually
+from tests.helpers.timeouts import until
 from torchtitan_diloco.observe.reading import EventTail
 
 QUICKSTART = Path(__file__).parents[3] / "train_configs/quickstart.toml"
@@ -40,7 +40,11 @@ def test_a_killed_sweep_resumes_and_keeps_diverged_points(tmp_path):
     sweep = tmp_path / "outputs/quickstart.sweep"
     with subprocess.Popen(COMMAND, cwd=tmp_path) as first:
         try:
-            eventually(lambda: any(sweep.glob("runs/tame-seed1-*/island-0/checkpoint/step-10")), LIMIT_S)
+            until(
+                lambda: any(sweep.glob("runs/tame-seed1-*/island-0/checkpoint/step-10")),
+                "a checkpoint",
+                LIMIT_S,
+            )
         finally:
             first.kill()
     assert subprocess.run(COMMAND, cwd=tmp_path, timeout=LIMIT_S, check=False).returncode == 0

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from tests.helpers.island_crash import kill
-from tests.helpers.launcher import eventually
+from tests.helpers.timeouts import until
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.exchange import drain_delay
@@ -237,7 +237,7 @@ def test_an_island_that_stalled_is_met_over_new_connections(
     gateways[broke].transport._slots.data_plane.failed(0)
     b.transport.awake = lambda: True
     b.transport.heal(b.state)
-    eventually(lambda: len(a.transport._connection.members()) == 2)
+    until(lambda: len(a.transport._connection.members()) == 2)
     for gateway in gateways:
         gateway.offer(1.0)
     for gateway in gateways:
@@ -439,7 +439,7 @@ def test_a_second_island_with_the_same_id_is_refused_and_the_first_one_stays(
             zero.join(2)
             joining[0].result(timeout=20)
         else:
-            eventually(lambda: one.transport.waiting() is not None)
+            until(lambda: one.transport.waiting() is not None)
         with pytest.raises(
             UserError, match=r"^island.id: island 1 is in this run already, at http.* and alive; give"
         ):

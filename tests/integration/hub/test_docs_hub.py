@@ -6,13 +6,12 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from tests.helpers.certificates import DOCS, HOST
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.timeouts import port_of
 from torchtitan_diloco.config.load import load_config
 
 BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```$", DOCS.read_text(), flags=re.MULTILINE | re.DOTALL)
@@ -52,11 +51,7 @@ def test_documented_commands_work(tmp_path: Path) -> None:
                 words = [*shlex.split(block), "--port-file", "port", "--syncer.bind", "127.0.0.1:0"]
                 log = open(tmp_path / "log", "wb")  # noqa: SIM115 - the child's
                 hub = subprocess.Popen(words, cwd=tmp_path, env=env, stderr=log)
-                deadline = time.monotonic() + HANG_S
-                while not (tmp_path / "port").exists():
-                    assert hub.poll() is None and time.monotonic() < deadline, (tmp_path / "log").read_text()
-                    time.sleep(0.1)
-                port = (tmp_path / "port").read_text().strip()
+                port = str(port_of(hub, tmp_path / "port", tmp_path / "log"))
                 continue
             script = block.replace("29520", port)
             if block.startswith("torchtitan-diloco hub init"):

@@ -17,7 +17,7 @@ from benchmarks.emulated_wan import Wan
 from benchmarks.harness.real_run import offline
 from tests.helpers.firewalled_ports import closed, dropping, silent
 from tests.helpers.timed_command import TimedCommand
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.timeouts import port_of
 from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight import network
@@ -71,11 +71,7 @@ def lighthouse(folder: Path, bind: str = "127.0.0.1:0", within: tuple[str, ...] 
     command = [*within, sys.executable, "-m", "torchtitan_diloco", "lighthouse", "--bind", bind]
     server = subprocess.Popen([*command, "--port-file", str(port_file)], env=offline())
     try:
-        end = time.monotonic() + HANG_S
-        while not port_file.exists():
-            assert server.poll() is None and time.monotonic() < end
-            time.sleep(0.05)
-        yield int(port_file.read_text())
+        yield port_of(server, port_file)
     finally:
         server.kill()
         server.wait()

@@ -9,8 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.helpers.launcher import eventually
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.process import LAUNCHER_PID
 
 PARENT = """
@@ -38,10 +37,10 @@ def test_a_child_dies_with_its_parent_even_if_it_ignores_sigterm(tmp_path: Path,
     ) as parent:
         assert parent.stdout
         child = psutil.Process(int(parent.stdout.readline()))
-        eventually(ready.exists)
+        until(ready.exists)
         parent.send_signal(number)
         parent.wait()
-    eventually(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, within_s=30)
+    until(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, "the child exits", 30)
 
 
 def test_a_process_whose_launcher_is_gone_before_it_looks_ends_itself(tmp_path: Path) -> None:
