@@ -17,6 +17,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from tests.helpers.timeouts import until_ready
+
 REPO = Path(__file__).parents[2]
 SAVED = "saved.json"
 
@@ -38,6 +40,10 @@ class Order:
     advertise: str = ""
     exchange_timeout_s: float = 30.0
     semi_sync: dict[str, Any] = field(default_factory=dict)
+
+    def imported_file(self, pid: int) -> Path:
+        """The file that the process creates once it has imported torch and the package."""
+        return Path(self.folder) / f"imported-{pid}"
 
 
 class GatewayProcess:
@@ -63,6 +69,11 @@ class GatewayProcess:
             self.process = subprocess.Popen(
                 command, cwd=REPO, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
+
+    def wait_for_imports(self) -> None:
+        """Imports are slow on a busy machine, so a test's time limits begin after them."""
+        assert self.process is not None
+        until_ready(self.process, self.order.imported_file(self.process.pid).exists, self.log)
 
     def signal(self, number: int) -> None:
         assert self.process is not None
@@ -103,10 +114,12 @@ class GatewayProcess:
 
 @contextlib.contextmanager
 def gateways(processes: Sequence[GatewayProcess]) -> Iterator[Sequence[GatewayProcess]]:
-    """Start gateways and always kill them on exit. Show their output if the block fails."""
+    """Start gateways, wait for their imports, and always kill them on exit. Show their output if the block fails."""
     try:
         for process in processes:
             process.start()
+        for process in processes:
+            process.wait_for_imports()
         yield processes
     except BaseException:
         for process in processes:
@@ -143,6 +156,7 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s.%(msecs)03d %(message)s", datefmt="%H:%M:%S")
     logging.getLogger("httpx").setLevel(logging.WARNING)
     order = Order(**json.loads(sys.argv[1]))
+    order.imported_file(os.getpid()).touch()
     torch.set_num_threads(1)
     model = nn.Module()
     model.register_parameter("w", nn.Parameter(torch.zeros(order.size)))

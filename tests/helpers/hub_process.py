@@ -12,9 +12,11 @@ from typing import Any
 import psutil
 
 from benchmarks.harness.hub_islands import RUN
-from tests.helpers.timeouts import HANG_S, port_of
+from tests.helpers.timeouts import port_of
 
 REPO = Path(__file__).parents[2]
+SHUTDOWN_S = 30.0
+"""Slurm's default KillWait: a hub that takes longer to shut down would be killed."""
 
 
 class HubProcess:
@@ -75,7 +77,7 @@ class HubProcess:
         time.sleep(seconds)
         self._process.send_signal(signal.SIGCONT)
 
-    def ended(self, seconds: float = HANG_S) -> int:
+    def ended(self, seconds: float = SHUTDOWN_S) -> int:
         """Wait for the hub to exit and return its exit code."""
         assert self._process is not None
         code = self._process.wait(seconds)
@@ -88,10 +90,8 @@ class HubProcess:
             self._process.wait()
             self._process = None
 
-    def terminate(self, seconds: float = HANG_S, number: int = signal.SIGTERM) -> int:
+    def terminate(self, seconds: float = SHUTDOWN_S, number: int = signal.SIGTERM) -> int:
         """Request a graceful shutdown and return the exit code."""
         assert self._process is not None
         self._process.send_signal(number)
-        code = self._process.wait(seconds)
-        self._process = None
-        return code
+        return self.ended(seconds)

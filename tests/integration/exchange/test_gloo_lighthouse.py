@@ -27,6 +27,7 @@ def slots(everybody: Sequence[GatewayProcess], count: int) -> None:
     until(
         lambda: all(len(g.rounds()) >= b + count for g, b in zip(everybody, before, strict=True)),
         f"{count} more slots",
+        30,
     )
 
 
@@ -68,7 +69,8 @@ def test_a_lighthouse_that_is_back_after_five_seconds_costs_no_inner_step_and_sp
             both[1].kill()
             slots(both[:1], 2)
             both[1].start()
-            until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back")
+            both[1].wait_for_imports()
+            until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back", 40)
             slots(both, 2)
 
 
@@ -104,7 +106,7 @@ def test_an_island_frozen_while_the_lighthouse_comes_back_is_gone_without_and_jo
             lighthouse.start()
             slots(both[:1], 2)
             both[1].signal(signal.SIGCONT)
-            until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back")
+            until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back", 40)
             slots(both, 2)
             check_one_history(both, alone=1000)
 
@@ -136,6 +138,8 @@ def test_without_a_lighthouse_islands_end_after_their_timeout_resumable_and_resu
             for gateway in both:
                 if gateway.process is None or gateway.process.poll() is not None:
                     gateway.start()
+            for gateway in both:
+                gateway.wait_for_imports()
             slots(both, 2)
             # The one that died has not saved, heals, and may have nothing to give to the first slot.
             check_one_history(both, alone=int(peer_dies))

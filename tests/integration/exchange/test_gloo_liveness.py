@@ -35,7 +35,7 @@ def in_the_middle_of_a_bulk(victim: GatewayProcess, after: int = 1) -> int:
         moved = victim.moving()
         return moved if moved and moved[0] >= after and 1 << 20 <= moved[1] < 3 << 20 else None
 
-    return int(until(middle, "an exchange under way")[0])
+    return int(until(middle, "an exchange under way", 60)[0])
 
 
 def settled_without(
@@ -68,7 +68,7 @@ def back_with_the_same_bits(everybody: Sequence[GatewayProcess], since: int) -> 
         ]
         return sorted(set.intersection(*full))
 
-    until(lambda: len(common()) >= 2, "two slots of all islands")
+    until(lambda: len(common()) >= 2, "two slots of all islands", 60)
     digests: dict[int, str] = {}
     for event in itertools.chain(*(g.rounds() for g in everybody)):
         assert digests.setdefault(event["round"], event["digest"]) == event["digest"], event
@@ -93,6 +93,7 @@ def test_a_peer_killed_in_the_middle_of_the_transfer_costs_a_heartbeat_window(
             allowed = HEARTBEAT_S + SLACK_S + transfer_s(others=islands - 2)
             assert max(took) < allowed, (took, allowed)
             victim.start()
+            victim.wait_for_imports()
             back_with_the_same_bits(all_, slot)
 
 

@@ -29,7 +29,7 @@ def test_an_island_five_times_slower_meets_no_time_out_and_the_wait_is_counted_a
             for i, pace_s in enumerate((PACE_S, 5 * PACE_S))
         ]  # fmt: skip
         with gateways([GatewayProcess(o) for o in orders]) as both:
-            until(lambda: all(len(g.rounds()) >= 3 for g in both), "three slots")
+            until(lambda: all(len(g.rounds()) >= 3 for g in both), "three slots", 90)
             fast, slow = both
             for gateway in both:
                 assert all(e["committed"] and e["participants"] == [0, 1] for e in gateway.events("round"))
@@ -62,10 +62,10 @@ def test_a_slow_transfer_is_reported_with_how_far_it_has_come_and_its_rate(tmp_p
             )
             for i in range(2)
         ]  # fmt: skip
+        began = time.time()
         with gateways([GatewayProcess(o) for o in orders]) as both:
-            began = time.time()
             find = lambda: [e for e in both[0].events("waiting") if " MB" in e["why"]]
-            event = until(find, "a transfer that is told")[0]
+            event = until(find, "a report of the transfer", 40)[0]
             assert event["for"] == [1]
             told = re.fullmatch(
                 r"bulk of slot \d+; island 1 is http://127\.0\.0\.1:\d+; (\d+\.\d) of 10\.0 MB at (\d+\.\d\d) MB/s.*",
@@ -82,6 +82,6 @@ def test_whoever_waits_for_the_others_to_bootstrap_names_them(tmp_path: Path) ->
     with LighthouseProcess(tmp_path) as lighthouse:
         order = Order(folder=str(tmp_path), island=1, islands=3, settings=lighthouse.settings())
         with gateways([GatewayProcess(order)]) as (alone,):
-            (event, *_) = until(lambda: alone.events("waiting"), "a word on it")
+            (event, *_) = until(lambda: alone.events("waiting"), "a report of the wait", 40)
             assert event["for"] == [0, 2]
             assert event["why"] == "islands present: 1; for 3 islands"

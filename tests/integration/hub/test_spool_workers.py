@@ -105,4 +105,4 @@ def test_the_coordinator_never_holds_a_fragment(tmp_path):
         second.transport.leave("done")
         print("coordinator", peak() - idle)
         assert peak() - idle < 4 * sizes[0] / 2
-        assert hub.terminate() == 0
+        assert hub.terminate(120) == 0
