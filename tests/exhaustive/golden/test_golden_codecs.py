@@ -13,6 +13,7 @@ from tests.golden.compare import last_checkpoint, read_send, rounds
 from tests.golden.island import Case
 from tests.golden.memory_run import MemoryRun
 from tests.golden.reference import Result
+from tests.helpers.tiers import slow
 
 FEEDBACK = pytest.mark.parametrize("feedback", [False, True], ids=["plain", "feedback"])
 
@@ -26,8 +27,8 @@ def check(run: MemoryRun, folder: Path) -> list[Result]:
     return results
 
 
-@pytest.mark.parametrize("alpha", [0.0, 0.5])
-@pytest.mark.parametrize("overlap", [0, 1, 3, 7])
+@pytest.mark.parametrize("alpha", [*slow(0.0), 0.5])
+@pytest.mark.parametrize("overlap", [0, *slow(1, 3), 7])
 @FEEDBACK
 @pytest.mark.parametrize("wire", ["int8", "fp4_e3m0", "topk"])
 def test_four_fragments_are_reproduced(wire, feedback, overlap, alpha, tmp_path):

@@ -12,6 +12,7 @@ from tests.golden.memory_run import MemoryRun, run_memory
 from tests.golden.reference import Result
 from tests.golden.turns import Stuck
 from tests.helpers.mutations import Fault, plant
+from tests.helpers.tiers import slow
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
 from torchtitan_diloco.outer.merge import merger, slices
 
@@ -48,7 +49,7 @@ def test_float32_goes_through_owners_without_a_changed_bit(feedback, fragments, 
     assert [r.digest for r in results] == [r.digest for r in without_owners]
 
 
-@pytest.mark.parametrize("plans", [PLANS, UNEVEN], ids=["5", "6"])
+@pytest.mark.parametrize("plans", [*slow(PLANS), UNEVEN], ids=["5", "6"])
 @FEEDBACK
 @pytest.mark.parametrize("wire", ["int8", "bf16", "int4", "fp4_e3m0"])
 def test_lossy_codecs_are_reproduced(wire, feedback, plans, tmp_path):
@@ -140,6 +141,7 @@ FAULTS = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
 def test_planted_fault_is_seen(fault: Fault[MemoryRun], tmp_path, monkeypatch):
     plant(fault, monkeypatch)

@@ -8,6 +8,7 @@ from tests.golden.compare import check_run, read_send, rounds
 from tests.golden.island import Case, Plan, paces
 from tests.golden.memory_run import run_memory
 from tests.golden.reference import schedule
+from tests.helpers.tiers import slow
 from torchtitan_diloco.exchange.memory import Boundary, Delivery
 
 # Islands that differ in steps per window and in tokens per step.
@@ -20,7 +21,7 @@ def check(folder: Path, case: Case, plans: list[Plan], coarse=None) -> list:
     return check_run(folder, range(len(plans)), case.outer(), paces=paces(plans), coarse=coarse)
 
 
-@pytest.mark.parametrize("islands", [2, 3, 5])
+@pytest.mark.parametrize("islands", [*slow(2), 3, *slow(5)])
 @pytest.mark.parametrize("alpha", [0.0, 0.5])
 @pytest.mark.parametrize("overlap", [0, 1, 3, 7])
 def test_four_fragments_are_reproduced(overlap, alpha, islands, tmp_path):

@@ -18,7 +18,7 @@ REGRESSIONS = (
     66,  # deltas of several fragments leave at one step, and only some are merged before a stop
 )
 SEEDS = [
-    pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 5 and seed not in REGRESSIONS))
+    pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 2 and seed not in REGRESSIONS))
     for seed in range(int(os.environ.get("DILOCO_STOPS", 100)))
 ]
 
