@@ -3,6 +3,7 @@
 import json
 import zipfile
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 from unittest import mock
 
@@ -65,7 +66,9 @@ def assert_continued_to_the_end(island: int) -> None:
         return [[e for e in found if (e["incarnation"] == found[0]["incarnation"]) == old] for old in (1, 0)]
 
     before, after = split("inner")
-    assert after[0]["step"] > formats.STOP and after[-1]["loss"] < before[-1]["loss"]
+    assert after[0]["step"] > formats.STOP
+    # The last loss alone is no measure: outer momentum overshoots, by an amount that depends on when merges arrive.
+    assert fmean(e["loss"] for e in after) < before[-1]["loss"]
     assert after[0]["loss"] < (before[0]["loss"] + before[-1]["loss"]) / 2, "it started from random weights"
     before, after = split("round")
     assert after[0]["round"] > before[-1]["round"]
@@ -79,6 +82,9 @@ def test_one_island_finishes_a_stopped_decoupled_run() -> None:
     with scenario.hub(run_id, DECOUPLED / "syncer", lease_s=5) as url:  # it waits so long for island 1
         scenario.train(DECOUPLED / "config.toml", run_id, "--transport.urls", url, "--island.id", "0")
     assert_continued_to_the_end(0)
+    trained = sum(e["tokens"] for e in formats.events("decoupled", 0, "inner") if e["step"] > formats.STOP)
+    alone = [e for e in formats.events("decoupled", 0, "round") if e["participants"] == [0]]
+    assert [sum(e["tokens"] for e in alone if e["fragment"] == i) for i in (0, 1)] == [trained, trained]
 
 
 @pytest.mark.slow
