@@ -18,6 +18,7 @@ import pytest
 from benchmarks.harness.events import events
 from tests.helpers.jobs import STREAMING, Cluster, Killed, asked_when, one_world
 from tests.helpers.seeds import SEED, replayed_by
+from tests.helpers.tiers import slow
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.island.lifecycle.drain import Phase
@@ -144,7 +145,7 @@ def test_kill_9_of_all_islands_costs_at_most_the_steps_since_the_last_checkpoint
             assert phase == "membership wait" or named >= uncommitted(trainers) - len(trainers)
 
 
-@pytest.mark.parametrize("number", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, STOPS))])
+@pytest.mark.parametrize("number", [0, *slow(*range(1, STOPS))])
 def test_a_drained_island_resumes_from_any_phase(number: int, corpus: Path, tmp_path: Path) -> None:
     """Nine stops, one in each phase, over the jobs of two islands."""
     with replayed_by(f"DILOCO_SEED={SEED + number} DILOCO_STOPS=1"), one_world():

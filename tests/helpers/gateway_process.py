@@ -55,7 +55,7 @@ class GatewayProcess:
         self.log = Path(order.folder) / f"gateway-{order.island}.log"
         self.process: subprocess.Popen[bytes] | None = None
 
-    def start(self) -> None:
+    def _spawn(self) -> None:
         command = [
             *self.prefix,
             sys.executable,
@@ -70,7 +70,7 @@ class GatewayProcess:
                 command, cwd=REPO, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
 
-    def wait_for_imports(self) -> None:
+    def _wait_for_imports(self) -> None:
         """Imports are slow on a busy machine, so a test's time limits begin after them."""
         assert self.process is not None
         until_ready(self.process, self.order.imported_file(self.process.pid).exists, self.log)
@@ -112,14 +112,19 @@ class GatewayProcess:
         return slot, sent, received
 
 
+def start(processes: Sequence[GatewayProcess]) -> None:
+    """Start or restart gateways together, and wait for their imports."""
+    for process in processes:
+        process._spawn()
+    for process in processes:
+        process._wait_for_imports()
+
+
 @contextlib.contextmanager
 def gateways(processes: Sequence[GatewayProcess]) -> Iterator[Sequence[GatewayProcess]]:
-    """Start gateways, wait for their imports, and always kill them on exit. Show their output if the block fails."""
+    """Start gateways and always kill them on exit. Show their output if the block fails."""
     try:
-        for process in processes:
-            process.start()
-        for process in processes:
-            process.wait_for_imports()
+        start(processes)
         yield processes
     except BaseException:
         for process in processes:

@@ -31,7 +31,7 @@ def test_it_writes_its_port_listens_on_loopback_and_ends_well_on_sigterm(tmp_pat
     ]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
         try:
-            port = port_of(server, port_file)
+            port = port_of(server, port_file, seconds=30)
             assert server.stderr is not None
             said = server.stderr.readline()
             assert said == f"the Lighthouse listens on 127.0.0.1:{port}\n"

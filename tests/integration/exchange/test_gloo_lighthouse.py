@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.helpers.gateway_process import GatewayProcess, Order, gateways
+from tests.helpers.gateway_process import GatewayProcess, Order, gateways, start
 from tests.helpers.lighthouse_process import HEARTBEAT_S, LighthouseProcess
 from tests.helpers.timeouts import until
 
@@ -68,8 +68,7 @@ def test_a_lighthouse_that_is_back_after_five_seconds_costs_no_inner_step_and_sp
             # It does again what it is there for.
             both[1].kill()
             slots(both[:1], 2)
-            both[1].start()
-            both[1].wait_for_imports()
+            start(both[1:])
             until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back", 40)
             slots(both, 2)
 
@@ -135,11 +134,7 @@ def test_without_a_lighthouse_islands_end_after_their_timeout_resumable_and_resu
             versions = [max(e["version"] for e in g.rounds()) for g in ended]
             steps = [g.state()["step"] for g in ended]
             lighthouse.start()
-            for gateway in both:
-                if gateway.process is None or gateway.process.poll() is not None:
-                    gateway.start()
-            for gateway in both:
-                gateway.wait_for_imports()
+            start([g for g in both if g.process is None or g.process.poll() is not None])
             slots(both, 2)
             # The one that died has not saved, heals, and may have nothing to give to the first slot.
             check_one_history(both, alone=int(peer_dies))

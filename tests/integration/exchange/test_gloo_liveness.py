@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from benchmarks.emulated_wan import Wan
-from tests.helpers.gateway_process import GatewayProcess, Order, gateways
+from tests.helpers.gateway_process import GatewayProcess, Order, gateways, start
 from tests.helpers.lighthouse_process import HEARTBEAT_S, LighthouseProcess
 from tests.helpers.timeouts import until
 from tests.helpers.wan import needs_root
@@ -92,8 +92,7 @@ def test_a_peer_killed_in_the_middle_of_the_transfer_costs_a_heartbeat_window(
             # The survivors exchange among themselves, at their rate.
             allowed = HEARTBEAT_S + SLACK_S + transfer_s(others=islands - 2)
             assert max(took) < allowed, (took, allowed)
-            victim.start()
-            victim.wait_for_imports()
+            start([victim])
             back_with_the_same_bits(all_, slot)
 
 

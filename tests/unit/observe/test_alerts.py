@@ -10,6 +10,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from benchmarks.harness.event_logs import EventLog, loss_at
+from tests.helpers.tiers import slow
 from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.island.lifecycle.disk_watch import DiskWatch
@@ -54,7 +55,7 @@ def validate(log, *losses, **fields):
 
 
 @pytest.mark.parametrize("noise", [0.02, 0.08])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))])
+@pytest.mark.parametrize("seed", [0, *slow(1, 2, 3)])
 def test_noisy_losses_of_a_healthy_run_raise_nothing(seed, noise):
     draw, log = random.Random(seed).gauss, started()
     follow = RunFolder(log.write(RUN).parents[1], now=lambda: log.t)

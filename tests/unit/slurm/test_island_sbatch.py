@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.fake_slurm import REPO, FakeSlurm, options
-from tests.helpers.timeouts import HANG_S
+from tests.helpers.timeouts import HANG_S, until
 
 SCRIPT = REPO / "slurm" / "island.sbatch"
 LISTENS = "exec listens"
@@ -22,14 +22,6 @@ LISTENS = "exec listens"
 @pytest.fixture
 def job(tmp_path: Path) -> FakeSlurm:
     return FakeSlurm(tmp_path)
-
-
-def until(path: Path, size: int = 0) -> None:
-    """size: bytes that it has to have."""
-    deadline = time.monotonic() + HANG_S
-    while not (path.exists() and path.stat().st_size >= size):
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def test_it_starts_one_torchrun_a_node_that_meet_at_the_first(job: FakeSlurm) -> None:
@@ -257,7 +249,7 @@ def test_a_warning_may_come_at_any_moment(job: FakeSlurm) -> None:
     """bash gave up scripts that it was told to leave while it read a $(...): "unexpected EOF"."""
     for _ in range(3):
         process = job.start(rank="exit 1")
-        until(job.island / "starts", size=1)
+        until(lambda: (starts := job.island / "starts").exists() and starts.stat().st_size)
         while process.poll() is None:
             process.send_signal(signal.SIGUSR1)
             time.sleep(0.001)
@@ -318,7 +310,7 @@ def test_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: str) -> 
     """torchrun does not pass it on, and is deaf to it here: what is sent there is lost, and costs nothing."""
     late = "early" if to.endswith("listens") else "ready"
     process = job.start(rank=f'touch "$FOLDER/early"; {"sleep 1; " if late == "early" else ""}{LISTENS}')
-    until(job.island / late)
+    until((job.island / late).exists)
     if to.startswith("batch"):
         process.send_signal(signal.SIGUSR1)
     else:
@@ -355,7 +347,7 @@ def test_a_job_requeues_itself_exactly_once(
 ) -> None:
     end = time.time() + (20 if at_the_limit else 5000)
     process = job.start(rank=LISTENS, script=requeueing(job), SLURM_JOB_END_TIME=f"{end:.0f}")
-    until(job.island / "ready")
+    until((job.island / "ready").exists)
     for number in signals:
         process.send_signal(number)
     process.communicate(timeout=HANG_S)
