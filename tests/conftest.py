@@ -1,4 +1,4 @@
-"""Assign tiers and timeouts by folder, fix all seeds, and keep tests on loopback, on the CPU and on one thread."""
+"""Set timeouts by folder, fix all seeds, and keep tests on loopback, on the CPU and on one thread."""
 
 import gc
 import json
@@ -27,9 +27,11 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.helpers import fork_server
 from tests.helpers.seeds import SEED
 from torchtitan_diloco.titan.version import V04
 
+pytest_plugins = ["tests.helpers.tiers", "tests.helpers.progress"]
 collect_ignore = [] if V04 else ["unit/titan/v04"]
 
 # No deadline per example: other work shares the CPUs, and each test has its own timeout.
@@ -52,7 +54,18 @@ TIMEOUTS_S = {"unit": 600, "exhaustive": 600, "integration": 600, "slurm": 600}
 """Folder below tests/ (also a marker) -> default timeout. It catches hangs and says nothing about speed."""
 
 FULL_TIER = ("integration", "slurm")
-"""Tests in these folders are marked `slow` unless they are marked `smoke`."""
+"""Tests in these folders are marked `slow` unless they are marked `ci` or `quick`."""
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if sys.platform == "linux" and os.environ.get("DILOCO_TEST_FORK") != "0":
+        fork_server.install()
+    config.add_cleanup(fork_server.close)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    fork_server.enabled = item.get_closest_marker("real_processes") is None
 
 
 def pytest_report_header() -> str:
@@ -69,7 +82,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         item.add_marker(folder)
         if V04 and item.get_closest_marker("titan03"):
             item.add_marker(pytest.mark.skip(reason="needs TorchTitan 0.3"))
-        if folder in FULL_TIER and item.get_closest_marker("smoke") is None:
+        if folder in FULL_TIER and not any(map(item.get_closest_marker, ("ci", "quick"))):
             item.add_marker("slow")
         if item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(TIMEOUTS_S[folder]))

@@ -1,8 +1,41 @@
-"""Split a test's parameters between the default tier and the full tier."""
+"""The pytest plug-in that selects tests by tier (``--tiers``), and helpers that put single parameters in a later tier."""
 
 import pytest
+
+TIERS = ("quick", "ci", "slow", "timed", "sweep")
+"""Each name is also a marker. A test belongs to the last tier that it is marked with, and without a marker to the first."""
+
+
+def ci(*values):
+    """Return the values as parameters that the quick tier leaves out."""
+    return [pytest.param(value, marks=pytest.mark.ci) for value in values]
 
 
 def slow(*values):
     """Return the values as parameters that run only in the full tier."""
     return [pytest.param(value, marks=pytest.mark.slow) for value in values]
+
+
+def tier_of(item: pytest.Item) -> str:
+    marked = {marker.name for marker in item.iter_markers()}
+    return next((tier for tier in reversed(TIERS) if tier in marked), TIERS[0])
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    default = ",".join(TIERS[:-1])
+    parser.addoption("--tiers", default=default, help=f"run these of {', '.join(TIERS)} (default: {default})")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if unknown := set(config.option.tiers.split(",")) - set(TIERS):
+        raise pytest.UsageError(f"--tiers: {min(unknown)!r} is not a tier; choose from {', '.join(TIERS)}")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    chosen = config.option.tiers.split(",")
+    config.hook.pytest_deselected(items=[item for item in items if tier_of(item) not in chosen])
+    items[:] = [item for item in items if tier_of(item) in chosen]
+    if getattr(config, "workerinput", {}).get("workercount", 1) > 1:
+        for item in items:
+            if item.get_closest_marker("timed"):
+                item.add_marker(pytest.mark.skip(reason="bounds elapsed time, so it runs only without -n"))

@@ -245,7 +245,7 @@ def stopped_run(tmp_path):
     return tmp_path / "hub", site, server.port
 
 
-@pytest.mark.smoke
+@pytest.mark.ci
 def test_only_the_operator_can_roll_back_and_only_to_a_listed_step(stopped_run, tmp_path, capsys):
     names = ("operator", "reader", "island-0")
     for name in names:

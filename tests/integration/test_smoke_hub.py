@@ -4,7 +4,7 @@ import pytest
 
 from benchmarks.harness.real_run import local_run, traces_of_ours, write_config
 
-pytestmark = pytest.mark.smoke
+pytestmark = pytest.mark.ci
 
 STREAMING = (
     *("--semi_sync.fragments", "2", "--semi_sync.overlap", "1", "--semi_sync.codec.wire", "int8"),

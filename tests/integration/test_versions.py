@@ -65,7 +65,7 @@ def train(python: str, runs: dict[Path, tuple[int, str]], call: str = "train") -
             SMALL,
             [(2, f"{FSDP} {ASYNC}"), (2, TP), (2, PP)],
             1e-4,
-            marks=pytest.mark.smoke,
+            marks=pytest.mark.ci,
             id="llama3",
         ),
         pytest.param(
@@ -119,10 +119,10 @@ def test_a_run_moves_to_04_and_back_with_the_same_losses(
 @pytest.mark.parametrize(
     "settings",
     [
-        pytest.param("semi_sync.fragments=2 semi_sync.overlap=1", marks=pytest.mark.smoke, id="streaming"),
+        pytest.param("semi_sync.fragments=2 semi_sync.overlap=1", marks=pytest.mark.ci, id="streaming"),
         pytest.param(
             "semi_sync.fragments=2 semi_sync.method=decoupled semi_sync.decoupled.quorum=2",
-            marks=pytest.mark.smoke,
+            marks=pytest.mark.ci,
             id="decoupled",
         ),
         pytest.param("semi_sync.method=local_sgd", id="local_sgd"),

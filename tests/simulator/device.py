@@ -11,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from tests.helpers import fork_server
 from tests.simulator import substitutes
 
 _ATEN = torch.library.Library("aten", "IMPL")
@@ -18,24 +19,30 @@ _ATEN = torch.library.Library("aten", "IMPL")
 
 def register() -> None:
     """Create one device for each entry of CUDA_VISIBLE_DEVICES. Without any, the process stays on the CPU."""
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if not visible:
+    if not os.environ.get("CUDA_VISIBLE_DEVICES"):
         return
-    if "LOCAL_RANK" in os.environ:
-        print(f"simulated devices: {visible}", file=sys.stderr)
     torch.cuda.is_available = lambda: False  # the variable may name real GPUs too
     torch.utils.rename_privateuse1_backend("sim")
     import _simulator
 
-    count = len(visible.split(","))
-    _simulator.set_device_count(count)
-    torch._register_device_module("sim", _device_module(count, _simulator))
+    def count_devices() -> None:
+        if "LOCAL_RANK" in os.environ:
+            print(f"simulated devices: {os.environ['CUDA_VISIBLE_DEVICES']}", file=sys.stderr)
+        _simulator.set_device_count(_device_count())
+
+    count_devices()
+    fork_server.AT_START.append(count_devices)
+    torch._register_device_module("sim", _device_module(_simulator))
     torch.utils.generate_methods_for_privateuse1_backend()
     for key in ("Conjugate", "Negative"):  # resolving these bits would itself need a copy
         _ATEN.impl("_copy_from", torch.library.fallthrough_kernel, key)
     dist.Backend.register_backend("simccl", torch.sim.backend, devices=["sim"])
     dist.Backend.default_device_backend_map["sim"] = "simccl"
     substitutes.install()
+
+
+def _device_count() -> int:
+    return len(os.environ["CUDA_VISIBLE_DEVICES"].split(","))
 
 
 @contextmanager
@@ -48,7 +55,7 @@ def _stream(stream: torch.Stream | None) -> Iterator[None]:
         torch.accelerator.set_stream(before)
 
 
-def _device_module(count: int, extension: Any) -> ModuleType:
+def _device_module(extension: Any) -> ModuleType:
     """Return ``torch.sim``: the part of ``torch.cuda`` that FSDP and TorchTitan call, plus ``backend`` and ``counters``."""
     accelerator, module = torch.accelerator, ModuleType("torch.sim")
     no_ops = ("_lazy_init", "manual_seed_all", "empty_cache", "reset_peak_memory_stats")
@@ -57,7 +64,7 @@ def _device_module(count: int, extension: Any) -> ModuleType:
         is_available=lambda: True,
         is_initialized=lambda: True,
         _is_in_bad_fork=lambda: False,
-        device_count=lambda: count,
+        device_count=_device_count,
         current_device=accelerator.current_device_index,
         set_device=accelerator.set_device_index,
         device=lambda device: accelerator.device_index(getattr(device, "index", device)),

@@ -2,7 +2,7 @@
 
 import pytest
 
-pytestmark = pytest.mark.smoke
+pytestmark = pytest.mark.ci
 
 
 def test_a_submitted_job_trains_to_the_last_step(login):

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -45,7 +46,7 @@ class Child:
                 env=dict(environment),
                 start_new_session=True,
                 # Safe here although it runs between fork and exec: the launcher has no other threads.
-                preexec_fn=lambda: _begin(launcher),
+                preexec_fn=partial(_begin, launcher),
             )
 
         _own.add(self.pid)

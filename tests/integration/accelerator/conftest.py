@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.helpers import fork_server
 from tests.simulator import build
 from torchtitan_diloco.island.accelerator import VISIBLE
 from torchtitan_diloco.launcher.devices import visible_gpus
@@ -21,7 +22,9 @@ def simulator() -> dict[str, str]:
     """The environment of a machine with eight simulated devices."""
     if reason := build.missing_tool():
         pytest.skip(reason)
-    return build.environment()
+    environment = build.environment()
+    fork_server.add_server(environment)
+    return environment
 
 
 @pytest.fixture(scope="session", params=["simulated", *(["gpu"] if GPUS.names else [])])

@@ -66,7 +66,7 @@ def saved_loss(trial: Trial, step: int) -> float:
     return json.loads(command(trial, "eval", "--json", f"--step={step}"))["loss"]
 
 
-@pytest.mark.smoke
+@pytest.mark.ci
 def test_two_islands_average_gradients_each_on_its_own_device(suite: Suite) -> None:
     trial = suite.trial("smoke-sync", METHODS["sync"] | SHORT | {"ranks": 1}).run()
     require_learning(trial)
@@ -75,7 +75,7 @@ def test_two_islands_average_gradients_each_on_its_own_device(suite: Suite) -> N
         assert all(f"simulated devices: {island}\n" in trial.island_logs(island) for island in (0, 1))
 
 
-@pytest.mark.smoke
+@pytest.mark.ci
 def test_a_sharded_island_streams_fragments_and_saves_through_pinned_memory(suite: Suite) -> None:
     trial = one_island(suite, "smoke-streaming", checks.STREAMING | PINNED).run()
     require_learning(trial)
