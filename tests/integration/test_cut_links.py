@@ -15,6 +15,7 @@ from torchft.coordination import LighthouseServer
 from tests.golden.compare import rounds
 from tests.helpers.link_failures import Proxy, cut_gloo
 from tests.helpers.methods import method_of
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import (
     IslandConfig,
     LighthouseConfig,
@@ -228,7 +229,7 @@ def test_an_interrupted_confirmation_has_the_same_outcome_on_both_islands(
 
         def after_the_cut(attempt: tuple[int, str], payloads: Any) -> Any:
             """Wait for the cut, so that the peer's confirmation cannot arrive before it."""
-            assert attempt[0] != SLOT or cut.wait(timeout=10)
+            assert attempt[0] != SLOT or cut.wait(timeout=HANG_S)
             return others_done(attempt, payloads)
 
         first.bulk_done, second.bulk_done = cut_first, after_the_cut  # type: ignore[method-assign]

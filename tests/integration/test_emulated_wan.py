@@ -119,7 +119,7 @@ def test_nothing_is_left_when_its_owner_is_killed(tmp_path):
         owner.kill()
         owner.wait()
     with contextlib.suppress(psutil.NoSuchProcess):
-        forwarder.wait(10)
+        forwarder.wait(HANG_S)
     assert not forwarder.is_running() or forwarder.status() == psutil.STATUS_ZOMBIE
 
 

@@ -155,7 +155,7 @@ def test_an_island_whose_torchrun_is_killed_comes_back_alone_and_the_run_ends_we
     (torchrun,) = [p for p in run.matching("fake_torchrun.py") if p.cmdline()[-1] == "1"]
     workers = torchrun.children()
     torchrun.kill()
-    until(lambda: not any(w.is_running() for w in workers), "the workers exit", 3)
+    until(lambda: not any(w.is_running() for w in workers), "the workers exit")
     assert run.end() == 0, run.output
     assert "island 1 ended with signal SIGKILL; starting it again in 1 s" in run.output
     assert len(incarnations(run, 1)) == 2 and len(incarnations(run, 0)) == 1

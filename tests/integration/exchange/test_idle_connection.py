@@ -7,6 +7,7 @@ from concurrent.futures import Future
 
 import psutil
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.exchange.gloo.control_plane import IDLE_S, PEER_TIMEOUT_S, ControlServer, Outbox
 from torchtitan_diloco.exchange.peer.messages import Ask, Message
 from torchtitan_diloco.net.hedging import LINES
@@ -36,8 +37,8 @@ def test_a_message_after_a_pause_takes_the_connection_of_the_one_before():
         for round_ in range(2):
             for slot in range(2 * LINES):  # they take turns
                 outbox.send(Member(1, "first"), server.url, Ask("epoch", slot))
-                assert arrived.get(timeout=10) == Ask("epoch", slot)
-                assert outbox.flush(10)
+                assert arrived.get(timeout=HANG_S) == Ask("epoch", slot)
+                assert outbox.flush(HANG_S)
             used.append(near_ports())
             if round_ == 0:
                 time.sleep(PAUSE_S)

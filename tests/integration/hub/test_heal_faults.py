@@ -11,6 +11,7 @@ import torch
 
 from benchmarks.harness.hub_islands import RUN, HubIsland, together
 from tests.helpers.hub_proxy import HubProxy, Request
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.core.timeouts import Timeouts
@@ -109,7 +110,7 @@ def test_the_hub_dies_in_the_middle_of_a_heal(bench: Bench) -> None:
     healing.start()
     assert gone.wait(30)
     bench.stop()
-    end = time.monotonic() + 10
+    end = time.monotonic() + HANG_S
     while not (waiting := joiner.transport.waiting()) or waiting.why.startswith("its state"):
         assert time.monotonic() < end
         time.sleep(0.02)
@@ -144,7 +145,7 @@ def test_a_joiner_comes_while_the_others_exchange(
     monkeypatch.setattr(MergeJob, "run", slowly)
     if merging:
         b.offer(SLOTS)
-        assert began.wait(10)
+        assert began.wait(HANG_S)
     joined: list[object] = []
     healing = threading.Thread(target=lambda: joined.append(joiner.join()), daemon=True)
     healing.start()

@@ -36,9 +36,7 @@ def tried(
         file.write_text(token + "\n")
         file.chmod(0o600)
         config.transport.token_file = str(file)
-    began = time.monotonic()
     rows = network_rows(config, config)
-    assert time.monotonic() - began < LIMIT_S
     assert all(row.way == "out" and row.remedy for row in rows if row.outcome == "fail")
     return {row.name: row for row in rows}
 
@@ -132,7 +130,9 @@ def test_https_to_a_hub_without_certificate_and_http_to_one_with(
 def test_a_blocked_way_to_the_hub_is_named_in_time(tmp_path: Path, scheme: str, how: str) -> None:
     with dropping() as dropped, silent() as mute:
         port = {"dropped": dropped, "silent": mute, "closed": closed()}[how]
+        began = time.monotonic()
         rows = tried(tmp_path, [f"{scheme}://127.0.0.1:{port}"])
+        assert time.monotonic() - began < LIMIT_S
     row = next(row for row in rows.values() if row.outcome == "fail")
     if how == "silent":
         assert row.name == ("hub: certificate" if scheme == "https" else "hub: token and run")

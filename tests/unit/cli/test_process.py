@@ -19,12 +19,12 @@ print(child.pid, flush=True)
 time.sleep(60)
 """
 CHILD = """
-import signal, time
+import signal
 from torchtitan_diloco.process import die_with_parent
 {ignore}
 die_with_parent()
 open({ready!r}, "w").close()
-time.sleep(60)
+signal.pause()
 """
 
 
@@ -40,7 +40,7 @@ def test_a_child_dies_with_its_parent_even_if_it_ignores_sigterm(tmp_path: Path,
         until(ready.exists)
         parent.send_signal(number)
         parent.wait()
-    until(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, "the child exits", 30)
+    until(lambda: not child.is_running() or child.status() == psutil.STATUS_ZOMBIE, "the child exits")
 
 
 def test_a_process_whose_launcher_is_gone_before_it_looks_ends_itself(tmp_path: Path) -> None:

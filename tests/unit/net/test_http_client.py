@@ -16,6 +16,7 @@ import httpx
 import pytest
 
 from tests.helpers.garbage_collector import gc_disabled
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.net import http_client
 
 BODY = 16 << 20  # bytes, several times what the kernel takes at once
@@ -112,7 +113,7 @@ def test_a_connection_that_the_server_closed_is_replaced() -> None:
         for _ in range(2):
             room = memoryview(bytearray(4))
             assert http_client.FILLED in receiver.get(url, extensions={http_client.ROOM: room}).extensions
-            assert room == b"data" and closed.acquire(timeout=30)
+            assert room == b"data" and closed.acquire(timeout=HANG_S)
 
 
 def test_a_truncated_payload_is_an_error() -> None:

@@ -151,7 +151,7 @@ def test_the_first_node_needs_memory_for_the_outer_loop(monkeypatch: pytest.Monk
     monkeypatch.setenv("SLURM_MEM_PER_NODE", "100")
     config = RunConfig()
     config.model.flavor, config.semi_sync.fragments = "8B", 4
-    found = {row.name: row for row in look(node.node_probes(config), time.monotonic() + 30)}
+    found = {row.name: row for row in look(node.node_probes(config), time.monotonic() + HANG_S)}
     assert found["memory"].outcome == "warn" and found["memory"].seen.startswith("105 MB free, and")
     assert size(sum(node_memory(config, 8_030_261_248, 1, 1, gpus=False).values())) in found["memory"].seen
     assert "memory" not in {probe.name for probe in node.node_probes(config, first=False)}
@@ -187,7 +187,7 @@ def test_other_nodes_check_the_hub_if_they_have_gateways(gateways, monkeypatch: 
     monkeypatch.setenv("SLURM_NODEID", "1")
     config = RunConfig()
     config.island.gateways, config.transport.kind = gateways, "hub"
-    rows = job_rows(config, config, time.monotonic() + 30)
+    rows = job_rows(config, config, time.monotonic() + HANG_S)
     assert any("transport.urls" in row.seen for row in rows) == (gateways != 1)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli import preflight
 from torchtitan_diloco.config.load import load_config
@@ -100,7 +101,7 @@ def rows(
         file.write_text(RUN.format(folder=tmp_path))
         run = load_config(file, overrides).config
         found = site_rows(
-            preflight.island_of(run, 0), run, load_site("here", file), file, time.monotonic() + 30
+            preflight.island_of(run, 0), run, load_site("here", file), file, time.monotonic() + HANG_S
         )
         assert all(row.remedy for row in found if row.outcome == "fail"), found
         return {row.name: row for row in found}
