@@ -62,6 +62,7 @@ def ask(wan, size: int) -> dict[str, float]:
     return json.loads(done.stdout)
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("rate, delay_s", [(40e6, 0.02), (10e6, 0.05)])
 def test_delay_and_rate_limit_are_applied(wan, server, rate, delay_s):
     wan.set(rate, delay_s)
@@ -77,6 +78,7 @@ def test_delay_and_rate_limit_are_applied(wan, server, rate, delay_s):
     )
 
 
+@pytest.mark.timed
 def test_an_unlimited_link_is_much_faster(wan, server):
     seen = ask(wan, 20_000_000)
     assert seen["ping"] < 0.02 and seen["seconds"] < 2.0

@@ -18,6 +18,7 @@ def rank_of(process: psutil.Process) -> int:
     return int(process.environ()["RANK"])
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("kind, fragments", [("gloo", 2), ("hub", 1)])
 def test_other_islands_do_not_wait_for_a_frozen_rank(
     kind: str, fragments: int, tmp_path: Path, corpus: Path

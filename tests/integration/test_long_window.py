@@ -14,6 +14,7 @@ LONGEST_S = 10.0
 """Allows 5 s of waiting plus one step; eight processes share two cores. Waiting for the repeated steps takes 15 to 25 s."""
 
 
+@pytest.mark.timed
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gloo", "hub"])
 def test_the_other_island_hardly_waits(kind: str, tmp_path: Path, corpus: Path) -> None:

@@ -67,6 +67,7 @@ with open(os.environ["GUARD_LOG"] + ".loaded", "a") as log:
 """
 
 
+@pytest.mark.timed
 @pytest.mark.timeout(240)
 def test_an_offline_run_starts_without_outbound_connections(tmp_path: Path) -> None:
     """Train to completion on a new corpus mixed with a Megatron one, with unreachable proxies and Hugging Face offline."""

@@ -12,6 +12,8 @@ from tests.helpers.disks import small_disk
 from tests.helpers.timed_command import Finished, TimedCommand
 from torchtitan_diloco.data.preparing.prepare import prepare
 
+pytestmark = pytest.mark.timed
+
 
 def refuse(cwd: Path, config: Path, *arguments: str) -> Finished:
     command = [sys.executable, "-m", "torchtitan_diloco", "run", str(config), *arguments]

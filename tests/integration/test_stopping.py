@@ -51,6 +51,7 @@ def everything(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.timed
 @pytest.mark.slow
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_signal_in_any_phase_leaves_a_checkpoint_and_nothing_else(phase: Phase, everything: Path) -> None:
@@ -64,6 +65,7 @@ def test_a_signal_in_any_phase_leaves_a_checkpoint_and_nothing_else(phase: Phase
     assert stop["alive"] == [] and stop["seconds"] < TORCHRUN_S
 
 
+@pytest.mark.timed  # shares its run with the test above
 @pytest.mark.slow
 def test_the_other_island_keeps_training(everything: Path) -> None:
     (found,) = facts(everything, "every phase")

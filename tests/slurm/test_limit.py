@@ -36,9 +36,7 @@ def clocked(login: LoginNode) -> int:
 
 
 @pytest.fixture(scope="module")
-def limits(
-    clocked: int, login: LoginNode, tmp_path_factory: pytest.TempPathFactory, corpus: Path
-) -> Iterator[Limits]:
+def limits(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[Limits]:
     """On a cluster whose limits come ten times as fast: a job that hears nothing, then one of two nodes that is warned."""
     if FAKETIME is None:
         pytest.skip("a fast clock needs libfaketime: apt-get install libfaketime")
@@ -81,6 +79,7 @@ def test_after_slurms_own_warning_the_island_saves_and_leaves(limits: Limits) ->
     assert drain["step"] == step
 
 
+@pytest.mark.timed
 def test_without_the_warning_the_islands_own_clock_has_it_leave(login: LoginNode, clocked: int) -> None:
     run = login.run("own-clock")
     assert run.end_of(clocked, 150) == ("FAILED", "75:0")

@@ -17,6 +17,7 @@ from torchtitan_diloco.launcher.server import require_reachable
 LIGHTHOUSE = "lighthouse.address", "lighthouse --bind"
 
 
+@pytest.mark.timed
 def test_it_writes_its_port_listens_on_loopback_and_ends_well_on_sigterm(tmp_path: Path) -> None:
     port_file = tmp_path / "port"
     command = [
@@ -71,6 +72,7 @@ def test_an_address_without_host_and_port_is_refused_naming_the_setting(address:
         require_reachable(address, *LIGHTHOUSE)
 
 
+@pytest.mark.timed
 def test_an_unreachable_address_is_refused_within_the_wait() -> None:
     with socket.socket() as full:
         full.bind(("127.0.0.1", 0))

@@ -197,6 +197,7 @@ def test_islands_that_end_with_different_anchors_make_the_run_fail(start_run: St
     assert "global parameters DIFFER at slot 5: island 0: ababababab, island 1: cdcdcdcdcd" in run.output
 
 
+@pytest.mark.timed
 def test_nothing_is_left_three_seconds_after_the_launcher_is_killed(start_run: Start) -> None:
     run = start_run("--ranks", "2", steps=5000, deaf=[0, 1])
     run.wait_for_step(1)

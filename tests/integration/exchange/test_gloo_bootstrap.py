@@ -75,6 +75,7 @@ def test_a_setting_that_the_run_has_amended_keeps_no_island_out(patient_lighthou
     leave(a, b)
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("found, islands, present", [("majority", 3, 2), ("any", 2, 1)])
 def test_after_the_timeout_enough_islands_bootstrap_the_run_and_a_later_one_joins_it(
     found: str, islands: int, present: int, lighthouse: LighthouseConfig
@@ -128,6 +129,7 @@ def test_after_the_timeout_a_minority_ends_and_reports_how_many_it_takes(
     gateway.transport.leave("patience")
 
 
+@pytest.mark.timed
 def test_a_joiner_is_not_kept_waiting_by_the_bootstrap_rule(lighthouse: LighthouseConfig) -> None:
     gateways = founded(lighthouse, 2)
     gateways[1].transport.leave("drain")

@@ -119,6 +119,7 @@ def test_the_rule_for_max_rate_knows_how_long_a_message_is(monkeypatch: pytest.M
     assert data_plane.CHUNK * 8 == MESSAGE_MBIT * 1e6
 
 
+@pytest.mark.timed
 def test_an_abandoned_attempt_leaves_the_link_to_its_successor() -> None:
     ends = Ends(2)
     sizes = [[0, 40_000], [40_000, 0]]  # 4 s at the rate
@@ -141,6 +142,7 @@ def test_an_abandoned_attempt_leaves_the_link_to_its_successor() -> None:
     assert all(isinstance(parts, dict) for parts in together(*ends.calls(1, 0, [[0, 5000], [5000, 0]])))
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("streams", [1, 3])
 def test_what_had_arrived_when_the_link_was_cut_is_counted_and_the_other_members_are_not_waited_for(
     streams: int,
@@ -173,6 +175,7 @@ def test_what_had_arrived_when_the_link_was_cut_is_counted_and_the_other_members
     assert received == 20_000
 
 
+@pytest.mark.timed
 def test_when_one_stream_breaks_the_attempt_fails_and_the_next_one_begins_on_new_streams() -> None:
     ends = Ends(2, streams=3)
     begin, numbers = ends.ends[0]._begin, itertools.count()

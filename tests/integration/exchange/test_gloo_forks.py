@@ -134,6 +134,7 @@ def test_over_real_sockets_the_loser_keeps_its_history_and_names_it(
         island.method.leave("drain")
 
 
+@pytest.mark.timed
 def test_an_island_that_continued_alone_without_its_lighthouse_joins_the_others_again_at_their_slot(
     lighthouse: LighthouseConfig, tmp_path: Path
 ) -> None:

@@ -104,6 +104,7 @@ def test_when_the_source_dies_halfway_the_rest_comes_from_the_next_one(
     leave(b, joiner)
 
 
+@pytest.mark.timed
 def test_without_another_source_the_island_waits_and_keeps_what_it_had(
     lighthouse: LighthouseConfig, bulk: Chunks
 ) -> None:

@@ -49,6 +49,7 @@ def check_one_history(everybody: Sequence[GatewayProcess], alone: int = 0) -> No
             assert digests.setdefault(event["round"], event["digest"]) == event["digest"]
 
 
+@pytest.mark.timed
 def test_a_lighthouse_that_is_back_after_five_seconds_costs_no_inner_step_and_splits_nobody(
     tmp_path: Path,
 ) -> None:
@@ -73,6 +74,7 @@ def test_a_lighthouse_that_is_back_after_five_seconds_costs_no_inner_step_and_sp
             slots(both, 2)
 
 
+@pytest.mark.timed
 def test_a_lighthouse_killed_in_the_middle_of_a_quorum_splits_nobody(tmp_path: Path) -> None:
     with LighthouseProcess(tmp_path) as lighthouse:
         settings = lighthouse.settings()
@@ -110,6 +112,7 @@ def test_an_island_frozen_while_the_lighthouse_comes_back_is_gone_without_and_jo
             check_one_history(both, alone=1000)
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("peer_dies", [False, True], ids=["both live", "and the peer dies"])
 def test_without_a_lighthouse_islands_end_after_their_timeout_resumable_and_resume_later(
     tmp_path: Path, peer_dies: bool

@@ -15,6 +15,8 @@ from tests.helpers.lighthouse_process import HEARTBEAT_S, LighthouseProcess
 from tests.helpers.timeouts import until
 from tests.helpers.wan import needs_root
 
+pytestmark = pytest.mark.timed
+
 EXCHANGE_TIMEOUT_S = 30.0
 SLACK_S = 3.0  # what noticing costs beyond it: quorums, a busy machine
 RATE = 16.0  # Mbit/s: the payload takes some two seconds

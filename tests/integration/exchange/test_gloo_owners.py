@@ -114,6 +114,7 @@ def test_a_listener_owns_a_slice_and_sends_no_delta(patient_lighthouse: Lighthou
     leave(*gateways)
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("stage", ["slices", "merged"])
 def test_when_an_owner_dies_in_the_middle_the_other_four_gather_everything(
     lighthouse: LighthouseConfig,
@@ -155,6 +156,7 @@ def test_when_an_owner_dies_in_the_middle_the_other_four_gather_everything(
     leave(*rest)
 
 
+@pytest.mark.timed
 def test_both_stages_are_paced(patient_lighthouse: LighthouseConfig) -> None:
     rate = 2000.0  # bytes a second
     gateways = founded(patient_lighthouse, codec=CodecConfig(), max_rate=rate * 8 / 1e6)

@@ -204,6 +204,7 @@ def test_a_joiner_takes_anchor_momentum_and_step_and_joins_the_next_slot(
     leave(a, b)
 
 
+@pytest.mark.timed
 def test_a_peer_that_dies_while_others_wait_for_its_header_is_left_out(
     lighthouse: LighthouseConfig,
 ) -> None:
@@ -246,6 +247,7 @@ def test_an_island_that_stalled_is_met_over_new_connections(
     leave(a, b)
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("goodbye", [False, True], ids=["killed", "one of its ranks was"])
 def test_a_finished_island_stays_for_one_that_was_lost_until_it_has_the_final_state(
     lighthouse: LighthouseConfig, goodbye: bool
@@ -301,6 +303,7 @@ def test_a_fault_in_the_exchange_ends_training_instead_of_leaving_it_waiting(
     leave(a, b, reason="failure")
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("count", [2, 3])
 def test_islands_that_have_finished_come_back_for_one_that_has_not(
     lighthouse: LighthouseConfig, count: int
@@ -324,6 +327,7 @@ def test_finished_islands_that_come_back_together_wait_for_nobody(lighthouse: Li
     leave(a, b, reason="done")
 
 
+@pytest.mark.timed
 def test_a_finished_island_waits_for_the_others_as_long_as_its_timeout(lighthouse: LighthouseConfig) -> None:
     a, _ = started_again(lighthouse, 2, slots=1)
     # Longer than the lost one may still count as alive.
@@ -338,6 +342,7 @@ def test_a_finished_island_waits_for_the_others_as_long_as_its_timeout(lighthous
     assert time.monotonic() - began < 5.0
 
 
+@pytest.mark.timed
 def test_finished_islands_do_not_wait_for_one_another(patient_lighthouse: LighthouseConfig) -> None:
     a, b = founded(patient_lighthouse, 2)
     a.offer(1.0)
@@ -349,6 +354,7 @@ def test_finished_islands_do_not_wait_for_one_another(patient_lighthouse: Lighth
     assert time.monotonic() - began < 5.0
 
 
+@pytest.mark.timed
 def test_an_island_that_leaves_is_waited_for_by_nobody(lighthouse: LighthouseConfig) -> None:
     a, b = founded(lighthouse, 2)
     leave(b)
@@ -473,6 +479,7 @@ def test_an_island_that_was_replaced_while_it_stalled_ends_when_it_moves_again(
     leave(zero, second)
 
 
+@pytest.mark.timed
 def test_no_lighthouse_is_reported_in_one_sentence_within_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torchtitan_diloco.exchange.gloo.connection.REACH_S", 1.0)
     with socket.socket() as closed:
@@ -510,6 +517,7 @@ def test_timeout_ends_a_wait_for_missing_islands_with_who_is_missing(lighthouse:
     gateway.transport.leave("patience")
 
 
+@pytest.mark.timed
 def test_a_stop_ends_a_wait_at_once(lighthouse: LighthouseConfig) -> None:
     gateway = Gateway(lighthouse, 0)
     threading.Timer(0.5, gateway.transport.stop).start()
@@ -547,6 +555,7 @@ def test_islands_that_are_stopped_at_different_steps_commit_nothing_without_one_
         leaving.result(timeout=10)
 
 
+@pytest.mark.timed
 def test_an_island_that_goes_alone_holds_the_others_up_for_a_moment(
     lighthouse: LighthouseConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,6 +4,8 @@ import re
 import time
 from pathlib import Path
 
+import pytest
+
 from tests.helpers import event_schema
 from tests.helpers.gateway_process import GatewayProcess, Order, gateways
 from tests.helpers.lighthouse_process import HEARTBEAT_S, LighthouseProcess
@@ -14,6 +16,7 @@ PACE_S, SYNC_EVERY = 0.15, 10
 FAST_WINDOW_S = PACE_S * SYNC_EVERY
 
 
+@pytest.mark.timed
 def test_an_island_five_times_slower_meets_no_time_out_and_the_wait_is_counted_and_explained(
     tmp_path: Path,
 ) -> None:
@@ -53,6 +56,7 @@ def test_an_island_five_times_slower_meets_no_time_out_and_the_wait_is_counted_a
             )
 
 
+@pytest.mark.timed
 def test_a_slow_transfer_is_reported_with_how_far_it_has_come_and_its_rate(tmp_path: Path) -> None:
     size, rate = 1_250_000, 4.0  # 5 MB at 0.5 MB/s each way
     with LighthouseProcess(tmp_path) as lighthouse:

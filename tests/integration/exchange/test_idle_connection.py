@@ -6,6 +6,7 @@ import time
 from concurrent.futures import Future
 
 import psutil
+import pytest
 
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.exchange.gloo.control_plane import IDLE_S, PEER_TIMEOUT_S, ControlServer, Outbox
@@ -48,6 +49,7 @@ def test_a_message_after_a_pause_takes_the_connection_of_the_one_before():
         server.close()
 
 
+@pytest.mark.timed
 def test_a_message_does_not_wait_behind_one_that_is_stuck():
     """A confirmation behind an announcement that a full link had lost came a quarter of a second late, in each slot."""
     arrived: queue.Queue[Message] = queue.Queue()

@@ -12,6 +12,7 @@ from torchtitan_diloco.hub.core.timeouts import Timeouts
 WAIT_S = 3.0
 
 
+@pytest.mark.timed
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("way", ["PUT", "GET"])
 def test_one_slot_waits_for_an_island_whose_payload_does_not_pass(make_hub, way: str) -> None:

@@ -99,6 +99,7 @@ def test_headers_that_are_too_large_are_refused(hub: HubServer, head: str) -> No
         assert answer(link).startswith(b"HTTP/1.1 400 ")
 
 
+@pytest.mark.timed
 def test_who_sends_slowly_is_cut_off(hub: HubServer, head: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TimeoutProtocol, "headers_s", 0.4)
     monkeypatch.setattr(TimeoutProtocol, "body_s", 0.8)
@@ -136,6 +137,7 @@ def test_a_connection_that_waits_for_its_next_request_is_kept(
             time.sleep(0.5)
 
 
+@pytest.mark.timed
 def test_slow_clients_hold_nobody_up(make_hub) -> None:
     hub = make_hub()
     slow = [dial(hub) for _ in range(200)]

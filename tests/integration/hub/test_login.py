@@ -59,6 +59,7 @@ def test_islands_with_their_tokens_train_and_readers_see_it(hub: HubServer, tmp_
     assert not any(token in written for token in TOKENS.values())
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("case", ["wrong", "another island's", "a reader's", "none"])
 def test_a_token_that_does_not_let_in_ends_the_island_at_once(
     hub: HubServer, tmp_path: Path, case: str

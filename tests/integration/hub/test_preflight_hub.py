@@ -125,6 +125,7 @@ def test_https_to_a_hub_without_certificate_and_http_to_one_with(
     assert "write https://" in rows["hub: token and run"].remedy
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("scheme", ["http", "https"])
 @pytest.mark.parametrize("how", ["dropped", "silent", "closed"])
 def test_a_blocked_way_to_the_hub_is_named_in_time(tmp_path: Path, scheme: str, how: str) -> None:

@@ -234,6 +234,7 @@ def test_the_hub_is_restarted_in_the_middle(tmp_path):
         assert run.islands[2].outcomes[-1].participants == (0, 1, 2)
 
 
+@pytest.mark.timed
 def test_a_site_out_of_reach_holds_up_the_others_once_and_comes_back(tmp_path):
     with Run(tmp_path, Timeouts(lease_s=3, wait_s=2.0)) as run:
         reached = threading.Event()

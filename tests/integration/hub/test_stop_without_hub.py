@@ -18,6 +18,8 @@ from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Outcome
 
+pytestmark = pytest.mark.timed
+
 SLOTS = 4
 
 

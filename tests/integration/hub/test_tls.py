@@ -41,6 +41,7 @@ def test_ipv6_without_tls_too(make_hub) -> None:
     assert islands[0].state.lineage == islands[1].state.lineage
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("wrong", ["another authority", "the system's", "another name"])
 def test_a_certificate_that_does_not_convince_ends_the_island_at_once(
     make_hub, certificates, wrong: str

@@ -88,6 +88,7 @@ def test_islands_train_on_while_the_hub_is_away(
     assert first.tokens_total > 2 * 10 * CONFIG.fragments * STEPS * 0.6
 
 
+@pytest.mark.timed
 def test_they_do_so_while_a_hub_that_is_back_waits_for_an_island_that_died_meanwhile(
     make_hub: Callable[..., HubServer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

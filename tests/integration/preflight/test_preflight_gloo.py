@@ -23,6 +23,8 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight import network
 from torchtitan_diloco.preflight.pair import ProbeListener
 
+pytestmark = pytest.mark.timed
+
 LIMIT_S = 10.0
 HOSTS = ("127.0.0.1", "127.0.0.2")
 MODEL_AND_DATA = (
