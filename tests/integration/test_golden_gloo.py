@@ -95,6 +95,7 @@ def test_reference_reproduces_streaming_and_every_islands_own_parameters(name, r
     assert len({result.digest for result in results}) == len(results) >= 8
 
 
+@pytest.mark.real_processes
 def test_digests_are_equal_whatever_the_vector_width_and_the_number_of_threads(tmp_path):
     # A model of about 300,000 parameters: elementwise operations are split between threads from 32,768 elements on.
     plans = [Plan(2, 10, rows=2, width=500), Plan(2, 10, rows=3, width=500)]

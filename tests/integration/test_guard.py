@@ -54,6 +54,7 @@ def test_an_island_with_two_gateways_is_rejected_and_reset(runs):  # noqa: F811
         assert len({each[-1]["digest"] for each in rounds}) == 1
 
 
+@pytest.mark.real_processes
 @pytest.mark.titan03
 @pytest.mark.timeout(400)
 def test_over_gloo_a_released_peer_turns_a_rejection_into_a_warning(tmp_path, corpus, released):  # noqa: F811

@@ -67,6 +67,7 @@ with open(os.environ["GUARD_LOG"] + ".loaded", "a") as log:
 """
 
 
+@pytest.mark.real_processes
 @pytest.mark.timed
 @pytest.mark.timeout(240)
 def test_an_offline_run_starts_without_outbound_connections(tmp_path: Path) -> None:

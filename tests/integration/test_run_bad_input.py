@@ -12,7 +12,7 @@ from tests.helpers.disks import small_disk
 from tests.helpers.timed_command import Finished, TimedCommand
 from torchtitan_diloco.data.preparing.prepare import prepare
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.timed, pytest.mark.real_processes]
 
 
 def refuse(cwd: Path, config: Path, *arguments: str) -> Finished:

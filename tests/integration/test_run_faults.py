@@ -13,7 +13,7 @@ import pytest
 from benchmarks.harness.real_run import LocalRun, local_run, traces_of_ours, write_config
 from tests.helpers import event_schema
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.timed, pytest.mark.real_processes]
 
 SYNC_EVERY, PACE_S, HEARTBEAT_TIMEOUT_S, JOIN_TIMEOUT_S = 5, 0.2, 3.0, 1.0
 SLACK_S = 4.0

@@ -17,6 +17,7 @@ REPO = Path(__file__).parents[2]
 STOPS = int(os.environ.get("DILOCO_STOPS", "20"))
 
 
+@pytest.mark.real_processes
 @pytest.mark.parametrize(
     "count", [4, pytest.param(STOPS, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
 )

@@ -10,6 +10,8 @@ from tests.helpers.lighthouse_process import LighthouseProcess
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.observe.reading import EventTail, read_state
 
+pytestmark = pytest.mark.real_processes
+
 OURS = "tests.helpers.signal_cases"
 PHASES = get_args(Phase)
 TORCHRUN_S = 30.0

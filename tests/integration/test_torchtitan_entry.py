@@ -18,6 +18,7 @@ def torchtitan_train(folder, *flags: str) -> subprocess.CompletedProcess:
     )
 
 
+@pytest.mark.real_processes
 @pytest.mark.timeout(200)
 def test_torchtitans_entry_point_trains_the_quickstart_with_its_own_flags(tmp_path):
     flags = {

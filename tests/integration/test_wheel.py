@@ -13,6 +13,7 @@ from benchmarks.harness.real_run import REPO, RunFolder, offline
 STEPS = 20
 
 
+@pytest.mark.real_processes
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("origin", ["wheel", "git"])
 def test_init_then_run_trains_two_islands_from_an_installed_package(origin: str, tmp_path: Path) -> None:

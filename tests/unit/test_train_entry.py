@@ -20,6 +20,7 @@ from torchtitan_diloco.observe.reading import read_state
 QUICKSTART = Path(__file__).parents[2] / "train_configs" / "quickstart.toml"
 
 
+@pytest.mark.real_processes
 def test_without_torchrun_it_gives_the_command(tmp_path: Path) -> None:
     environment = {k: v for k, v in os.environ.items() if k not in ("RANK", "LOCAL_RANK", "WORLD_SIZE")}
     arguments = ["--job.config_file", str(QUICKSTART), "--training.steps", "3"]

@@ -17,6 +17,7 @@ from torchtitan_diloco.launcher.server import require_reachable
 LIGHTHOUSE = "lighthouse.address", "lighthouse --bind"
 
 
+@pytest.mark.real_processes
 @pytest.mark.timed
 def test_it_writes_its_port_listens_on_loopback_and_ends_well_on_sigterm(tmp_path: Path) -> None:
     port_file = tmp_path / "port"

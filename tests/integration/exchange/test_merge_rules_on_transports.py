@@ -22,6 +22,7 @@ OTHER_CPU = {
 }
 
 
+@pytest.mark.real_processes
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", ["gloo", "workers", "spool"])
 def test_digests_are_equal_after_a_kill_and_rejoin(kind, tmp_path, request, caplog, capfd):

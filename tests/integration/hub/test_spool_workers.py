@@ -87,6 +87,7 @@ def test_a_worker_that_is_too_old_for_spools_is_refused(make_worker, make_hub, t
         make_hub(folder=tmp_path / "hub", pool=pool, spools=[tmp_path / "spool"])
 
 
+@pytest.mark.real_processes
 def test_the_coordinator_never_holds_a_fragment(tmp_path):
     sizes, spool = (32 << 20,), tmp_path / "spool"
     hub = HubProcess(tmp_path, workers=1, spools=[str(spool)], result_log_size=0.1)

@@ -31,6 +31,7 @@ from torchtitan_diloco.outer.state import OuterState
 SIZES, SLOTS = (1000, 300), 5
 
 
+@pytest.mark.real_processes
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_hub_that_is_stopped_in_good_order_holds_everything_when_it_comes_back(
     tmp_path: Path, number: signal.Signals

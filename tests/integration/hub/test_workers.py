@@ -91,7 +91,11 @@ def same(one: HubIsland, other: HubIsland) -> None:
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("codec, save_every", [(PLAIN, 1), (PLAIN, 3), (INT8, 2)], ids=["1", "3", "int8"])
+@pytest.mark.parametrize(
+    "codec, save_every",
+    [(PLAIN, 1), (PLAIN, 3), pytest.param(INT8, 2, marks=pytest.mark.real_processes)],
+    ids=["1", "3", "int8"],
+)
 def test_nothing_is_lost_with_a_worker_or_the_coordinator_in_the_middle_of_a_slot(
     start: Callable[..., Run], codec: CodecConfig, save_every: int
 ) -> None:

@@ -108,6 +108,7 @@ ALL = {
 }
 
 
+@pytest.mark.real_processes
 def test_reachable_islands_test_all_ports_both_ways(
     tmp_path: Path, lighthouse_port: int, ports: tuple[int, int]
 ) -> None:
@@ -123,6 +124,7 @@ def test_reachable_islands_test_all_ports_both_ways(
         assert one.code == 0 and one.seconds < LIMIT_S and "nothing failed" in one.output
 
 
+@pytest.mark.real_processes
 @pytest.mark.parametrize("how", ["dropped", "silent", "closed"])
 def test_a_blocked_way_to_the_lighthouse_is_named_within_ten_seconds(tmp_path: Path, how: str) -> None:
     with dropping() as dropped, silent() as mute:

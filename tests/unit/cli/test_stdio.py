@@ -71,6 +71,7 @@ def test_streams_are_given_back_and_may_be_absent(monkeypatch: pytest.MonkeyPatc
     assert sys.stdout is None and sys.stderr is before
 
 
+@pytest.mark.real_processes
 @pytest.mark.parametrize("argv", [["run", "--help"], ["validate", "--help"]])
 @pytest.mark.parametrize("lost", [("stdout",), ("stdout", "stderr")])
 def test_a_command_without_readers_ends_without_a_word(argv: list[str], lost: tuple[str, ...]) -> None:
