@@ -77,7 +77,7 @@ class Request:
 
 
 class Server:
-    """A process that has done the imports under ``environment``. It starts at the first request unless ``channel`` is given."""
+    """A process that has done the imports under ``environment``. Without ``channel``, the first request starts it."""
 
     def __init__(self, environment: Mapping[str, str], channel: socket.socket | None = None) -> None:
         self.environment, self.owner = dict(environment), os.getpid()

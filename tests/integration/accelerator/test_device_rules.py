@@ -24,8 +24,6 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.parameters import IslandParameters
 from torchtitan_diloco.outer.fragments import balanced
 
-pytestmark = pytest.mark.real_processes  # the simulator is loaded when torch is imported
-
 HERE = "tests.integration.accelerator.test_device_rules"
 FAULTS = {
     "fetch ignores the training stream": ("island.staging", "self._stream.wait_stream(training)", "pass"),

@@ -17,8 +17,6 @@ from torchtitan_diloco.selftest import checks
 from torchtitan_diloco.selftest.checks import ALONE, METHODS, PACED, Options, Suite, require_learning
 from torchtitan_diloco.selftest.trial import Trial
 
-pytestmark = pytest.mark.real_processes  # the simulator is loaded when torch is imported
-
 QUICKSTART = Path(__file__).parents[3] / "train_configs/quickstart.toml"
 SHORT = {"training.steps": 12}
 PINNED = {"checkpoint.async_mode": "async_with_pinned_mem"}
