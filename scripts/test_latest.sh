@@ -24,7 +24,7 @@ pytest=(.venv-latest/bin/python -m pytest)
 
 case "${1:-}" in
 "")
-    selection=(-m "not slow")
+    selection=(--tiers quick,ci)
     on_04=(
         tests/integration/test_smoke_hub.py
         tests/unit/titan/{v04,test_{bases,chat,frozen,loss}.py}

@@ -1,6 +1,5 @@
 """The audit matches an independent record of sample ids under any schedule of island events."""
 
-import os
 import random
 import shutil
 from collections import Counter
@@ -11,11 +10,12 @@ import pytest
 
 from tests.exhaustive.exchange.simulation import random_script
 from tests.helpers.schedules import Schedule, source
-from tests.helpers.seeds import SEED, run_seeds
+from tests.helpers.seeds import run_seeds, seed_ranges, single_seeds
 from torchtitan_diloco.data.auditing.audit import audit
 from torchtitan_diloco.data.reading.streams import Source
 
-SCHEDULES = int(os.environ.get("DILOCO_DATA_SCHEDULES", "60"))
+COUNT = "DILOCO_DATA_SCHEDULES"
+REPLAY = f"DILOCO_SEED={{seed}} {COUNT}=1"
 
 
 def holdings_of(rng: random.Random, islands: int) -> list[list[Source]]:
@@ -46,32 +46,19 @@ def one(folder: Path, seed: int):
 
 def counted(folder: Path, seed: int) -> Counter[str]:
     own = folder / str(seed)
-    schedule, report = one(own, seed)
+    _, report = one(own, seed)
     shutil.rmtree(own)
     return Counter(
         second=any(row.epoch >= 1 and row.consumed for row in report.epochs),
         lost=sum(row.lost for row in report.epochs) > 0,
-        slots=len(schedule.truth.slots),
-        guests=any(actor.method.data.guest for actor in schedule.every),
     )
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("schedules", [SCHEDULES, pytest.param(1000, marks=pytest.mark.slow)])
-def test_the_audit_equals_an_independent_account_of_ids(
-    schedules: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """10,000: DILOCO_DATA_SCHEDULES=10000 and -m "not slow". Replay one with DILOCO_SEED=<seed> DILOCO_DATA_SCHEDULES=1."""
-    with capsys.disabled():
-        print(f"\n{schedules} random schedules from DILOCO_SEED={SEED}")
-    replay = "DILOCO_SEED={seed} DILOCO_DATA_SCHEDULES=1"
-    counts = run_seeds(partial(counted, tmp_path), range(SEED, SEED + schedules), replay)
-    second, lost = counts["second"], counts["lost"]
-    with capsys.disabled():
-        print(f"{counts['slots']} committed slots; {second} schedules reached the second epoch, {lost} lost samples, "
-              f"{counts['guests']} had a guest at the end")  # fmt: skip
-    if schedules >= 500:  # the schedules hit what they are meant to hit
-        assert second > schedules // 5 and lost > schedules // 20
+@pytest.mark.parametrize("seeds", seed_ranges(COUNT, ci=30, slow=150, sweep=1000))
+def test_the_audit_equals_an_independent_account_of_ids(seeds: range, tmp_path: Path) -> None:
+    counts = run_seeds(partial(counted, tmp_path), seeds, REPLAY)
+    if len(seeds) > 100:  # enough schedules reach the second epoch, and enough lose samples
+        assert counts["second"] > len(seeds) // 5 and counts["lost"] > len(seeds) // 20
 
 
 def with_elastic_data(folder: Path, seed: int) -> None:
@@ -99,11 +86,9 @@ def with_elastic_data(folder: Path, seed: int) -> None:
     assert len(set().union(*merged)) <= sum(row.consumed for row in report.epochs)
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed > 1)) for seed in range(150)]
-)
+@pytest.mark.parametrize("seed", single_seeds(COUNT, ci=2, slow=30, sweep=150))
 def test_peers_with_elastic_data_merge_no_sample_twice(seed: int, tmp_path: Path) -> None:
-    with_elastic_data(tmp_path, SEED + seed)
+    with_elastic_data(tmp_path, seed)
 
 
 def with_other_islands(folder: Path, seed: int) -> Counter[str]:
@@ -123,14 +108,12 @@ def with_other_islands(folder: Path, seed: int) -> Counter[str]:
     return Counter(second=any(row.epoch >= 1 and row.consumed for row in report.epochs))
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("schedules", [SCHEDULES // 4, pytest.param(250, marks=pytest.mark.slow)])
-def test_so_it_does_where_shards_stay_and_islands_become_more_or_fewer(
-    schedules: int, tmp_path: Path
+@pytest.mark.parametrize("seeds", seed_ranges(COUNT, ci=15, slow=50, sweep=250))
+def test_the_audit_is_right_when_shards_stay_and_the_number_of_islands_changes(
+    seeds: range, tmp_path: Path
 ) -> None:
-    replay = "DILOCO_SEED={seed} DILOCO_DATA_SCHEDULES=4"
-    counts = run_seeds(partial(with_other_islands, tmp_path), range(SEED, SEED + schedules), replay)
-    assert counts["second"] > schedules // 4 or schedules < 100
+    counts = run_seeds(partial(with_other_islands, tmp_path), seeds, REPLAY)
+    assert counts["second"] > len(seeds) // 4 or len(seeds) < 100
 
 
 def test_what_was_read_again_after_a_fork_counts_once(tmp_path: Path) -> None:

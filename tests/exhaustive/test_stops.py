@@ -1,9 +1,4 @@
-"""Islands drained in turn, in every phase, resume where they stopped.
-
-50 stops in each phase, which takes some minutes:
-
-    DILOCO_STOPS=50 python -m pytest -n 2 --dist worksteal tests/exhaustive/test_stops.py -k drained_island
-"""
+"""Islands drained in turn, in every phase, resume where they stopped."""
 
 import os
 import random
@@ -17,8 +12,8 @@ import pytest
 
 from benchmarks.harness.events import events
 from tests.helpers.jobs import STREAMING, Cluster, Killed, asked_when, one_world
-from tests.helpers.seeds import SEED, replayed_by
-from tests.helpers.tiers import slow
+from tests.helpers.seeds import replayed_by, single_seeds
+from tests.helpers.tiers import slow, sweep
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.island.lifecycle.drain import Phase
@@ -28,7 +23,6 @@ from torchtitan_diloco.trainer import DiLoCoTrainer
 PHASES: tuple[Phase, ...] = get_args(Phase)
 INTERVAL = 3
 Stops = list[tuple[Phase, int]]
-STOPS = int(os.environ.get("DILOCO_STOPS", "7"))
 
 
 def live(cluster: Cluster, folder: Path, island: int, stops: Stops, busy: set[int]) -> None:
@@ -112,7 +106,7 @@ def uncommitted(trainers: list[DiLoCoTrainer]) -> int:
     return sum(max(0, end - outer.positions.get(name, 0)) for name, end in read.items())
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(20, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
+@pytest.mark.parametrize("count", [3, *slow(8), *sweep(20)])
 def test_kill_9_of_all_islands_costs_at_most_the_steps_since_the_last_checkpoint(
     count: int, corpus: Path, tmp_path: Path
 ) -> None:
@@ -145,8 +139,8 @@ def test_kill_9_of_all_islands_costs_at_most_the_steps_since_the_last_checkpoint
             assert phase == "membership wait" or named >= uncommitted(trainers) - len(trainers)
 
 
-@pytest.mark.parametrize("number", [0, *slow(*range(1, STOPS))])
-def test_a_drained_island_resumes_from_any_phase(number: int, corpus: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("seed", single_seeds("DILOCO_STOPS", ci=1, slow=3, sweep=50))
+def test_a_drained_island_resumes_from_any_phase(seed: int, corpus: Path, tmp_path: Path) -> None:
     """Nine stops, one in each phase, over the jobs of two islands."""
-    with replayed_by(f"DILOCO_SEED={SEED + number} DILOCO_STOPS=1"), one_world():
-        one(SEED + number, corpus, tmp_path)
+    with replayed_by(f"DILOCO_SEED={seed} DILOCO_STOPS=1"), one_world():
+        one(seed, corpus, tmp_path)

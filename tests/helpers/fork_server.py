@@ -173,7 +173,7 @@ def _request(call: Mapping[str, Any]) -> Request | None:
         or any(call[name] for name in unusual)
         or (call["umask"], call["process_group"]) != (-1, -1)
         or not cwd.is_dir()
-        or (cwd != REPO and (cwd / "torchtitan_diloco").exists())  # the checkout of a release
+        or (cwd != REPO and any([*cwd.glob("*.py"), *cwd.glob("*/__init__.py")]))  # they may shadow an import
         or len(_joined(words)) >= ARGUMENT_BYTES
         or len(_joined(map("=".join, environment.items()))) >= ENVIRONMENT_BYTES
     ):

@@ -2,10 +2,9 @@
 
 import contextlib
 import os
-import time
-from unittest import mock
 
 from tests.helpers import tiny
+from tests.helpers.islands import without_final_sleep
 from tests.unit.compat.scenario import tiny_model
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
@@ -22,9 +21,8 @@ def train(*, folder: str, file: str, run_id: str, islands: list[dict], released_
     os.chdir(folder)
     with (
         tiny_model() if released_model else contextlib.nullcontext(),
-        mock.patch("torchtitan.trainer.time", wraps=time) as clock,
+        without_final_sleep(),
     ):
-        clock.sleep = lambda seconds: None  # TorchTitan's final two seconds
         loaded = (
             load_config(file, [*island["overrides"], "--island.id", str(number)]).with_model().one_island()
         )

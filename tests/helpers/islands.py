@@ -3,6 +3,7 @@
 import contextlib
 import hashlib
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,14 @@ def signals_kept() -> Iterator[None]:
             signal.signal(number, handler)
 
 
+@contextlib.contextmanager
+def without_final_sleep() -> Iterator[None]:
+    """Skip the two seconds at the end of TorchTitan's loop. Other modules and threads keep the real ``time.sleep``."""
+    with mock.patch("torchtitan.trainer.time", wraps=time) as clock:
+        clock.sleep = lambda seconds: None
+        yield
+
+
 def run_to_the_end(config: Any) -> dict[str, Any]:
     """Train through the trainer's own loop: the logged losses and gradient norms, and a digest of the final weights."""
     with signals_kept():
@@ -67,7 +76,7 @@ def run_to_the_end(config: Any) -> dict[str, Any]:
             log(step, average, largest, norm, *more, **named)
 
         trainer.metrics_processor.log = recording  # type: ignore[method-assign]
-        with mock.patch("torchtitan.trainer.time.sleep"):  # skips upstream's final two-second sleep
+        with without_final_sleep():
             trainer.train()
         group = IslandGroup(60)
         parameters = IslandParameters(trainer.model_parts, group)

@@ -1,4 +1,4 @@
-"""Run many seeds in two processes and report the seed with any kind of failure."""
+"""Divide seeds among the tiers, run many in two processes, and report the seed with any kind of failure."""
 
 import multiprocessing
 import os
@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from multiprocessing.connection import Connection, wait
-from multiprocessing.context import SpawnProcess
+from multiprocessing.process import BaseProcess
 from typing import Any
 
 import pytest
@@ -20,6 +20,32 @@ One = Callable[[int], Counter[str] | None]
 """Runs one seed and optionally returns counts."""
 
 
+def _ranges(variable: str, **counts: int) -> Iterator[tuple[str, range]]:
+    counts["ci"], first = int(os.environ.get(variable, counts["ci"])), SEED
+    for tier, count in counts.items():
+        yield tier, range(first, first := first + count)
+
+
+def seed_ranges(variable: str, *, ci: int, slow: int, sweep: int) -> list[Any]:
+    """Return one range of seeds per tier, as parameters. The ranges follow each other from ``SEED``.
+
+    The environment variable ``variable`` replaces the count ``ci``.
+    """
+    return [
+        pytest.param(
+            seeds, id=tier, marks=[getattr(pytest.mark, tier), pytest.mark.timeout(600 + 5 * len(seeds))]
+        )
+        for tier, seeds in _ranges(variable, ci=ci, slow=slow, sweep=sweep)
+    ]
+
+
+def single_seeds(variable: str, *, ci: int, slow: int, sweep: int, pinned: Sequence[int] = ()) -> list[Any]:
+    """As ``seed_ranges``, with a parameter for each seed. The ``pinned`` seeds have failed once, and always run in CI."""
+    tiers = {seed: tier for tier, seeds in _ranges(variable, ci=ci, slow=slow, sweep=sweep) for seed in seeds}
+    tiers |= dict.fromkeys(pinned, "ci")
+    return [pytest.param(seed, marks=getattr(pytest.mark, tier)) for seed, tier in tiers.items()]
+
+
 def run_seeds(
     one: One, seeds: range, replay: str, *, seconds: float = 60.0, workers: int = 2
 ) -> Counter[str]:
@@ -28,10 +54,11 @@ def run_seeds(
     ``replay`` is the command to reproduce a failure, with a {seed} placeholder. Raises AssertionError naming the seed if
     a call raises, exits its process or takes longer than ``seconds``.
     """
-    context = multiprocessing.get_context("spawn")
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["torchtitan_diloco.semi_sync"])  # imports torch once for all calls
     under_way = context.Array("q", [seeds.start] * workers, lock=False)
     ends: list[Connection] = []
-    processes: list[SpawnProcess] = []
+    processes: list[BaseProcess] = []
     try:
         for worker in range(min(workers, len(seeds))):
             mine, its = context.Pipe(duplex=False)

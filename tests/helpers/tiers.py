@@ -16,6 +16,11 @@ def slow(*values):
     return [pytest.param(value, marks=pytest.mark.slow) for value in values]
 
 
+def sweep(*values):
+    """Return the values as parameters that run only with ``scripts/test.sh --sweep``."""
+    return [pytest.param(value, marks=pytest.mark.sweep) for value in values]
+
+
 def tier_of(item: pytest.Item) -> str:
     marked = {marker.name for marker in item.iter_markers()}
     return next((tier for tier in reversed(TIERS) if tier in marked), TIERS[0])

@@ -13,8 +13,6 @@ import pytest
 
 from benchmarks.harness.real_run import LocalRun, local_run, write_config
 
-pytestmark = pytest.mark.real_processes  # TorchFT must be missing from the first import on
-
 SYNC_EVERY, PACE_S = 5, 0.2
 
 

@@ -1,7 +1,4 @@
-"""An island that is signalled at any time exits with a resumable checkpoint.
-
-To test fifty islands: DILOCO_STOPS=50 python -m pytest -s -m slow tests/integration/test_signals.py
-"""
+"""An island that is signalled at any time exits with a resumable checkpoint."""
 
 import json
 import os
@@ -12,22 +9,18 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.seeds import SEED, replayed_by
+from tests.helpers.tiers import sweep
 
 REPO = Path(__file__).parents[2]
-STOPS = int(os.environ.get("DILOCO_STOPS", "20"))
+STOPS = int(os.environ.get("DILOCO_STOPS", "6"))
 
 
 @pytest.mark.real_processes
-@pytest.mark.parametrize(
-    "count", [4, pytest.param(STOPS, marks=[pytest.mark.slow, pytest.mark.timeout(900)])]
-)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("count", [STOPS, *sweep(50)])
 @replayed_by(f"DILOCO_SEED={SEED}")
-def test_a_signal_at_any_time_leaves_a_resumable_checkpoint(
-    count: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_signal_at_any_time_leaves_a_resumable_checkpoint(count: int, tmp_path: Path) -> None:
     """Half of the islands receive the signal twice, 10 ms apart."""
-    with capsys.disabled():
-        print(f"\n{count} islands from DILOCO_SEED={SEED}")
     words = [sys.executable, "-W", "ignore", "-m", "tests.helpers.random_signals", str(count), str(SEED)]
     done = subprocess.run(
         [*words, str(tmp_path / "islands")],

@@ -14,7 +14,7 @@ from torchtitan_diloco.titan.version import V04
 
 pytestmark = [
     needs_root,
-    pytest.mark.slow,
+    pytest.mark.sweep,
     pytest.mark.skipif(V04, reason="the TorchFT baseline is TorchTitan 0.3's"),
 ]
 

@@ -1,6 +1,5 @@
 """Islands join and leave during slots, in seeded random schedules. DILOCO_SCHEDULES sets their number."""
 
-import os
 from collections import Counter
 
 import pytest
@@ -8,36 +7,20 @@ import pytest
 from tests.exhaustive.exchange.churn import KINDS, PHASES, Churn, Event, drawn, run_drawn
 from tests.helpers.mutations import Fault as Planted
 from tests.helpers.mutations import plant
-from tests.helpers.seeds import SEED, run_seeds
+from tests.helpers.seeds import run_seeds, seed_ranges
 from torchtitan_diloco.exchange.peer import protocol
 
-SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "30"))
 
-
-@pytest.mark.parametrize(
-    "schedules",
-    [
-        pytest.param(SCHEDULES, marks=pytest.mark.timeout(max(600, SCHEDULES // 4))),
-        pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.timeout(1500)]),
-    ],
-)
-def test_islands_that_come_and_go(schedules: int, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("seeds", seed_ranges("DILOCO_SCHEDULES", ci=20, slow=120, sweep=1000))
+def test_islands_that_come_and_go(seeds: range) -> None:
     """Never two digests for one version, no inner step counted twice, progress after the last event; see ``account``.
 
     Replay one with DILOCO_SEED=<seed> DILOCO_SCHEDULES=1. A failure comes with the smallest schedule that fails as well.
     """
-    with capsys.disabled():
-        print(f"\n{schedules} schedules from DILOCO_SEED={SEED}")
-    counts = run_seeds(
-        run_drawn, range(SEED, SEED + schedules), "DILOCO_SEED={seed} DILOCO_SCHEDULES=1", seconds=120
-    )
-    with capsys.disabled():
-        print(f"{counts['slots']} committed slots")
-        for kind in KINDS:
-            print(f"{kind:>10}: " + ", ".join(f"{phase} {counts[f'{kind} in {phase}']}" for phase in PHASES))
-    assert counts["schedules"] == schedules
-    if schedules >= 1000:
-        rare = [f"{k} in {p}" for k in KINDS for p in PHASES if counts[f"{k} in {p}"] < schedules // 1000]
+    counts = run_seeds(run_drawn, seeds, "DILOCO_SEED={seed} DILOCO_SCHEDULES=1", seconds=120)
+    assert counts["schedules"] == len(seeds)
+    if len(seeds) >= 1000:
+        rare = [f"{k} in {p}" for k in KINDS for p in PHASES if counts[f"{k} in {p}"] < len(seeds) // 1000]
         assert not rare, f"{rare}: in less than one of a thousand schedules"
 
 

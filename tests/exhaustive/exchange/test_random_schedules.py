@@ -1,6 +1,5 @@
 """The slot protocol under seeded random fault schedules. DILOCO_SCHEDULES sets their number."""
 
-import os
 from collections.abc import Callable
 from functools import partial
 
@@ -14,37 +13,23 @@ from tests.exhaustive.exchange.simulation import (
     complete,
     single_fault,
 )
-from tests.helpers.seeds import SEED, run_seeds
-
-SCHEDULES = int(os.environ.get("DILOCO_SCHEDULES", "60"))
+from tests.helpers.seeds import run_seeds, seed_ranges
 
 
-@pytest.mark.timeout(max(600, SCHEDULES // 20))
-@pytest.mark.parametrize("schedules", [SCHEDULES, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", seed_ranges("DILOCO_SCHEDULES", ci=20, slow=120, sweep=1000))
 @pytest.mark.parametrize("draw, share", [(drawn, 1), (drawn_with_owners, 10)], ids=["few", "owners"])
-def test_random_schedules_of_faults(
-    draw: Callable[[int], Schedule], share: int, schedules: int, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_random_schedules_of_faults(draw: Callable[[int], Schedule], share: int, seeds: range) -> None:
     """Never two digests for one version, no inner step counted twice, progress after the last fault; see ``account``.
 
     Replay one with DILOCO_SEED=<seed> DILOCO_SCHEDULES=1. A failure comes with the smallest schedule that fails as well.
     share: one in so many of the schedules, since those of more islands take longer.
     """
-    schedules = -(-schedules // share)
-    with capsys.disabled():
-        print(f"\n{schedules} random schedules from DILOCO_SEED={SEED}")
-    counts = run_seeds(
-        partial(run_drawn, draw=draw),
-        range(SEED, SEED + schedules),
-        "DILOCO_SEED={seed} DILOCO_SCHEDULES=1",
-        seconds=120,
-    )
-    slots, afterwards = counts["slots"], counts["afterwards"]
-    with capsys.disabled():
-        print(f"{slots} committed slots; {afterwards} schedules had a window after the last fault")
-    assert counts["schedules"] == schedules
-    if schedules >= 500:  # the schedules hit what they are meant to hit
-        assert afterwards > schedules // 3
+    seeds = seeds[::share]
+    replay = "DILOCO_SEED={seed} DILOCO_SCHEDULES=1"
+    counts = run_seeds(partial(run_drawn, draw=draw), seeds, replay, seconds=120)
+    assert counts["schedules"] == len(seeds)
+    if len(seeds) > 100:  # enough schedules have a whole window after the last fault
+        assert counts["afterwards"] > len(seeds) // 3
 
 
 @pytest.mark.slow

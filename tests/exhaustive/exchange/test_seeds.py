@@ -1,5 +1,6 @@
 """Every kind of failure reports its seed."""
 
+import multiprocessing
 import os
 import signal
 import time
@@ -24,7 +25,7 @@ def one(how: str, at: int, seed: int) -> Counter[str]:
         while how == "hang":
             pass
         if how == "wait":
-            os.kill(os.getppid(), signal.SIGALRM)
+            os.kill(multiprocessing.parent_process().pid, signal.SIGALRM)
             time.sleep(1000)
     return Counter(seeds=1, total=seed)
 

@@ -1,6 +1,5 @@
 """With elastic data no sample is merged twice, and epochs end together, through joins, stops, kills and outages."""
 
-import os
 import random
 import shutil
 from functools import partial
@@ -9,6 +8,7 @@ import pytest
 
 from benchmarks.harness.virtual_sites import virtual_network
 from tests.helpers.leasing_sites import ELASTIC, LeasingFleet, Marking, chain, source
+from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.data.auditing.leased import committed_positions
 from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
@@ -17,11 +17,8 @@ from torchtitan_diloco.outer.description import leases_of
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
 
-QUICK = 20  # a state download is followed by a result within one step
-SEEDS = [
-    pytest.param(seed, marks=[pytest.mark.slow] * (seed != QUICK))
-    for seed in range(int(os.environ.get("DILOCO_STOPS", 60)))
-]
+REGRESSIONS = (20,)  # a state download is followed by a result within one step
+SEEDS = single_seeds("DILOCO_STOPS", ci=0, slow=10, sweep=60, pinned=REGRESSIONS)
 METHODS = ["decoupled", "diloco"]
 
 

@@ -1,6 +1,5 @@
 """Every trained token reaches the anchor or is counted as lost, through stops, kills, outages and slow links."""
 
-import os
 import random
 from functools import partial
 
@@ -10,6 +9,7 @@ import torch
 
 from benchmarks.harness.virtual_sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
+from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 
@@ -17,10 +17,7 @@ REGRESSIONS = (
     46,  # an island resumes one step before the end, after some fragments' final slots
     66,  # deltas of several fragments leave at one step, and only some are merged before a stop
 )
-SEEDS = [
-    pytest.param(seed, marks=[pytest.mark.slow] * (seed >= 2 and seed not in REGRESSIONS))
-    for seed in range(int(os.environ.get("DILOCO_STOPS", 100)))
-]
+SEEDS = single_seeds("DILOCO_STOPS", ci=2, slow=14, sweep=100, pinned=REGRESSIONS)
 
 
 @pytest.fixture

@@ -177,19 +177,24 @@ def test_a_changed_key_or_type_is_named_and_never_becomes_a_silent_default(
     data: st.DataObject, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """Mutates one key of a real file: its name, its section, its value or its type."""
-    document = tomli.loads(data.draw(st.sampled_from(FILES), "file").read_text())
+    document = tomli.loads(data.draw(st.sampled_from(FILES), label="file").read_text())
     entries = [key for key, _ in leaves(document) if "." in key]
-    key = data.draw(st.sampled_from(entries), "key")
+    key = data.draw(st.sampled_from(entries), label="key")
     section, _, leaf = key.rpartition(".")
-    change = data.draw(st.sampled_from(["name", "section", "value"]), "change")
+    change = data.draw(st.sampled_from(["name", "section", "value"]), label="change")
     value = dict(leaves(document))[key]
     if change == "value":
-        value, target = data.draw(toml_values, "value"), key
+        value, target = data.draw(toml_values, label="value"), key
     elif change == "name":
-        at, letter = data.draw(st.integers(0, 99), "at"), data.draw(st.sampled_from("aeiou_-x"), "letter")
+        at, letter = (
+            data.draw(st.integers(0, 99), label="at"),
+            data.draw(st.sampled_from("aeiou_-x"), label="letter"),
+        )
         target = f"{section}.{misspelt(leaf, at, letter)}"
     else:
-        target = f"{data.draw(st.sampled_from([*sections(), 'experimental', 'nosuch']), 'section')}.{leaf}"
+        target = (
+            f"{data.draw(st.sampled_from([*sections(), 'experimental', 'nosuch']), label='section')}.{leaf}"
+        )
     assume(change == "value" or target != key)
     put(document, target, value)
     file = tmp_path_factory.getbasetemp() / "mutated.toml"

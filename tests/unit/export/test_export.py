@@ -226,6 +226,7 @@ def test_bfloat16_is_the_anchor_rounded(form: str, run: Run, tmp_path: Path) -> 
         assert {t.dtype for t in read(tmp_path / "out").values()} == {torch.bfloat16}
 
 
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")  # the test saves in one process
 def test_where_islands_keep_no_anchor_it_is_the_parameters_of_the_one_that_is_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -153,6 +153,7 @@ class Decoder(nn.Module):
 
 
 @pytest.mark.parametrize("trained", [False, True])
+@pytest.mark.filterwarnings("ignore:FSDP2-wrapped module")  # nothing changes the returned view in place
 def test_an_evaluation_does_not_change_the_order_in_which_units_are_averaged(trained):
     tokens = torch.arange(4) if V04 else torch.arange(4)[None]
     with tiny.single_rank():

@@ -398,15 +398,15 @@ def test_any_change_to_the_tables_is_taken_or_named(
     data: st.DataObject, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     document = tomli.loads(TWO)
-    table = data.draw(st.sampled_from(document["islands"]), "table")
+    table = data.draw(st.sampled_from(document["islands"]), label="table")
     node, path = table, []
-    while data.draw(st.booleans(), "deeper") and any(isinstance(v, dict) for v in node.values()):
+    while data.draw(st.booleans(), label="deeper") and any(isinstance(v, dict) for v in node.values()):
         path.append(
-            data.draw(st.sampled_from([k for k, v in node.items() if isinstance(v, dict)]), "section")
+            data.draw(st.sampled_from([k for k, v in node.items() if isinstance(v, dict)]), label="section")
         )
         node = node[path[-1]]
     names = [*node, "ids", "training", "compile", "islands", "semi_sync", "fault_tolerance", "sources"]
-    name, value = data.draw(st.sampled_from(names), "name"), data.draw(toml_values, "value")
+    name, value = data.draw(st.sampled_from(names), label="name"), data.draw(toml_values, label="value")
     node[name] = value
     found = attempt(tmp_path_factory.getbasetemp(), tomli_w.dumps(document), "--island.id", "0")
     if isinstance(found, list):
