@@ -5,6 +5,7 @@ requested arguments, environment, working directory, standard streams and sessio
 launcher's torchruns and their ranks are forked too. Any command that a fork cannot reproduce starts as usual.
 """
 
+import atexit
 import ctypes
 import gc
 import importlib
@@ -24,13 +25,14 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 REPO = Path(__file__).parents[2]
 PYTHON = sys.executable
 
 PRELOADED = (
     *("torch.distributed.run", "torch.utils.tensorboard", "torchtitan_diloco.configure"),
+    *("torchtitan_diloco.titan.translate", "torchtitan_diloco.exchange.gloo.transport"),
     *("torchtitan_diloco.cli.run", "torchtitan_diloco.cli.syncer", "torchtitan_diloco.hub.server"),
 )
 """Imported besides the trainer."""
@@ -316,17 +318,36 @@ def _run(request: Request) -> None:
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
+def _exit(code: object) -> NoReturn:
+    """Exit as ``sys.exit(code)`` does, but without tearing the imported modules down, which takes a second or more."""
+    if not isinstance(code, int | None):
+        print(code, file=sys.stderr)
+        code = 1
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError):
+            stream.flush()
+    os._exit(code or 0)
+
+
 def main(descriptor: int) -> None:
     signal.pthread_sigmask(
         signal.SIG_BLOCK, signal.valid_signals()
     )  # a server shares its client's process group
+    from torchtitan_diloco.errors import UserError
     from torchtitan_diloco.train import import_trainer
 
     import_trainer()
     for name in PRELOADED:
-        importlib.import_module(name)
+        with suppress(ImportError, UserError):  # TorchFT is optional
+            importlib.import_module(name)
     gc.freeze()
     os.dup2(1, 2)
     channel = socket.socket(fileno=descriptor)
     channel.send(b"ready")
-    _run(_fork_children(channel))
+    try:
+        _run(_fork_children(channel))
+    except SystemExit as error:
+        _exit(error.code)
+    _exit(0)
