@@ -8,7 +8,8 @@ The code of that checkout produces everything, so this script uses the import pa
 
 api.json maps each module to its public names. A string is a function's parameters (see `interface.parameters`), and an
 object is a class. "(values)" lists constants, fields and properties, "()" is the constructor, and "(abstract)" lists the
-methods that a subclass must define.
+methods that a subclass must define. Up to 0.3.0 it has every public name, and after that only those that the release's
+docs/api.md lists, with their members. titan_04_names.json has the names in titan/v04, which TorchTitan 0.3 cannot import.
 """
 
 import argparse
@@ -33,6 +34,8 @@ from unittest import mock
 
 ROOT = Path(__file__).resolve().parent.parent
 RELEASED = ROOT / "tests/unit/compat/released"
+ALL_NAMES = ("3be8548", "0724af7", "20a7717")
+"""The releases that promised every public name."""
 FILES = ("tiny.toml", "text.txt", "tokenizer/*", "corpus/**/*", "spool/**/*", "outputs/tiny/**/*")
 CONFIG = """\
 model = { name = "llama3", flavor = "debugmodel", hf_assets_path = "tokenizer" }
@@ -58,19 +61,8 @@ def write(output: Path, name: str, content: dict[str, Any]) -> None:
     (output / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
-def definitions(scope: ast.AST) -> Iterator[tuple[str, ast.AST]]:
-    """Yield the names that a module or class body binds, other than by import."""
-    for node in ast.iter_child_nodes(scope):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            yield node.name, node
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            yield node.id, node
-        elif isinstance(node, ast.Assign | ast.AnnAssign | ast.Tuple | ast.If | ast.Try | ast.With):
-            yield from definitions(node)
-
-
 def describe(owner: Any, scope: ast.AST) -> dict[str, Any]:
-    from tests.unit.compat.interface import parameters
+    from tests.unit.compat.interface import definitions, parameters
 
     found: dict[str, Any] = {}
     values = set(getattr(owner, "__all__", ()))
@@ -102,6 +94,19 @@ def describe(owner: Any, scope: ast.AST) -> dict[str, Any]:
     return found
 
 
+def supported_api(page: Path) -> dict[str, Any]:
+    """Describe the names in the table "Supported names" of docs/api.md. Raises KeyError if a module does not define one."""
+    table = page.read_text().partition("## Supported names")[2].partition("\n## ")[0]
+    api = {}
+    for path, names in re.findall(r"^\| `([\w.]+)` \|([^|]+)\|", table, re.MULTILINE):
+        module = importlib.import_module(f"torchtitan_diloco.{path}")
+        found, listed = describe(module, ast.parse(inspect.getsource(module))), re.findall(r"`(\w+)`", names)
+        values = sorted({*listed} & {*found.get("(values)", "").split()})
+        api[module.__name__] = {name: found[name] for name in listed if name not in values}
+        api[module.__name__] |= {"(values)": " ".join(values)} if values else {}
+    return api
+
+
 def record_interface(release: Path, output: Path) -> None:
     from tests.unit.compat import interface
     from torchtitan_diloco.cli import COMMANDS
@@ -111,14 +116,20 @@ def record_interface(release: Path, output: Path) -> None:
     from torchtitan_diloco.train import import_trainer
 
     import_trainer()
-    api = {}
+    api, adapter = {}, {}
     for file in sorted(release.glob("torchtitan_diloco/**/*.py")):
-        if file.stem != "__main__":
+        if file.parent.name == "v04":
+            adapter[str(file.relative_to(release))] = sorted(
+                interface.public_names(ast.parse(file.read_text()))
+            )
+        elif file.stem != "__main__":
             name = ".".join(file.relative_to(release).with_suffix("").parts).removesuffix(".__init__")
             module = importlib.import_module(name)
             assert module.__file__ == str(file), f"{name} was not imported from the release"
             api[name] = describe(module, ast.parse(file.read_text()))
-    write(output, "api", api)
+    write(output, "api", api if output.name in ALL_NAMES else supported_api(release / "docs/api.md"))
+    if adapter and output.name in ALL_NAMES:
+        write(output, "titan_04_names", adapter)
     write(output, "commands", {command: interface.flags(command) for command in COMMANDS})
     write(output, "run_settings", interface.settings(RunConfig))
     write(output, "site_settings", interface.settings(Site))
@@ -126,7 +137,9 @@ def record_interface(release: Path, output: Path) -> None:
     sites = sorted(file.stem for file in release.glob("torchtitan_diloco/sites/*.toml"))
     write(output, "names", {"sites": sites, "choices": SHIPPED})
     schema = runpy.run_path(str(release / "tests/helpers/event_schema.py"))
-    write(output, "events", {kind: [*schema["COMMON"], *fields] for kind, fields in schema["KINDS"].items()})
+    common, optional = schema["COMMON"], schema.get("OPTIONAL", {})
+    events = {kind: [*common, *fields, *optional.get(kind, ())] for kind, fields in schema["KINDS"].items()}
+    write(output, "events", events)
 
 
 def write_inputs(vocab: int) -> None:
@@ -180,7 +193,7 @@ def archive(release: Path, target: Path, patterns: tuple[str, ...]) -> None:
     )
     with zipfile.ZipFile(target, "w") as packed:
         for file in sorted(file for pattern in patterns for file in Path().glob(pattern) if file.is_file()):
-            if re.search(r"\.(log|lock)$|/(logs|stacks)/|/lease", str(file)):
+            if re.search(r"\.(log|lock)$|/(logs|stacks)/|/lease\b", str(file)):
                 continue
             content = file.read_bytes()
             strings = re.findall(rb"[ -~]{10,}", content)  # a short host name occurs in tensors by chance
@@ -201,6 +214,10 @@ def record_values(output: Path) -> None:
         from tests.unit.compat import formats
 
         functions += [*formats.READERS.values(), formats.resume_sharded, formats.resume_gossip]
+    if (output / "formats_0_3.zip").exists():
+        from tests.unit.compat import formats_0_3
+
+        functions += [*formats_0_3.READERS.values(), formats_0_3.resume_leased, formats_0_3.resume_sparse]
     for function in functions:
         with scratch():
             for file in output.glob("*.zip"):
@@ -250,6 +267,11 @@ def main() -> None:
 
                 formats.store()
                 archive(release, output / "formats.zip", formats.FILES)
+            if options.commit not in ("3be8548", "0724af7"):
+                from tests.unit.compat import formats_0_3
+
+                formats_0_3.store()
+                archive(release, output / "formats_0_3.zip", formats_0_3.FILES)
         record_values(output)
 
 

@@ -7,6 +7,7 @@ import contextlib
 import hashlib
 import json
 import os
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -49,15 +50,20 @@ FILES = (
 )  # fmt: skip
 
 
-def launch(name: str) -> int:
-    """Start or resume one of ``RUNS`` with the `run` command. Return its exit code."""
+def _command(launch: Launch) -> list[str]:
+    return [__name__ if word == "torchtitan_diloco.train" else word for word in torchrun_command(launch)]
 
-    def command(launch: Launch) -> list[str]:
-        return [__name__ if word == "torchtitan_diloco.train" else word for word in torchrun_command(launch)]
 
+def edges() -> Edges:
+    """Make a command start the tiny trainer."""
+    return Edges(command=_command)
+
+
+def launch(name: str, runs: dict[str, str] = RUNS) -> int:
+    """Start or resume one of ``runs`` with the `run` command. Return its exit code."""
     timeouts = "--lighthouse.heartbeat_timeout_s 60 --syncer.heartbeat_timeout_s 60"
-    arguments = f"tiny.toml --max-restarts 0 --job.name {name} {RUNS[name]} {timeouts}"
-    return run.main(arguments.split(), Edges(command=command))
+    arguments = f"tiny.toml --max-restarts 0 --job.name {name} {runs[name]} {timeouts}"
+    return run.main(arguments.split(), edges())
 
 
 def stopping_after(step: float, nan: bool = False) -> contextlib.AbstractContextManager[Any]:
@@ -116,11 +122,11 @@ def resume_gossip() -> dict[str, Any]:
     return {"code": code, "losses": losses}
 
 
-def outer_checkpoints() -> dict[str, Any]:
+def outer_checkpoints(names: Iterable[str] = tuple(RUNS)) -> dict[str, Any]:
     found = {}
-    for name in RUNS:
-        (folder,) = Path(f"outputs/{name}/island-0/checkpoint").glob("step-*")
-        description, tensors = read_outer(folder)
+    for name in names:
+        folders = Path(f"outputs/{name}/island-0/checkpoint").glob("step-*")
+        description, tensors = read_outer(max(folders, key=lambda path: int(path.name.removeprefix("step-"))))
         found[name] = [description, {key: scenario.sample(tensor) for key, tensor in tensors.items()}]
     return found
 
@@ -129,10 +135,10 @@ def hub_states() -> dict[str, Any]:
     return {name: scenario.hub_state(Path("outputs", name)) for name in ("sharded", "decoupled")}
 
 
-def result_logs() -> dict[str, Any]:
+def result_logs(names: Iterable[str] = ("sharded", "decoupled")) -> dict[str, Any]:
     """The payloads of "sharded" were written by the hub's worker."""
     found = {}
-    for name in ("sharded", "decoupled"):
+    for name in names:
         folder = Path("outputs", name, "syncer/results")
         parents = sorted(file.stem for file in folder.glob("*.bin"))
         with contextlib.closing(ResultLog(folder)) as log:

@@ -3,9 +3,11 @@
 Everything in this folder uses the import paths of the releases on purpose. Do not update them when modules move.
 """
 
+import ast
 import dataclasses
 import inspect
 import json
+from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, get_args
@@ -24,8 +26,8 @@ from torchtitan_diloco.hub.service import Service
 from torchtitan_diloco.hub.worker import WorkerService
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ("3be8548", "0724af7")
-"""Released commits, oldest first. Each has a folder in ``RELEASED``."""
+RELEASES = ("3be8548", "0724af7", "20a7717")
+"""The commits of releases 0.1.0, 0.2.0 and so on. Each has a folder in ``RELEASED``."""
 REQUIRED = "<required>"
 
 
@@ -36,6 +38,26 @@ def recorded(release: str, name: str) -> Any:
 def plain(value: Any) -> Any:
     """Return the value as it reads back from JSON."""
     return json.loads(json.dumps(value, default=str))
+
+
+def definitions(scope: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+    """Yield the names that a module or class body binds, other than by import."""
+    for node in ast.iter_child_nodes(scope):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield node.name, node
+        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            yield node.id, node
+        elif isinstance(node, ast.Assign | ast.AnnAssign | ast.Tuple | ast.If | ast.Try | ast.With):
+            yield from definitions(node)
+
+
+def public_names(scope: ast.AST) -> Iterator[str]:
+    """Yield the public names that source code defines, with those of classes as "Class.member"."""
+    for name, node in definitions(scope):
+        if not name.startswith("_") and name != "logger":
+            yield name
+            if isinstance(node, ast.ClassDef):
+                yield from (f"{name}.{member}" for member in public_names(node))
 
 
 def parameters(function: Any) -> str | None:

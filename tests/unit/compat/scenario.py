@@ -215,8 +215,8 @@ def corpus() -> dict[str, Any]:
     }
 
 
-def ledger() -> dict[str, Any]:
-    report = audit_run([RUN])
+def ledger(run: Path = RUN) -> dict[str, Any]:
+    report = audit_run([run])
     epochs = [_fields(row, "epoch samples consumed lost repeated in_flight unread") for row in report.epochs]
     return _fields(report, "ok slot problems") | {"epochs": epochs}
 

@@ -77,14 +77,19 @@ def assert_continued_to_the_end(island: int) -> None:
     assert audit_run([DECOUPLED]).problems == []
 
 
-def test_one_island_finishes_a_stopped_decoupled_run() -> None:
+def test_one_island_finishes_a_stopped_decoupled_run(values: Any) -> None:
     run_id = formats.run_id("decoupled")
     with scenario.hub(run_id, DECOUPLED / "syncer", lease_s=5) as url:  # it waits so long for island 1
         scenario.train(DECOUPLED / "config.toml", run_id, "--transport.urls", url, "--island.id", "0")
     assert_continued_to_the_end(0)
     trained = sum(e["tokens"] for e in formats.events("decoupled", 0, "inner") if e["step"] > formats.STOP)
-    alone = [e for e in formats.events("decoupled", 0, "round") if e["participants"] == [0]]
-    assert [sum(e["tokens"] for e in alone if e["fragment"] == i) for i in (0, 1)] == [trained, trained]
+    rounds = [e for e in formats.events("decoupled", 0, "round") if e["incarnation"] == "in-process"]
+    alone = [e for e in rounds if e["participants"] == [0]]
+    # Since 0.3.0, a checkpoint keeps the progress that the island had not sent.
+    saved = values["outer_checkpoints"]["decoupled"][0]["own"].get("unmerged", ())
+    for i in (0, 1):
+        kept = sum(delta["tokens"] for delta in saved if delta["fragment"] == i and not delta["in_flight"])
+        assert sum(e["tokens"] for e in alone if e["fragment"] == i) == trained + kept
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 A failure means that users' programs would break: change the package, not the files in released/.
 """
 
+import ast
 import importlib
 import inspect
 import sys
@@ -13,8 +14,17 @@ from typing import Any
 
 import pytest
 
-from tests.helpers.event_schema import COMMON, KINDS
-from tests.unit.compat.interface import RELEASES, REQUIRED, flags, parameters, recorded, routes, settings
+from tests.helpers.event_schema import COMMON, KINDS, OPTIONAL
+from tests.unit.compat.interface import (
+    RELEASES,
+    REQUIRED,
+    flags,
+    parameters,
+    public_names,
+    recorded,
+    routes,
+    settings,
+)
 from torchtitan_diloco.config.schema import RunConfig
 from torchtitan_diloco.outer.names import is_known
 from torchtitan_diloco.sites.load import site_names
@@ -66,7 +76,7 @@ def test_routes_remain(release: str, tmp_path: Path) -> None:
 def test_the_event_schema_keeps_its_fields(release: str) -> None:
     """Other tests hold real runs to this schema."""
     for kind, fields in recorded(release, "events").items():
-        assert set(fields) <= {*COMMON, *KINDS[kind]}, kind
+        assert set(fields) <= {*COMMON, *KINDS[kind], *OPTIONAL.get(kind, ())}, kind
 
 
 @pytest.mark.parametrize(
@@ -78,6 +88,14 @@ def test_python_names_remain(release: str, package: str) -> None:
     modules = [name for name in api if (name.rpartition(".")[0] or name) == package]
     found = [line for name in modules for line in breaks(name, importlib.import_module(name), api[name])]
     assert not found, "\n".join(found)
+
+
+def test_the_names_of_the_adapter_for_torchtitan_04_remain() -> None:
+    """Its modules need TorchTitan 0.4, so their source is read instead."""
+    for file, names in recorded("20a7717", "titan_04_names").items():
+        assert set(names) <= set(public_names(ast.parse((Path(__file__).parents[3] / file).read_text()))), (
+            file
+        )
 
 
 @pytest.mark.parametrize(

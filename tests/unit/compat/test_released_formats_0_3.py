@@ -1,0 +1,31 @@
+"""The stored formats that came after 0724af7 read as they did, and their runs resume."""
+
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.unit.compat import formats_0_3
+from tests.unit.compat.interface import RELEASED, RELEASES, plain, recorded
+from tests.unit.compat.test_released_runs import TRAINING_TOLERANCE, assert_contains
+
+
+@pytest.fixture(autouse=True, params=RELEASES[2:])
+def values(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    for file in (RELEASED / request.param).glob("*.zip"):
+        with zipfile.ZipFile(file) as archive:
+            archive.extractall(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    return recorded(request.param, "values")
+
+
+@pytest.mark.parametrize("name", formats_0_3.READERS)
+def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
+    assert values[name]
+    assert_contains(plain(formats_0_3.READERS[name]()), values[name])
+
+
+@pytest.mark.parametrize("name", ["resume_leased", "resume_sparse"])
+def test_a_stored_run_resumes_with_the_same_losses(name: str, values: Any) -> None:
+    assert_contains(plain(getattr(formats_0_3, name)()), values[name], TRAINING_TOLERANCE)
