@@ -85,6 +85,7 @@ OPTIONAL: dict[str, dict[str, Check]] = {
         "sync_every": POSITIVE,
         "fragments": POSITIVE,
         "optimizer": lambda v: isinstance(v, dict),
+        "package_version": TEXT,
     },
     "alert": {"source": TEXT},
     "inner": {"mfu": SECONDS, "deadline": SECONDS, "steps": POSITIVE},

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from cryptography import x509
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.checkpoint.disk_space import little_space
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.observe.summary.model import POINTS, HubReport, Outage
@@ -41,7 +42,7 @@ class HubHealth:
         """Return the outcome of the latest ``check``. Does no I/O."""
         now = self._now()
         age_s = None if self._merged_at is None else max(0.0, now - self._merged_at)
-        return HubReport(now, running, self._alerts, age_s, self._crashes)
+        return HubReport(now, running, self._alerts, age_s, self._crashes, __version__)
 
     def check(self, running: bool = True) -> None:
         """Look at the disk and the certificate, and store the report. Blocks. Raises OSError."""

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.hub.health import HubHealth
 from torchtitan_diloco.hub.http.auth import ISLANDS
 from torchtitan_diloco.hub.http.dashboard import dashboard_routes
@@ -22,7 +23,7 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import body_of
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.reports import ROUTE, membership_report, report_folder
-from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run
+from torchtitan_diloco.observe.summary.model import ACTIVE, UNVERSIONED, IslandReport, Run
 from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks
 from torchtitan_diloco.observe.summary.stored import Received, load_reports, save_report
 from torchtitan_diloco.observe.views.alerts import different_optimizers
@@ -103,7 +104,7 @@ class Reports:
             figures[island] | member | {"step": member["step"] or figures[island]["step"] or 0}
             for island, member in self._members().items()
         ]
-        return status_of(self._service.hub) | {"islands": islands}
+        return status_of(self._service.hub) | {"islands": islands, "hub_version": __version__}
 
     def close(self) -> None:
         """Store the last reports. Call after the event loop has ended."""
@@ -135,6 +136,8 @@ class Reports:
             report = msgspec.json.decode(body, type=IslandReport)
         except (ValueError, RecursionError) as error:
             raise RequestError("malformed", f"invalid report: {error}") from None
+        if report.summary.origin is not None:
+            report.summary.package_version = report.summary.package_version or UNVERSIONED
         if member := self._members().get(sender.island):
             if member["incarnation"] == sender.incarnation:
                 self._heard.add(sender)

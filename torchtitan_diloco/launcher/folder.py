@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.observe.reading import read_island, read_state
@@ -244,10 +245,8 @@ def run_record(
         "ranks": list(ranks),
         "versions": {
             "python": platform.python_version(),
-            **{
-                package: _version(package)
-                for package in ("torchtitan_diloco", "torch", "torchtitan", "torchft")
-            },
+            "torchtitan_diloco": __version__,  # an editable installation's metadata may be out of date
+            **{package: _version(package) for package in ("torch", "torchtitan", "torchft")},
         },
         "digests": {
             "config": hashlib.sha256(config_text.encode()).hexdigest(),

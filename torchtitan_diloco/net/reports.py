@@ -58,9 +58,13 @@ class RemoteRun:
         response = self._get("/reports")
         try:
             if response.status_code != httpx.codes.NOT_FOUND:
-                return msgspec.json.decode(response.content, type=Run)
-            status = self._get("/status").json()  # a hub of release 0.1
-            return Run(status["run"], {one["island"]: membership_report(one) for one in status["islands"]})
+                run = msgspec.json.decode(response.content, type=Run)
+                if run.hub is None and not run.has_old_hub:  # a hub of 0.2.0, or `status --serve`
+                    run.has_old_hub = self._get("/status").is_success
+                return run
+            status = self._get("/status").json()  # a hub of 0.1.0
+            islands = {one["island"]: membership_report(one) for one in status["islands"]}
+            return Run(status["run"], islands, has_old_hub=True)
         except (ValueError, KeyError, TypeError):
             raise UserError(
                 f"{self._url} did not return a run (HTTP {response.status_code}); give the address of a hub"

@@ -4,6 +4,7 @@ import os
 from functools import partial
 from typing import Any
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.exchange.hub_client.reporter import Reporter
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.quorum import Member
@@ -21,6 +22,7 @@ def start_fields(config: IslandTrainerConfig) -> dict[str, Any]:
         "sync_every": config.island.own_sync_every or config.semi_sync.sync_every,
         "fragments": len(config.semi_sync.module_fqns_per_fragment or ()) or config.semi_sync.fragments,
         "optimizer": config.inner_settings,
+        "package_version": __version__,
     }
 
 

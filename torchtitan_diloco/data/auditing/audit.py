@@ -218,7 +218,7 @@ def _follow(
     if chain and chain[0]["parent"]:
         report.problems.append(
             f"no ledger records the commit before slot {chain[0]['slot']}, so earlier slots cannot be audited; "
-            "a ledger is missing or damaged, or islands of release 0.1 received that commit by healing"
+            "a ledger is missing or damaged, or islands of release 0.1.0 received that commit by healing"
         )
     waiting = list(rollbacks)
     for previous, entry in zip([None, *chain], chain, strict=False):

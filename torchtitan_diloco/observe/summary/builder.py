@@ -16,6 +16,7 @@ from torchtitan_diloco.observe.summary.model import (
     LOSS_WINDOW,
     POINTS,
     RECENT,
+    UNVERSIONED,
     Fault,
     Merge,
     Sample,
@@ -328,6 +329,7 @@ class SummaryBuilder:
         summary.totals.starts += 1
         summary.alerts, summary.hub_alerts, summary.optimizer = {}, {}, event.optimizer
         summary.transport, summary.fragments = event.transport, event.fragments
+        summary.package_version = event.package_version[:TEXT_LIMIT] or UNVERSIONED
         # The event has the configured interval, which an amendment may have raised.
         summary.sync_every = max(event.sync_every, summary.sync_every)
         self._lost_count |= summary.totals.step > (summary.checkpoint_step or 0)

@@ -154,13 +154,17 @@ def combine(views: Sequence[Run]) -> Run:
     for view in views:
         for island, report in view.islands.items():
             reports = (run.islands.get(island, report), report)
-            run.islands[island] = max(
-                reports, key=lambda one: (one.summary.totals.t, one.summary.state != "unknown")
-            )
+            run.islands[island] = max(reports, key=_knowledge)
     run.hub = max(filter(None, (view.hub for view in views)), key=lambda hub: hub.at, default=None)
+    run.has_old_hub = any(view.has_old_hub for view in views)
     run.expect()
     apply_rollbacks(run)
     return run
+
+
+def _knowledge(report: IslandReport) -> tuple[float, bool, bool]:
+    summary = report.summary
+    return summary.totals.t, summary.state != "unknown", bool(summary.package_version)
 
 
 def _worth_forking(logs: Collection[IslandLog]) -> bool:

@@ -18,6 +18,8 @@ LATEST = 3
 """Number of latest losses that are kept beside the thinned curves."""
 LOSS_WINDOW = 1000
 """Steps between two copies of the token account, from which recent losses of work follow."""
+UNVERSIONED = "0.3.0 or older"
+"""Stands for the version of an island or hub that reports none."""
 ACTIVE = ("starting", "training", "waiting", "healing")
 STATES = (*ACTIVE, "silent", "down", "stopped", "failed", "done", "unknown")
 
@@ -115,6 +117,7 @@ class Summary(Struct):
         budget: The run's token budget and its merged tokens, as the island last saw them.
         configured_budget: The budget in the island's own configuration.
         rollbacks: The run's step after each rollback that the island has followed, by generation.
+        package_version: That of the latest incarnation; "" if unknown, as in a report that an older hub has relayed.
     """
 
     origin: float | None = None
@@ -182,6 +185,7 @@ class Summary(Struct):
     budget: tuple[Annotated[int, Meta(ge=1)], int] | None = None
     configured_budget: int | None = None
     rollbacks: dict[int, int] = {}
+    package_version: str = ""
 
     def curve(self) -> list[Totals]:
         """Return the counters over time, from zero to their current values."""
@@ -233,14 +237,20 @@ class HubReport(Struct):
     alerts: dict[str, str] = {}
     merge_age_s: float | None = None
     crashes: list[Outage] = []
+    package_version: str = UNVERSIONED
 
 
 class Run(Struct):
-    """All islands of a run, and its hub if that is visible. An expected island without events has an empty report."""
+    """All islands of a run, and its hub if that is visible. An expected island without events has an empty report.
+
+    Attributes:
+        has_old_hub: The run was read from a hub of 0.1.0 or 0.2.0, which has no report of its own.
+    """
 
     name: str
     islands: dict[int, IslandReport] = {}
     hub: HubReport | None = None
+    has_old_hub: bool = False
 
     def expect(self, count: int = 0) -> None:
         """Add the missing islands, up to ``count`` or the number that the others name, and sort by id."""
@@ -252,6 +262,12 @@ class Run(Struct):
     def summaries(self) -> dict[int, Summary]:
         """Return the summaries of the islands that have events."""
         return {i: report.summary for i, report in self.islands.items() if report.summary.origin is not None}
+
+    @property
+    def hub_version(self) -> str | None:
+        if self.hub is not None:
+            return self.hub.package_version
+        return UNVERSIONED if self.has_old_hub else None
 
     @property
     def method(self) -> str:

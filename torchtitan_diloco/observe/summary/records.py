@@ -23,6 +23,7 @@ class Start(Record):
     sync_every: int = 0
     fragments: int = 1
     optimizer: dict[str, str] = {}
+    package_version: str = ""
 
 
 class Join(Record):

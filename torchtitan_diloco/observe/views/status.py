@@ -27,6 +27,7 @@ COLUMNS = (
     Column("stall_share", "stall", percent),
     Column("checkpoint_age_s", "checkpoint age", duration),
     Column("walltime_left_s", "walltime left", duration),
+    Column("version", "version"),
 )
 
 
@@ -61,6 +62,7 @@ def run_status(run: Run) -> dict[str, Any]:
     return {
         "run": run.name,
         "method": run.method or None,
+        "hub_version": run.hub_version,
         "last_slot": max(recent, default=None),
         "tokens": sum(row["tokens"] or 0 for row in islands),
         **tokens.token_fields(*accounts.values()),
@@ -98,6 +100,7 @@ def _figures(report: IslandReport) -> dict[str, Any]:
     return {
         "state": state,
         "site": summary.site,
+        "version": summary.package_version or None,
         "step": None if state == "unknown" else totals.step,
         "waiting_for": summary.waiting_for if summary.waiting_for and state in ACTIVE else None,
         "reason": summary.reason or None,
@@ -153,6 +156,7 @@ def headline(status: Row) -> str:
             status
         ),
         budget.progress_text(status),
+        status.get("hub_version") and f"hub version {status['hub_version']}",
     ]
     return ", ".join(filter(None, parts))
 
