@@ -9,6 +9,7 @@ from typing import Annotated, Any, Literal, NotRequired, TypedDict, TypeVar
 import torch
 from msgspec import Meta, to_builtins
 
+from torchtitan_diloco import __version__
 from torchtitan_diloco.config.schema.outer import (
     CodecConfig,
     MergeConfig,
@@ -22,6 +23,7 @@ from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.validation import described
 from torchtitan_diloco.outer.amendments import TOKENS, differences
 from torchtitan_diloco.outer.budget import Budget
+from torchtitan_diloco.outer.features import FEATURES, Requirement, newest_version, require, required_by
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.merge.merger import Merger
@@ -59,6 +61,12 @@ BUDGETED = "budgeted"
 OWN_RESULT = "with_result_encoding"
 """Holds the layout in the same way if the merged delta has settings of its own, which earlier versions would ignore."""
 
+REQUIRES = "requires"
+"""Holds the layout and the list of features if the run uses any of ``outer.features``. It is the last such wrapper."""
+
+UNVERSIONED_REFUSAL = "invalid literal for int()"
+"""Part of the error with which a hub of 0.3.0 or older rejects a spec with ``REQUIRES``."""
+
 HUB = -1
 """Island id used when the hub encodes."""
 
@@ -90,7 +98,7 @@ class RunSpec:
         settings: Dotted key -> JSON value, as islands compare them.
         sizes: Number of values in each fragment.
         hand_over: See ``OuterState``.
-        tensors: Empty in runs with the plain mean and outer SGD, which release 0.1 can join.
+        tensors: Empty in runs with the plain mean and outer SGD, which 0.1.0 can join.
     """
 
     run_id: str
@@ -128,6 +136,10 @@ class RunSpec:
     @property
     def is_elastic(self) -> bool:
         return self.settings.get(SETTING) == ELASTIC
+
+    @property
+    def features(self) -> list[Requirement]:
+        return required_by(self.settings)
 
     @property
     def has_own_result(self) -> bool:
@@ -228,23 +240,28 @@ class RunSpec:
         )
 
     def to_json(self) -> dict[str, Any]:
-        # A hub or worker of release 0.1 would ignore newer settings. Without "sizes", it rejects the spec instead.
+        # A hub or worker of 0.1.0 would ignore newer settings. Without "sizes", it rejects the spec instead.
         tensors = [[[name, list(shape)] for name, shape in fragment] for fragment in self.tensors]
         # Likewise, earlier versions would misread the payloads of a decoupled run that averages moments.
         key = CHOSEN_MOMENTS if self._merging[1].periods and self.hub_clock else "tensors"
         layout: dict[str, Any] = {key: tensors} if tensors else {"sizes": list(self.sizes)}
         layout = {OWN_RESULT: layout} if self.has_own_result else layout
-        return {
-            "run_id": self.run_id,
-            "settings": dict(self.settings),
-            **({BUDGETED: layout} if self.budget else layout),
-            "hand_over": self.hand_over,
-        }
+        layout = {BUDGETED: layout} if self.budget else layout
+        if features := self.features:
+            # Up to 0.3.0, readers convert "sizes" to integers, and quote 200 characters of an entry that is not one.
+            names = ", ".join(feature.name for feature in features)
+            notice = f"upgrade torchtitan-diloco to {newest_version(features)} or newer for {names}"
+            layout = {"sizes": [notice], REQUIRES: {"features": to_builtins(features), **layout}}
+        return {"run_id": self.run_id, "settings": dict(self.settings), **layout, "hand_over": self.hand_over}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "RunSpec":
-        """Parse a spec. Raises ValueError if it is incomplete or unusable for merging."""
+        """Parse a spec. Raises ValueError if it is incomplete or unusable for merging, and MissingFeature."""
         try:
+            if REQUIRES in data:
+                where = f"on the hub and its workers (found {__version__})"
+                require(convert(data[REQUIRES]["features"], list[Requirement]), FEATURES, where)
+                data = {**data, "sizes": (), **data[REQUIRES]}
             data = {**data, **data.get(BUDGETED, {})}
             data |= data.get(OWN_RESULT, {})
             tensors = tuple(
@@ -333,7 +350,7 @@ class Hello:
 
     @classmethod
     def from_json(cls, member: Member, run_id: str, data: Mapping[str, Any]) -> "Hello":
-        """Parse a join request. Raises ValueError, KeyError, TypeError or ArithmeticError."""
+        """Parse a join request. Raises ValueError, KeyError, TypeError, ArithmeticError or MissingFeature."""
         join = Join.from_json(data)
         spec = RunSpec.from_json(join.spec | {"run_id": run_id})
         state = described(join.state, len(spec.sizes))

@@ -10,6 +10,7 @@ from typing import Any
 
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.transport import Hello, Joined, LineageSuperseded, Transport, Waiting
+from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import SlotClock
@@ -90,6 +91,7 @@ class Session:
             num_islands=setup.config.num_islands,
             settings={
                 **setup.settings,
+                **markers(setup.settings),
                 "the model's parameters": fingerprint(self._fragments),
                 "the arithmetic of slots, which torchtitan-diloco's version decides": ARITHMETIC,
             },

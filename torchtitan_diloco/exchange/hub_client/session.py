@@ -20,7 +20,7 @@ from torchtitan_diloco.exchange.transport import (
 )
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
-from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.net.hub_messages import UNVERSIONED_REFUSAL, RunSpec
 from torchtitan_diloco.net.hub_protocol import (
     Admit,
     Admitted,
@@ -33,7 +33,9 @@ from torchtitan_diloco.net.hub_protocol import (
     TakeState,
 )
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
+from torchtitan_diloco.observe.summary.model import UNVERSIONED
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
+from torchtitan_diloco.outer.features import MARKER, upgrade_message
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.outer.state import OuterState
 
@@ -71,8 +73,10 @@ class Session:
     def join(self, hello: Hello, state: OuterState) -> None:
         """Start the heartbeats, and block until the hub has a state to offer."""
         self._hello, self._step, self.published = hello, hello.step, state.copy()
-        # Connection settings may differ between islands.
-        settings = {key: value for key, value in hello.settings.items() if not key.startswith("transport.")}
+        # Connection settings may differ between islands, and the spec has its own list of features.
+        settings = {
+            k: value for k, value in hello.settings.items() if not k.startswith(("transport.", MARKER))
+        }
         self._spec = RunSpec.of(hello.run_id, settings, state.fragments, state.hand_over)
         deadline = self._connection.deadline()
         threading.Thread(target=self._send_heartbeats, daemon=True, name="hub-beat").start()
@@ -174,6 +178,9 @@ class Session:
         try:
             reply: JoinReply = convert(self._connection.ask("POST", "/join", request.to_json()), JoinReply)
         except RequestError as error:
+            if UNVERSIONED_REFUSAL in str(error) and (features := self._spec.features):
+                where = f"on the hub and its workers (found {UNVERSIONED})"
+                raise RequestError("refused", upgrade_message(features, where)) from error
             if "KeyError('sizes')" not in str(error):  # see hub_messages.OWN_RESULT and BUDGETED
                 raise
             if self._spec.has_own_result:

@@ -29,6 +29,7 @@ from torchtitan_diloco.net.hub_protocol import Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import key_of_state
 from torchtitan_diloco.outer.amendments import amended
+from torchtitan_diloco.outer.features import MissingFeature, upgrade_message
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
 
@@ -82,7 +83,10 @@ class Hub:
 
     def join(self, hello: Hello) -> dict[str, Any]:
         """Advance the join handshake and return a ``JoinReply``. Raises RequestError."""
-        self._check_settings(hello)
+        try:
+            self._check_settings(hello)
+        except MissingFeature as error:  # at a worker
+            raise RequestError("refused", str(error)) from None
         entry = self.membership.take(hello.member)
         if isinstance(entry, str):
             return Wait(entry).to_json()
@@ -104,13 +108,20 @@ class Hub:
                 except (ValueError, TypeError, ArithmeticError) as error:
                     raise RequestError("malformed", f"invalid merge settings: {error}") from None
                 self.policy = policy
+        elif spec.run_id == run.spec.run_id and (
+            missing := [feature for feature in run.spec.features if feature not in spec.features]
+        ):
+            # This also holds with island.amend: an older island would turn the feature off without knowing it.
+            where = "on this island if it is older, and give it the run's settings, since a run cannot drop a feature"
+            raise RequestError("refused", upgrade_message(missing, where))
         elif why := run.spec.disagreement(spec, amended(run.state.amendments) if run.state else ()):
             if run.state is None or not alone:
                 raise RequestError("refused", why)
             state = hello.taken_over(run.spec, run.state, self._recovery.returning, why)
-            if not spec.prolong(run.spec):  # otherwise the deltas that stopped islands have left stay valid
-                self.policy = self._policy_for(spec)
+            # If the run is only prolonged, the deltas that stopped islands have left stay valid.
+            policy = self.policy if spec.prolong(run.spec) else self._policy_for(spec)
             run.amend(spec, state)
+            self.policy = policy
         run.offer_budget(spec)
 
     def bring(self, member: Member, name: str) -> Upload:

@@ -36,6 +36,7 @@ from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.inbox_routes import InboxRoutes
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import message, whole
+from torchtitan_diloco.outer.features import MissingFeature
 from torchtitan_diloco.outer.quorum import Header, Member
 
 logger = logging.getLogger(__name__)
@@ -189,6 +190,8 @@ class Service:
         data = message(await body_of(request, MESSAGE_LIMIT))
         try:
             return parse(data)
+        except MissingFeature as error:
+            raise RequestError("refused", str(error)) from None
         except (ValueError, KeyError, TypeError, ArithmeticError) as error:
             raise RequestError("malformed", f"invalid {what}: {error}") from None
 

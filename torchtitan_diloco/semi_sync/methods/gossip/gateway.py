@@ -10,6 +10,7 @@ from torchtitan_diloco.exchange.gossip.state_transfer import serve_state
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.net.inbox import Status
+from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.gossip.membership import GossipMembership
 from torchtitan_diloco.semi_sync.methods.gossip.mixer import Mixer
@@ -39,6 +40,7 @@ class Gateway:
         setup = self._setup
         assert setup.make_mailbox is not None
         settings = setup.settings | {
+            **markers(setup.settings),
             "the model's parameters": state.layout(),
             "the gossip protocol": PROTOCOL,
         }

@@ -20,6 +20,7 @@ import torch
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.island.replica import combine
 from torchtitan_diloco.outer.data_assignment import expand, share_of, stream
+from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.base import Discarded, SemiSync, Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
@@ -65,6 +66,7 @@ class GradientSync(SemiSync):
         layouts = json.dumps(self.group.all_gather(self.replica.layout()))
         settings = {
             **setup.settings,
+            **markers(setup.settings),
             "ranks": self.group.size,
             "the ranks' shards": hashlib.sha256(layouts.encode()).hexdigest()[:16],
         }

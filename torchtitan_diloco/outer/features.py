@@ -1,0 +1,76 @@
+"""Features that every island, hub and worker of a run must have, because an older version would compute something else.
+
+To add one, add an entry to ``FEATURES``. docs/protocol.md describes how each part of a run is then refused.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Annotated, Any, NamedTuple
+
+from msgspec import Meta, Struct
+
+from torchtitan_diloco.errors import UserError
+
+
+class Feature(NamedTuple):
+    """An entry of ``FEATURES``.
+
+    Attributes:
+        version: The first release that has the feature.
+        is_used: Whether a run uses it, given the settings that islands compare. Those may lack any key.
+    """
+
+    version: str
+    is_used: Callable[[Mapping[str, Any]], bool]
+
+
+FEATURES: dict[str, Feature] = {}
+"""Name -> feature. The name is sent, stored and shown to users, so it never changes. Prefer that of a setting."""
+
+MARKER = "the feature "
+"""Prefix of the keys that ``markers`` returns."""
+
+
+class Requirement(Struct, frozen=True):
+    """A feature that a run uses. It carries its version, since the reader that lacks the feature cannot look that up."""
+
+    name: Annotated[str, Meta(pattern=r"^[\w.=-]{1,100}\Z")]
+    version: Annotated[str, Meta(pattern=r"^[0-9]{1,9}\.[0-9]{1,9}\.[0-9]{1,9}\Z")]
+
+
+class MissingFeature(UserError):
+    """The hub or a worker lacks a feature that the run uses."""
+
+
+def required_by(settings: Mapping[str, Any]) -> list[Requirement]:
+    """List the features that a run with these settings uses, by name."""
+    return [Requirement(name, one.version) for name, one in sorted(FEATURES.items()) if one.is_used(settings)]
+
+
+def newest_version(features: Iterable[Requirement]) -> str:
+    """Return the first version that has all of the features."""
+    return max((one.version for one in features), key=lambda text: [*map(int, text.split("."))])
+
+
+def upgrade_message(features: Collection[Requirement], where: str) -> str:
+    """Name the features and the version to install."""
+    names = f"feature{'s' * (len(features) > 1)} {', '.join(one.name for one in features)}"
+    return (
+        f"the run uses the {names}; upgrade torchtitan-diloco to {newest_version(features)} or newer {where}"
+    )
+
+
+def require(features: Iterable[Requirement], known: Collection[str], where: str) -> None:
+    """Raise MissingFeature unless all features are among the ``known`` ones."""
+    if missing := [one for one in features if one.name not in known]:
+        raise MissingFeature(upgrade_message(missing, where))
+
+
+def markers(settings: Mapping[str, Any]) -> dict[str, bool]:
+    """Return one more setting for each feature in use, for islands that compare their settings without a hub.
+
+    Every version refuses a peer with an unknown key and prints that key, so the key is the message. Do not reword it.
+    """
+    return {
+        f"{MARKER}{one.name}, for which every island needs torchtitan-diloco {one.version} or newer": True
+        for one in required_by(settings)
+    }
