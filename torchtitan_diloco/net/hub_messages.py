@@ -99,6 +99,7 @@ class RunSpec:
         sizes: Number of values in each fragment.
         hand_over: See ``OuterState``.
         tensors: Empty in runs with the plain mean and outer SGD, which 0.1.0 can join.
+        features: As the island has listed them. They cannot be derived from the settings, which an older island may share.
     """
 
     run_id: str
@@ -106,13 +107,15 @@ class RunSpec:
     sizes: tuple[int, ...]
     hand_over: bool
     tensors: Layout = ()
+    features: tuple[Requirement, ...] = ()
 
     @classmethod
     def of(
         cls, run_id: str, settings: Mapping[str, Any], fragments: Sequence[Fragment], hand_over: bool
     ) -> "RunSpec":
         """Build an island's spec."""
-        spec = cls(run_id, settings, tuple(fragment.numel for fragment in fragments), hand_over)
+        sizes = tuple(fragment.numel for fragment in fragments)
+        spec = cls(run_id, settings, sizes, hand_over, features=tuple(required_by(settings)))
         if is_plain_mean(*spec._merging) and spec._section("outer", OuterConfig).name == "sgd":
             return spec
         return replace(
@@ -136,10 +139,6 @@ class RunSpec:
     @property
     def is_elastic(self) -> bool:
         return self.settings.get(SETTING) == ELASTIC
-
-    @property
-    def features(self) -> list[Requirement]:
-        return required_by(self.settings)
 
     @property
     def has_own_result(self) -> bool:
@@ -251,16 +250,17 @@ class RunSpec:
             # Up to 0.3.0, readers convert "sizes" to integers, and quote 200 characters of an entry that is not one.
             names = ", ".join(feature.name for feature in features)
             notice = f"upgrade torchtitan-diloco to {newest_version(features)} or newer for {names}"
-            layout = {"sizes": [notice], REQUIRES: {"features": to_builtins(features), **layout}}
+            layout = {"sizes": [notice], REQUIRES: {"features": to_builtins(list(features)), **layout}}
         return {"run_id": self.run_id, "settings": dict(self.settings), **layout, "hand_over": self.hand_over}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> "RunSpec":
         """Parse a spec. Raises ValueError if it is incomplete or unusable for merging, and MissingFeature."""
         try:
+            features: tuple[Requirement, ...] = ()
             if REQUIRES in data:
-                where = f"on the hub and its workers (found {__version__})"
-                require(convert(data[REQUIRES]["features"], list[Requirement]), FEATURES, where)
+                features = convert(data[REQUIRES]["features"], tuple[Requirement, ...])
+                require(features, FEATURES, f"on the hub and its workers (found {__version__})")
                 data = {**data, "sizes": (), **data[REQUIRES]}
             data = {**data, **data.get(BUDGETED, {})}
             data |= data.get(OWN_RESULT, {})
@@ -275,6 +275,7 @@ class RunSpec:
                 tuple(int(size) for size in sizes),
                 bool(data["hand_over"]),
                 tensors,
+                features,
             )
             if not 1 <= len(spec.sizes) <= MOST_FRAGMENTS or min(spec.sizes) < 1:
                 raise ValueError(f"{len(spec.sizes)} fragments, or an empty one")
@@ -311,11 +312,15 @@ class RunSpec:
             raise ValueError(f"semi_sync.codec.result_feedback is {codec.result_feedback!r}")
         build_moment_schedule(merge, moments, self.fragments())  # checks the rules
 
+    @property
+    def _compared(self) -> dict[str, Any]:
+        return {**self.settings, **{feature.marker: True for feature in self.features}}
+
     def disagreement(self, other: "RunSpec", but: Collection[str] = ()) -> str:
         """Explain why the other spec is incompatible, ignoring the settings in ``but``. Return "" if it is compatible."""
         if other.run_id != self.run_id:
             return f"{OTHER_RUN} {self.run_id}, not {other.run_id}"
-        mine, theirs = self.settings, other.settings
+        mine, theirs = self._compared, other._compared
         shown = [
             f"{k}: {theirs.get(k)!r} here, {mine.get(k)!r} in the run" for k in self.differences(other, but)
         ]
@@ -323,7 +328,7 @@ class RunSpec:
 
     def differences(self, other: "RunSpec", but: Collection[str] = ()) -> list[str]:
         """Return the keys that make the two specs incompatible."""
-        return differences(self.settings, other.settings, but) or (
+        return differences(self._compared, other._compared, but) or (
             [] if (self.sizes, self.hand_over) == (other.sizes, other.hand_over) else ["fragments"]
         )
 

@@ -16,7 +16,8 @@ class Feature(NamedTuple):
 
     Attributes:
         version: The first release that has the feature.
-        is_used: Whether a run uses it, given the settings that islands compare. Those may lack any key.
+        is_used: Whether a run uses it, given the settings that islands compare. Those may lack any key. It must
+            be false for the runs of earlier releases, which would otherwise resume only with ``island.amend``.
     """
 
     version: str
@@ -27,7 +28,7 @@ FEATURES: dict[str, Feature] = {}
 """Name -> feature. The name is sent, stored and shown to users, so it never changes. Prefer that of a setting."""
 
 MARKER = "the feature "
-"""Prefix of the keys that ``markers`` returns."""
+"""Prefix of each ``Requirement.marker``."""
 
 
 class Requirement(Struct, frozen=True):
@@ -35,6 +36,11 @@ class Requirement(Struct, frozen=True):
 
     name: Annotated[str, Meta(pattern=r"^[\w.=-]{1,100}\Z")]
     version: Annotated[str, Meta(pattern=r"^[0-9]{1,9}\.[0-9]{1,9}\.[0-9]{1,9}\Z")]
+
+    @property
+    def marker(self) -> str:
+        """A key for comparing settings. Every version prints a key that differs, so it is the message. Never reword it."""
+        return f"{MARKER}{self.name}, for which every island needs torchtitan-diloco {self.version} or newer"
 
 
 class MissingFeature(UserError):
@@ -66,11 +72,5 @@ def require(features: Iterable[Requirement], known: Collection[str], where: str)
 
 
 def markers(settings: Mapping[str, Any]) -> dict[str, bool]:
-    """Return one more setting for each feature in use, for islands that compare their settings without a hub.
-
-    Every version refuses a peer with an unknown key and prints that key, so the key is the message. Do not reword it.
-    """
-    return {
-        f"{MARKER}{one.name}, for which every island needs torchtitan-diloco {one.version} or newer": True
-        for one in required_by(settings)
-    }
+    """Return one more setting for each feature in use, for islands that compare their settings without a hub."""
+    return {one.marker: True for one in required_by(settings)}

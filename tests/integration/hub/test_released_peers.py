@@ -1,38 +1,56 @@
-"""Islands and hubs of the latest release and of this checkout train one run together."""
+"""Islands and hubs of the releases and of this checkout train one run together, or refuse it by name."""
 
 import io
+import re
+import shutil
 import subprocess
 import sys
 import tarfile
 from contextlib import ExitStack
+from functools import cache
 from unittest import mock
 
+import httpx
 import pytest
 
 from benchmarks.harness import hub_islands, real_run
 from benchmarks.harness.hub_islands import RUN
 from benchmarks.harness.real_run import REPO, HandStarted, offline, write_config
 from tests.helpers import hub_process
+from tests.helpers.features import example_feature, island_at, state_files, store_run
 from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import LighthouseProcess
+from tests.helpers.timeouts import HANG_S, until
+from torchtitan_diloco import __version__
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.net.reports import RemoteRun
+from torchtitan_diloco.observe.summary.model import UNVERSIONED
+from torchtitan_diloco.observe.views.status import run_status
 
-RELEASE = "0724af7"
+RELEASES = {"0.1.0": "3be8548", "0.2.0": "0724af7", "0.3.0": "20a7717"}
 
-pytestmark = pytest.mark.titan03  # the release does not support TorchTitan 0.4
+pytestmark = pytest.mark.titan03  # releases before 0.3.0 do not support TorchTitan 0.4
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    """Unpack the release's package from the git history."""
+def package_of(tmp_path_factory):
+    """Return a function that unpacks a release's package from the git history, once."""
+    return cache(lambda release: unpack(RELEASES[release], tmp_path_factory.mktemp("released")))
+
+
+@pytest.fixture
+def released(package_of):
+    return package_of("0.2.0")
+
+
+def unpack(commit, folder):
     try:
-        command = ["git", "archive", RELEASE, "torchtitan_diloco"]
+        command = ["git", "archive", commit, "torchtitan_diloco"]
         archive = subprocess.run(command, cwd=REPO, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and a history that includes {RELEASE}")
-    folder = tmp_path_factory.mktemp("released")
+        pytest.skip(f"needs git and a history that includes {commit}")
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         files.extractall(folder)
     # An installed copy of the package must not take precedence.
@@ -47,12 +65,19 @@ def released(tmp_path_factory):
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("method, kind", [("decoupled", "hub"), ("diloco", "hub"), ("diloco", "spool")])
+@pytest.mark.parametrize(
+    "release, method, kind",
+    [
+        ("0.2.0", "decoupled", "hub"), ("0.2.0", "diloco", "hub"), ("0.2.0", "diloco", "spool"),
+        ("0.3.0", "decoupled", "hub"), ("0.3.0", "diloco", "spool"),
+    ],
+)  # fmt: skip
 @pytest.mark.parametrize("hub_version", ["old", "new"])
 def test_an_old_and_a_new_island_end_with_the_same_model(
-    hub_version, method, kind, released, corpus, tmp_path
+    hub_version, release, method, kind, package_of, corpus, tmp_path
 ):
     """Island 0 has the hub's version. Island 1 has the other one, and reaches the hub through ``kind``."""
+    released = package_of(release)
     sources = (released, REPO) if hub_version == "old" else (REPO, released)
     config, spool = write_config(tmp_path, corpus), str(tmp_path / "spool")
     hub = HubProcess(tmp_path, heartbeat_timeout_s=60.0, spools=[spool])
@@ -73,12 +98,17 @@ def test_an_old_and_a_new_island_end_with_the_same_model(
             stack.callback(islands[-1].stop)
         for island in islands:
             assert island.end(300) == 0, island.output[-4000:] + hub.log.read_text()[-2000:]
+        status = run_status(RemoteRun(hub.url).read())
         assert hub.terminate() == 0
+    # An old hub drops the versions from the islands' reports. A spool island's report may still be on its way.
+    shown = [status["hub_version"], *(row["version"] for row in status["islands"])]
+    expected = [UNVERSIONED, None, None] if hub_version == "old" else [__version__, __version__, UNVERSIONED]
+    assert shown == expected or (kind == "spool" and shown == [*expected[:2], None])
     run = islands[0]
     assert max(run.digests(0)) == max(run.digests(1)) == max(run.common_digests())
     assert {i for event in run.events(0, "round") for i in event["participants"]} == {0, 1}
     alerts = [event["kind"] for island in (0, 1) for event in run.events(island, "alert")]
-    assert ("guard" in alerts) == (hub_version == "old")
+    assert ("guard" in alerts) == (hub_version == "old" and release == "0.2.0")
     assert "Traceback" not in hub.log.read_text()
 
 
@@ -112,6 +142,70 @@ def test_an_old_hub_refuses_newer_codec_settings_by_name(released, tmp_path):
             stack.callback(island.transport.leave, "failure")
             with pytest.raises(UserError, match=message):
                 island.join()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_an_old_hub_refuses_a_feature_by_name_and_keeps_a_stored_run(release, package_of, tmp_path):
+    hub, spool = HubProcess(tmp_path, spools=[str(tmp_path / "spool")]), tmp_path / "spool"
+    upgrade = r"feature example; upgrade torchtitan-diloco to 0\.5\.0 or newer on the hub.*0\.3\.0 or older"
+    with ExitStack() as stack:
+        stack.callback(hub.kill)
+        stack.enter_context(mock.patch.object(hub_process, "REPO", package_of(release)))
+        stack.enter_context(example_feature())
+        hub.start()
+        for place in (hub.url, spool):
+            with pytest.raises(UserError, match=upgrade), island_at(place) as island:
+                island.join()
+        assert hub.terminate() == 0
+        stored = store_run(folder := tmp_path / "newer")
+    command = [sys.executable, "-m", "torchtitan_diloco", "syncer", "run.toml", f"--syncer.dir={folder}"]
+    ended = subprocess.run(
+        [*command, "--syncer.bind=127.0.0.1:0"], cwd=tmp_path, env=offline() | {"PYTHONPATH": str(package_of(release))},
+        capture_output=True, text=True, timeout=HANG_S,
+    )  # fmt: skip
+    assert ended.returncode == 2 and "upgrade torchtitan-diloco to 0.5.0 or newer for example" in ended.stderr
+    assert state_files(folder) == stored
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    "method, kind", [("diloco", "hub"), ("diloco", "gloo"), ("gossip", "hub"), ("sync", "gloo")]
+)
+def test_an_old_island_is_refused_where_the_run_uses_a_feature(method, kind, package_of, corpus, tmp_path):
+    """The newer version is this checkout with one more entry in the table of features."""
+    newer = tmp_path / "newer"
+    shutil.copytree(REPO / "torchtitan_diloco", newer / "torchtitan_diloco")
+    with (newer / "torchtitan_diloco/outer/features.py").open("a") as table:
+        table.write('FEATURES["example"] = Feature("0.5.0", lambda settings: True)\n')
+    config, flags = write_config(tmp_path, corpus), f"--model.n_layers=1 --semi_sync.method={method}"
+    with ExitStack() as stack:
+        if kind == "hub":
+            hub = HubProcess(tmp_path, f"--semi_sync.method={method}", "--transport.kind=hub")
+            stack.callback(hub.kill)
+            with mock.patch.object(hub_process, "REPO", newer):
+                hub.start()
+            flags += f" --transport.kind=hub --transport.urls={hub.url}"
+        else:
+            flags += f" --lighthouse.address={stack.enter_context(LighthouseProcess(tmp_path)).address}"
+        islands = []
+        for number, source in enumerate((newer, package_of("0.3.0"))):
+            with mock.patch.object(real_run, "REPO", source):
+                islands.append(
+                    HandStarted(tmp_path, config, *flags.split(), "--island.id", str(number), name=RUN)
+                )
+            stack.callback(islands[-1].stop)
+            if (method, kind, number) == (
+                "diloco",
+                "hub",
+                0,
+            ):  # the hub takes the run spec from the first island
+                until(lambda: httpx.get(f"{hub.url}/status", trust_env=False).json()["islands"])
+        until(lambda: any(island.process.poll() is not None for island in islands))
+        number, refused = next((i, one) for i, one in enumerate(islands) if one.process.poll() is not None)
+    state = refused.state(number)
+    assert state["state"] == "fatal", refused.output
+    assert re.search(r"feature example.* torchtitan-diloco (to )?0\.5\.0 or newer", state["reason"])
+    assert not refused.events(number, "inner")
 
 
 @pytest.mark.timeout(400)

@@ -4,13 +4,14 @@ import json
 import threading
 import zipfile
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
 
-from benchmarks.harness.hub_islands import RUN, settings_of
+from benchmarks.harness.hub_islands import RUN, fragments_of, settings_of
 from benchmarks.harness.threaded_run import serving
 from tests.helpers.features import example_feature, island_at, state_files, store_run
 from tests.helpers.hub_secrets import SECRET, private
@@ -37,8 +38,9 @@ def hub_without_features() -> Any:
     return mock.patch.object(hub_messages, "FEATURES", {})
 
 
-def spec_with(**codec: Any) -> RunSpec:
-    return RunSpec(RUN, settings_of(1, CodecConfig(**codec), 8) | {"example": True}, (10, 20), False)
+def spec_with(codec: CodecConfig | None = None, **more: Any) -> RunSpec:
+    settings = settings_of(1, codec or CodecConfig(), 8) | {"example": True, **more}
+    return RunSpec.of(RUN, settings, fragments_of((10, 20)), False)
 
 
 @pytest.mark.parametrize("path", sorted(RELEASED.glob("*/*.zip")), ids=lambda p: f"{p.parent.name}/{p.name}")
@@ -51,8 +53,7 @@ def test_a_released_spec_is_written_with_the_same_bytes(path: Path) -> None:
 
 
 def test_the_wrapper_lists_the_features_and_holds_the_earlier_wrappers() -> None:
-    spec = spec_with(wire="int8", result="exact")
-    spec = RunSpec(RUN, {**spec.settings, "training.tokens": 1000}, spec.sizes, False)
+    spec = spec_with(CodecConfig(wire="int8", result="exact"), **{"training.tokens": 1000})
     data = json.loads(json.dumps(spec.to_json()))
     assert data[REQUIRES] == {
         "features": [{"name": "example", "version": "0.5.0"}],
@@ -74,6 +75,15 @@ def test_an_unknown_feature_is_named_even_if_the_rest_cannot_be_parsed() -> None
 def test_a_malformed_wrapper_is_a_value_error(wrapper: Any) -> None:
     with pytest.raises(ValueError, match=r"\w"):
         RunSpec.from_json(spec_with().to_json() | {REQUIRES: wrapper})
+
+
+def test_an_older_spec_with_the_same_settings_does_not_gain_the_feature() -> None:
+    spec = spec_with()
+    older = RunSpec.from_json(replace(spec, features=()).to_json())
+    assert REQUIRES not in older.to_json()
+    assert "the feature example, for which every island needs torchtitan-diloco 0.5.0" in older.disagreement(
+        spec
+    )
 
 
 def test_several_features_need_the_newest_of_their_versions() -> None:
