@@ -1,6 +1,7 @@
 """``torchtitan-diloco init`` and ``--version``."""
 
 import errno
+import pkgutil
 import shlex
 import tomllib
 from pathlib import Path
@@ -77,6 +78,7 @@ def test_a_full_disk_leaves_no_partial_file(tmp_path, capsys):
 
 
 def test_version_matches_the_package_metadata(capsys):
-    version = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]["version"]
+    source = tomllib.loads((REPO / "pyproject.toml").read_text())["tool"]["setuptools"]["dynamic"]["version"]
+    version = pkgutil.resolve_name(source["attr"])
     assert dispatch(["--version"]) == 0
     assert capsys.readouterr().out == f"torchtitan-diloco {version}\n"
