@@ -1,4 +1,4 @@
-"""Set timeouts by folder, fix all seeds, and keep tests on loopback, on the CPU and on one thread."""
+"""Assign tiers and timeouts by folder, fix all seeds, and keep tests on loopback, on the CPU and on one thread."""
 
 import gc
 import json
@@ -53,8 +53,8 @@ if "XDG_CACHE_HOME" not in os.environ:
 TIMEOUTS_S = {"unit": 600, "exhaustive": 600, "integration": 600, "slurm": 600}
 """Folder below tests/ (also a marker) -> default timeout. It catches hangs and says nothing about speed."""
 
-FULL_TIER = ("integration", "slurm")
-"""Tests in these folders are marked `slow` unless they are marked `ci` or `quick`."""
+TIERS = {"unit": "quick", "exhaustive": "ci", "integration": "slow", "slurm": "slow"}
+"""Folder -> the tier of its tests that are marked neither `quick` nor `ci`, unless they are marked with a later tier."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -82,8 +82,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         item.add_marker(folder)
         if V04 and item.get_closest_marker("titan03"):
             item.add_marker(pytest.mark.skip(reason="needs TorchTitan 0.3"))
-        if folder in FULL_TIER and not any(map(item.get_closest_marker, ("ci", "quick"))):
-            item.add_marker("slow")
+        if not any(map(item.get_closest_marker, ("quick", "ci"))):
+            item.add_marker(TIERS[folder])
         if item.get_closest_marker("timeout") is None:
             item.add_marker(pytest.mark.timeout(TIMEOUTS_S[folder]))
 

@@ -6,11 +6,6 @@ TIERS = ("quick", "ci", "slow", "timed", "sweep")
 """Each name is also a marker. A test belongs to the last tier that it is marked with, and without a marker to the first."""
 
 
-def ci(*values):
-    """Return the values as parameters that the quick tier leaves out."""
-    return [pytest.param(value, marks=pytest.mark.ci) for value in values]
-
-
 def slow(*values):
     """Return the values as parameters that run only in the full tier."""
     return [pytest.param(value, marks=pytest.mark.slow) for value in values]

@@ -23,6 +23,7 @@ EVERY_SEVENTH = [Plan(7, 24, rows=2), Plan(5, 16, rows=3), Plan(6, 20, rows=1)]
 @pytest.mark.parametrize("plans", [EVERY_STEP, EVERY_SEVENTH], ids=["H1", "H7"])
 @pytest.mark.parametrize("islands", [2, 3])
 @pytest.mark.parametrize("method", ["local_sgd", "diloco"])
+@pytest.mark.quick
 def test_reference_reproduces_every_anchor_and_the_final_momentum(method, islands, plans, weight, tmp_path):
     case = Case(method, weight)
     run_memory(tmp_path, case, plans[:islands])

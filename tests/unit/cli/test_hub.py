@@ -96,6 +96,7 @@ def test_files_are_private_and_a_site_gets_only_its_own_secret():
     )
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", ["hub", "worker"])
 def test_a_running_server_follows_added_and_revoked_tokens(kind):
     with serving(kind) as server:
@@ -119,6 +120,7 @@ def test_a_running_hub_serves_a_renewed_certificate_that_the_sites_trust():
     assert [str(name.value) for name in names] == ["127.0.0.1", "localhost", "::1"]
 
 
+@pytest.mark.ci
 def test_a_hub_still_reaches_its_local_worker_after_a_renewal():
     files = {"tokens": "hub/tokens.toml", "cert": "hub/hub.pem", "key": "hub/hub.key"}
     (worker,) = start_pool(PoolConfig(1), WorkerEndpoint("127.0.0.1", 0, "run", "parts", **files))
@@ -146,6 +148,7 @@ def test_files_that_the_commands_did_not_write_are_respected(capsys):
     assert hub("revoke hub 1") == 2 and "syncer.tokens" in capsys.readouterr().err
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name, setting", [("tokens.toml", "syncer.tokens"), ("hub.pem", "syncer.cert")])
 def test_a_damaged_file_leaves_the_previous_version_in_use(name, setting, caplog):
     with serving() as server:
@@ -159,6 +162,7 @@ def test_a_damaged_file_leaves_the_previous_version_in_use(name, setting, caplog
         )
 
 
+@pytest.mark.ci
 def test_a_certificate_that_is_replaced_during_a_reload_leaves_the_hub_reachable(monkeypatch, caplog):
     load = ssl.SSLContext.load_cert_chain
     old = Path("hub/hub.pem").read_bytes()

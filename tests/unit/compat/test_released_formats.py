@@ -77,6 +77,7 @@ def assert_continued_to_the_end(island: int) -> None:
     assert audit_run([DECOUPLED]).problems == []
 
 
+@pytest.mark.ci
 def test_one_island_finishes_a_stopped_decoupled_run(values: Any) -> None:
     run_id = formats.run_id("decoupled")
     with scenario.hub(run_id, DECOUPLED / "syncer", lease_s=5) as url:  # it waits so long for island 1

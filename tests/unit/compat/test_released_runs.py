@@ -72,6 +72,7 @@ def test_stored_files_read_as_they_did(name: str, values: Any) -> None:
     assert_contains(plain(scenario.READERS[name]()), values[name])
 
 
+@pytest.mark.ci
 def test_a_hub_answers_stored_spool_messages_with_the_same_results() -> None:
     up, down = Path("replay/up/spooled"), Path("replay/down/spooled")
     up.mkdir(parents=True)

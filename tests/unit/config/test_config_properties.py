@@ -28,6 +28,7 @@ NO_BASE = {key: get(RunConfig(), key) for key in keys()}
 LENIENT = settings(max_examples=150, suppress_health_check=list(HealthCheck))
 
 
+@pytest.mark.ci
 @LENIENT
 @given(config=configs())
 def test_written_and_loaded_is_the_same(config: RunConfig, tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -44,6 +45,7 @@ def test_written_and_loaded_is_the_same(config: RunConfig, tmp_path_factory: pyt
     assert load_config(file).config == config
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("key", sorted(k for k, kind in keys().items() if len(kind.choices) != 1))
 def test_every_key_is_written_and_loaded(key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One value other than the default per key, types included; ranges are switched off for the time."""

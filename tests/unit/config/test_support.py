@@ -39,6 +39,7 @@ def test_every_transport_between_processes_has_a_row():
     assert {route.kind for route in ROUTES} == {kind for kind, t in TRANSPORTS.items() if not t.in_process}
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.kind + route.flags.split(" ")[0])
 @pytest.mark.parametrize("method", COLUMNS)
 def test_the_commands_accept_what_the_table_says(file, method, route, capsys):

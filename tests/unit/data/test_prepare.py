@@ -455,6 +455,7 @@ def start_child(text_file: Path, tokenizer_dir: Path, output: Path, go: Path) ->
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
+@pytest.mark.ci
 def test_a_killed_preparation_leaves_no_corpus_and_is_made_good(
     text_file: Path, tokenizer_dir: Path, tmp_path: Path
 ) -> None:
@@ -472,6 +473,7 @@ def test_a_killed_preparation_leaves_no_corpus_and_is_made_good(
     verify(output)
 
 
+@pytest.mark.ci
 def test_a_second_process_waits_for_the_first_and_uses_its_corpus(
     text_file: Path, tokenizer_dir: Path, tmp_path: Path
 ) -> None:

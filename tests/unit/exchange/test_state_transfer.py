@@ -121,6 +121,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fault", FAULTS)
 @gc_disabled()
 def test_nothing_holds_the_download_buffer(

@@ -159,6 +159,7 @@ def loaded(
         return held, mine, layouts.logits(trainer)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "form, manager", [("dcp", CheckpointManager), ("hf", CheckpointManager), ("hf", IslandCheckpointManager)]
 )
@@ -216,6 +217,7 @@ def test_a_checkpoint_of_torchtitan_is_one_file_and_a_large_one_few(
     assert all(torch.equal(tensor, run.anchor[name]) for name, tensor in held.items())
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("form", ["dcp", "safetensors"])
 def test_bfloat16_is_the_anchor_rounded(form: str, run: Run, tmp_path: Path) -> None:
     assert run.export(tmp_path / "out", "--format", form, "--dtype", "bfloat16") == 0

@@ -30,6 +30,7 @@ def save_model(folder: Path, kind: str, **options: object) -> Path:
     return folder
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "kind, options",
     [

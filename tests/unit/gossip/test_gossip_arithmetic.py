@@ -29,6 +29,7 @@ def deltas_from(anchors, round_):
     return anchors - local
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "mix1, mix2, subset",
     [*itertools.product(KINDS, KINDS, ["all"]), *itertools.product(KINDS, KINDS[:2], [["h*"]])],

@@ -55,6 +55,7 @@ def sites(request, tmp_path):
         yield Sites(request.param, tmp_path, stack)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("stop", [H + 1, STEPS], ids=["walltime", "finished"])
 def test_the_second_site_waits_for_the_first_and_then_takes_its_model(sites, stop):
     first = sites.train(1, stop=stop)
@@ -65,6 +66,7 @@ def test_the_second_site_waits_for_the_first_and_then_takes_its_model(sites, sto
     assert stop < STEPS or agree([first, *both])
 
 
+@pytest.mark.ci
 def test_either_site_continues_after_a_common_stop_but_then_only_that_one(sites):
     sites.train(0, stop=1)
     stopped = run_all([sites.island(number, alone=False, steps=H) for number in (0, 1)])

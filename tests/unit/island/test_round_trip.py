@@ -26,6 +26,7 @@ def alone(tmp_path_factory):
     return facts
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("variant", layouts.VARIANTS)
 def test_scattered_values_come_back_bit_for_bit(variant, alone):
     facts = alone(variant)

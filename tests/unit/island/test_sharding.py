@@ -129,6 +129,7 @@ def test_a_report_gives_back_its_boxes():
     assert held.box_table() == boxes
 
 
+@pytest.mark.ci
 def test_a_thousand_ranks_with_four_hundred_tensors_form_a_valid_layout():
     shape, data_parallel, tensor_parallel = (8192, 4096), 128, 8
     height, width = shape[0] // data_parallel, shape[1] // tensor_parallel

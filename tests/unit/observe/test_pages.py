@@ -13,6 +13,8 @@ from benchmarks.harness.event_logs import EventLog
 from tests.helpers.browser import Browser
 from torchtitan_diloco.cli import dispatch
 
+pytestmark = pytest.mark.ci
+
 NAME = "<b>a&amp;b<img src=x>"
 ERROR = "</script><!--<script>document.title = 'run'</script> $data"
 TOKEN = "the-token-of-the-reader"

@@ -40,6 +40,7 @@ def assert_put_aside(loser: Learner, lost: OuterState) -> None:
     assert event_schema.problems([event]) == []
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "durable, each, wins",
     [(1000, 20, "A"), (940, 20, "B"), (1010, 1, "B")],
@@ -80,6 +81,7 @@ def test_b_continues_from_slot_900_while_a_which_was_further_is_away(
     assert last["committed"] and last["participants"] == [0, 1]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fragments", [1, 2])
 @pytest.mark.parametrize("apart", [(3, 3), (3, 5), (5, 3)], ids=str)
 @pytest.mark.parametrize("tokens", [(10, 30), (30, 10), (10, 10)], ids=str)
@@ -114,6 +116,7 @@ def test_after_a_partition_the_history_with_more_tokens_continues_and_the_other_
     assert a.events("round")[-1]["participants"] == [0, 1]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fragments", [1, 2])
 def test_an_island_that_was_cut_off_and_got_further_alone_comes_down_to_the_others_slot(
     fragments: int, tmp_path: Path
@@ -144,6 +147,7 @@ def test_an_island_that_was_cut_off_and_got_further_alone_comes_down_to_the_othe
         assert len(c.forks()) == 1
 
 
+@pytest.mark.ci
 def test_a_history_with_more_tokens_wins_although_the_other_has_more_in_one_fragment(tmp_path: Path) -> None:
     """The island that trains commits that fragment's slot without those who have come back, and they cannot get past it."""
     turns = network()

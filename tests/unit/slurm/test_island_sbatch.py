@@ -275,6 +275,7 @@ def test_a_broken_node_ends_the_job_and_the_next_one_leaves_it_out(job: FakeSlur
     assert not any("ExcNodeList" in call for call in job.calls("scontrol"))
 
 
+@pytest.mark.ci
 def test_who_is_refused_leaves_the_others_chain_alone(job: FakeSlurm) -> None:
     lease = 'sleep 1.1; printf \'{\\n "incarnation": "other",\\n}\\n\' >$FOLDER/lease.json; exit 1'
     for _ in range(4):
@@ -305,6 +306,7 @@ def test_a_stale_incarnation_is_passed_to_the_trainer(
     assert job.state()["reason"] == ("theirs" if over else "")
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("to", ["batch", "batch, before the rank listens", "torchrun", "rank"])
 def test_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: str) -> None:
     """torchrun does not pass it on, and is deaf to it here: what is sent there is lost, and costs nothing."""
@@ -332,6 +334,7 @@ def test_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: str) -> 
     assert job.state()["state"] == "resume" and "ended at step 5" in said
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     "signals, at_the_limit, requeued",
     [

@@ -62,6 +62,7 @@ def text_keys() -> list[tuple[str, bool]]:
     return found
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("key, is_list", text_keys())
 def test_no_text_is_executed(key: str, is_list: bool, capsys: Capture) -> None:
     prefix = {"env": "NAME=", "directives": "--comment="}.get(key.partition(".")[2], "")

@@ -13,6 +13,7 @@ from torchtitan_diloco.titan.generate_catalog import without_hardware
 from torchtitan_diloco.titan.version import INSTALL_03, V04
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("base", bases())
 def test_a_base_builds_or_is_refused(base: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "run.toml"

@@ -73,6 +73,7 @@ def merged(trunk: Path) -> dict[str, int]:
     return counts
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("start", "semi_sync"),
     [

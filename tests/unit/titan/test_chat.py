@@ -52,6 +52,7 @@ def opened(folder: Path, content: bytes, seq_len: int = 64, tokenizer: Any = TOK
     return Conversations(ChatFile(str(folder / "chat.jsonl"), "training.dataset_path"), tokenizer, seq_len)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("island", [0, 1])
 def test_an_island_gets_the_same_half_on_either_version_and_resumes_in_it(
     island: int, tmp_path: Path

@@ -54,6 +54,7 @@ def test_the_chunked_loss_takes_any_sequence_length(tmp_path) -> None:
     assert len(done["logged"]) == 4
 
 
+@pytest.mark.ci
 def test_the_number_of_chunks_changes_only_the_rounding(tmp_path) -> None:
     def train(chunks: int):
         run = held_out_run.write_run(tmp_path / str(chunks))

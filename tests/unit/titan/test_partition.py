@@ -68,6 +68,7 @@ def test_islands_of_unequal_size_read_every_document_once(files: int, workers: i
     assert sorted(seen) == list(range(41))
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("files, workers", [(0, 0), (0, 2), (1, 0), (2, 2)])
 def test_a_reader_resumes_at_its_position(files: int, workers: int, tmp_path: Path) -> None:
     reader = Reader(rank=0, ranks=1, island=1, islands=2)

@@ -251,6 +251,7 @@ def test_an_unknown_island_lists_those_there_are(tmp_path: Path) -> None:
     assert found == "command line: island.id: no [[islands]] table has the id 5; there are 0, 1"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("key", sorted(set(keys()) - {"islands", "job.base"}))
 def test_every_key_is_an_islands_own_or_refused_with_the_reason(key: str, tmp_path: Path) -> None:
     config = RunConfig()

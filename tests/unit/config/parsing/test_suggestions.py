@@ -117,6 +117,7 @@ def test_a_name_that_this_process_has_registered_is_accepted(
     assert load_config(tmp_path / "run.toml").config.transport.kind == "pigeon"
 
 
+@pytest.mark.ci
 def test_a_name_that_an_installed_package_declares_is_known_before_and_loaded_when_it_is_used(
     tmp_path: Path,
 ) -> None:

@@ -62,6 +62,7 @@ def test_bytes_and_decoded_bits_are_the_references(wire, numel):
         check_wire(wire, values)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("wire", STOCHASTIC, ids=name_of)
 @pytest.mark.parametrize("numel", [1, 65, 4097, 20001])
 def test_with_noise_bytes_and_decoded_bits_are_the_references(wire, numel):

@@ -117,6 +117,7 @@ UPLOADS = {
 }
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("uploads", UPLOADS)
 @pytest.mark.parametrize(
     ("options", "rule"),

@@ -29,6 +29,8 @@ from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.semi_sync.methods.sync import quorum
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture
 def address():
