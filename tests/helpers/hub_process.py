@@ -66,9 +66,10 @@ class HubProcess:
         self.port = port_of(self._process, port_file, self.log)
 
     def workers(self) -> list[psutil.Process]:
-        """The processes that the hub has started."""
+        """The worker processes that the hub has started."""
         assert self._process is not None
-        return psutil.Process(self._process.pid).children()
+        children = psutil.Process(self._process.pid).children()
+        return [child for child in children if "torchtitan_diloco.hub.workers.process" in child.cmdline()]
 
     def freeze(self, seconds: float) -> None:
         """Suspend the hub for the given time."""

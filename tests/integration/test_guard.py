@@ -10,7 +10,7 @@ from benchmarks.harness.events import events
 from benchmarks.harness.real_run import REPO, HandStarted, local_run, write_config
 from tests.helpers import event_schema
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
-from tests.integration.hub.test_released_peers import released  # noqa: F401 - a fixture
+from tests.integration.hub.test_released_peers import package_of, released  # noqa: F401 - fixtures
 from tests.integration.test_gateways import FEEDBACK, STREAMING, runs  # noqa: F401 - a fixture
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 

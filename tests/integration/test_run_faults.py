@@ -84,7 +84,8 @@ def _rounds(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
 def _back(run: LocalRun, island: int, incarnation: int) -> bool:
     """Return whether both islands have logged two slots in which this incarnation participated."""
     starts = run.incarnations(island)
-    return len(starts) > incarnation and len(_rounds(starts[incarnation])) >= 3
+    rounds = _rounds(starts[incarnation]) if len(starts) > incarnation else []
+    return len(rounds) >= 3 and rounds[2]["round"] in run.digests(1 - island)
 
 
 @pytest.mark.parametrize("what", ["trainer", "torchrun"])
