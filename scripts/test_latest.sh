@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Test the newest supported PyTorch in .venv-latest, with TorchTitan 0.4 and with 0.3. Needs .venv from test.sh.
-#   test_latest.sh          the adapter's quick tests, and runs that span both versions
+#   test_latest.sh          the adapter's tests of the quick and CI tiers, and runs that span both versions
 #   test_latest.sh --full   the slow tests instead: the other methods, parallelisms, optimizers, models and installations
 #   test_latest.sh ARGS     one pytest run with ARGS, on TorchTitan 0.4
 # TORCH=2.15 selects another PyTorch.
@@ -24,16 +24,16 @@ pytest=(.venv-latest/bin/python -m pytest)
 
 case "${1:-}" in
 "")
-    selection=(--tiers quick,ci)
+    tiers=quick,ci spanning=ci
     on_04=(
         tests/integration/test_smoke_hub.py
         tests/unit/titan/{v04,test_{bases,chat,frozen,loss}.py}
-        tests/unit/compat/test_released_{runs,formats}.py
+        tests/unit/compat/test_released_{runs,formats,formats_0_3}.py
     )
     on_03=(tests/integration/test_smoke_gloo.py tests/unit/compat/test_released_runs.py)
     ;;
 --full)
-    selection=(-m "not smoke")
+    tiers=quick,ci,slow spanning=slow
     on_04=(
         tests/integration/test_{sync_ranks,gossip_runs,wheel,z_loss}.py
         tests/unit/titan/test_{other_models,muon,warm_start}.py
@@ -46,7 +46,7 @@ esac
 
 status=0
 # These tests share no fixture, so both workers take them.
-"${pytest[@]}" "${selection[@]}" -n 2 tests/integration/test_versions.py || status=$?
-"${pytest[@]}" "${selection[@]}" -n 2 --dist loadfile "${on_04[@]}" || status=$?
-$titan03/bin/python -m pytest "${selection[@]}" -n 2 --dist loadfile "${on_03[@]}" || status=$?
+"${pytest[@]}" --tiers $spanning -n 2 tests/integration/test_versions.py || status=$?
+"${pytest[@]}" --tiers $tiers -n 2 --dist loadfile "${on_04[@]}" || status=$?
+$titan03/bin/python -m pytest --tiers $tiers -n 2 --dist loadfile "${on_03[@]}" || status=$?
 exit "$status"

@@ -93,11 +93,12 @@ class Server:
         except (pickle.PicklingError, AttributeError):  # preexec_fn is a closure
             return None
         with self._lock:
-            channel = self._channel = self._channel or self._start()
-            # OSError: a standard stream is closed, or a test has killed the server.
-            with _adopting_orphans(), suppress(OSError):
-                socket.send_fds(channel, [message], streams)
-                return int(channel.recv(32) or 0) or None
+            if self._channel is None or (self._process is not None and self._process.poll() is not None):
+                self.close()
+                self._channel = self._start()
+            with _adopting_orphans(), suppress(OSError):  # a standard stream may be closed
+                socket.send_fds(self._channel, [message], streams)
+                return int(self._channel.recv(32) or 0) or None
         return None
 
     def _start(self) -> socket.socket:

@@ -35,7 +35,7 @@ from torchtitan_diloco.launcher.command import (
 from torchtitan_diloco.launcher.devices import Gpus, describe, divide, visible_gpus
 from torchtitan_diloco.launcher.display import AlertFeed, View, make_console, print_closing, say
 from torchtitan_diloco.launcher.folder import CONFIG, DataIdentity, RunFolder, run_record
-from torchtitan_diloco.launcher.processes import Child, sweep
+from torchtitan_diloco.launcher.processes import Child, own_children, sweep
 from torchtitan_diloco.launcher.rendezvous import rendezvous_of
 from torchtitan_diloco.launcher.resume import Decision, Plan, decide, require_same_data
 from torchtitan_diloco.launcher.server import LocalServer, is_loopback
@@ -141,6 +141,7 @@ def launch(request: Request, edges: Dependencies) -> int:
         KeyboardInterrupt: A stop signal arrived before launch, leaving no files. A later signal drains the run.
     """
     config, stop = request.config, edges.stop
+    callers_children = own_children()
     stop.check()
     require_free_port(config)
     require_hub_files(config, request.ranks)
@@ -164,7 +165,7 @@ def launch(request: Request, edges: Dependencies) -> int:
             say(edges.console, line)
         return _supervise(folder.path, request, run_id, edges, gpus)
     finally:
-        sweep()
+        sweep(spared=callers_children)
         folder.close()
 
 

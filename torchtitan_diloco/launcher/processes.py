@@ -4,7 +4,7 @@ import contextlib
 import os
 import signal
 import subprocess
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -123,14 +123,20 @@ def kill_all(processes: Iterable[psutil.Process]) -> None:
     psutil.wait_procs(processes, timeout=STOP_WAIT_S)
 
 
-def sweep() -> None:
-    """The last resort before the launcher ends: SIGKILL every descendant that is still there."""
-    kill_all(_children(os.getpid(), recursive=True))
+def own_children() -> list[psutil.Process]:
+    """Return this process's direct children."""
+    return _children(os.getpid(), recursive=False)
+
+
+def sweep(spared: Collection[psutil.Process] = ()) -> None:
+    """SIGKILL every descendant that is left when the launcher ends, except the ``spared`` children and their descendants."""
+    left = [child for child in own_children() if child not in spared]
+    kill_all([process for child in left for process in (child, *_children(child.pid, recursive=True))])
 
 
 def _reap_adopted() -> None:
     """Reap adopted orphans, which would otherwise remain zombies."""
-    for process in _children(os.getpid(), recursive=False):
+    for process in own_children():
         if process.pid not in _own:
             with contextlib.suppress(ChildProcessError):
                 os.waitpid(process.pid, os.WNOHANG)

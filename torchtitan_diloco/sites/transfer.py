@@ -110,7 +110,7 @@ class Transfer:
 
     def _all(self, options: Sequence[str], on_line: Callable[[str], None]) -> None:
         """Run rsync on all files. The manifest goes last, because it marks the corpus as complete."""
-        shares = self._files.shares(self._streams)
+        shares, callers_children = self._files.shares(self._streams), set(psutil.Process().children())
         with ThreadPoolExecutor(max(1, len(shares))) as pool:
             calls = [pool.submit(self._rsync, i, names, options, on_line) for i, names in enumerate(shares)]
             try:
@@ -118,7 +118,7 @@ class Transfer:
                     call.result()
             except BaseException:  # on an error or Ctrl-C, stop the other connections
                 self._stopped.set()
-                for child in psutil.Process().children():
+                for child in set(psutil.Process().children()) - callers_children:
                     child.terminate()
                 raise
         if FILE_NAME in self._files.names:

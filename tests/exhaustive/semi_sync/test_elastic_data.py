@@ -73,7 +73,7 @@ SHAPES = {
 
 
 def shapes(*names):
-    """Only the first is in the default tier."""
+    """Only the first runs in CI."""
     cases = [
         pytest.param(SHAPES[name], id=name, marks=[pytest.mark.slow] * bool(i))
         for i, name in enumerate(names)

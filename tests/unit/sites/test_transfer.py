@@ -3,6 +3,7 @@
 import os
 import shutil
 import stat
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -131,3 +132,13 @@ def test_a_folder_that_cannot_be_written_is_no_reason_to_try_again(
     with pytest.raises(UserError, match=r"transfer1\.bsc\.es refuses"):
         push(corpus, tmp_path / "there" / "file")
     assert len(log.read_text().splitlines()) == 1
+
+
+def test_a_failed_transfer_spares_the_children_that_its_caller_had(log: Path, corpus: Path) -> None:
+    refusing = transfer.Transfer(
+        transfer.Files.of(corpus), transfer.Place(hosts=("closed",), port=22, folder="/x"), 2
+    )
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as own:
+        with pytest.raises(UserError, match="closed refuses"):
+            refusing.differing()
+        assert own.communicate(b"alive")[0] == b"alive"

@@ -1,0 +1,81 @@
+"""scripts/test.sh selects tiers, runs timed tests alone, and continues a full run. It runs here on a suite of its own."""
+
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from benchmarks.harness.real_run import REPO
+from tests.helpers.tiers import TIERS
+
+pytestmark = pytest.mark.ci
+
+SUITE = """
+import os, pathlib, pytest
+
+@pytest.mark.parametrize("tier", [pytest.param(t, marks=getattr(pytest.mark, t)) for t in {tiers}])
+def test_it(tier, worker_id):
+    with open("ran", "a") as file:
+        print(tier, "alone" if worker_id == "master" else "parallel", os.environ.get("DILOCO_SEED"), file=file)
+    assert not pathlib.Path(f"fail-{{tier}}").exists()
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return a function that runs the script, and returns its exit code and the tests that ran."""
+    (tmp_path / "scripts").mkdir()
+    shutil.copy(REPO / "scripts/test.sh", tmp_path / "scripts")
+    (tmp_path / "scripts/venv.sh").write_text("install_package() { :; }")
+    (tmp_path / "scripts/test_env.sh").write_text("install_gc_hook() { :; }")
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    (tmp_path / "test_suite.py").write_text(SUITE.format(tiers=TIERS))
+    environment = {k: v for k, v in os.environ.items() if not k.startswith(("PYTEST_", "DILOCO_SEED"))}
+    environment |= {
+        "PYTHONPATH": str(REPO),
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "PYTEST_PLUGINS": "xdist.plugin,tests.helpers.tiers,tests.helpers.progress",
+    }
+
+    def run(*arguments):
+        (tmp_path / "ran").write_text("")
+        code = subprocess.call(["bash", tmp_path / "scripts/test.sh", *arguments], env=environment)
+        return code, (tmp_path / "ran").read_text().replace(" None", "").splitlines()
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "arguments, ran",
+    [
+        ("", ["quick parallel"]),
+        ("test_suite.py", ["quick alone", "ci alone"]),
+        ("--ci", ["ci parallel"]),
+        ("--sweep", ["sweep parallel random"]),
+        ("--full -k timed -n 2", ["timed alone"]),
+        ("--tiers timed -n 2", []),
+    ],
+)
+def test_each_option_runs_its_tiers(run, arguments, ran):
+    assert run(*arguments.split()) == (0, ran)
+
+
+def test_a_full_run_continues_with_the_tests_that_have_not_passed(run, tmp_path):
+    everything = ["quick parallel", "ci parallel", "slow parallel", "timed alone"]
+    (tmp_path / "fail-slow").touch()
+    assert run("--full") == (1, everything)
+    (tmp_path / "fail-slow").unlink()
+    assert run("--full", "-k", "quick") == (0, ["quick parallel"])  # this command has a record of its own
+    assert run("--full", "--continue") == (0, ["slow parallel"])
+    assert run("--continue", "--full") == (0, [])
+    assert run("--full") == (0, everything)
+
+
+@pytest.mark.parametrize(
+    "arguments, code",
+    [("--continue", 2), ("--full --continue", 2), ("--full --ci", 2), ("--full -k nothing", 5)],
+)
+def test_a_command_that_would_test_nothing_fails(run, arguments, code):
+    assert run(*arguments.split()) == (code, [])
