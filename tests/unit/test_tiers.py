@@ -36,6 +36,7 @@ def run(tmp_path):
     environment |= {
         "PYTHONPATH": str(REPO),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+        "PYTEST_DEBUG_TEMPROOT": str(tmp_path),
         "PYTEST_PLUGINS": "xdist.plugin,tests.helpers.tiers,tests.helpers.progress",
     }
 
