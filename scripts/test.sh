@@ -9,20 +9,25 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
+refuse() {
+    echo "$0: $1" >&2
+    exit 2
+}
+
 mode="" continuing="" arguments=()
 for word in "$@"; do
     case "$word" in
     --ci | --full | --sweep)
-        [ -z "$mode" ] || { echo "$0: $mode and $word exclude each other; give one of them" >&2 && exit 2; }
+        [ -z "$mode" ] || refuse "$mode and $word exclude each other; give one of them"
         mode="$word"
         ;;
+    -h | --help) exec sed -n '2,/^set /s/^# //p' scripts/test.sh ;;
     --continue) continuing=yes ;;
     *) arguments+=("$word") ;;
     esac
 done
 if [ -n "$continuing" ] && [ "$mode" != --full ]; then
-    echo "$0: --continue needs --full; repeat the interrupted command and add --continue" >&2
-    exit 2
+    refuse "--continue needs --full; repeat the interrupted command and add --continue"
 fi
 
 . scripts/venv.sh
@@ -35,31 +40,13 @@ pytest=(.venv/bin/python -m pytest)
 # The tests of one file share fixtures, so each file stays in one worker.
 parallel=(-n 2 --dist loadfile --no-loadscope-reorder)
 
-case "$mode" in
-"")
-    [ "$#" -gt 0 ] || exec "${pytest[@]}" --tiers quick "${parallel[@]}"
-    exec "${pytest[@]}" --tiers quick,ci "$@"
-    ;;
---ci) exec "${pytest[@]}" --tiers ci "${parallel[@]}" "${arguments[@]}" ;;
---sweep) DILOCO_SEED="${DILOCO_SEED:-random}" exec "${pytest[@]}" --tiers sweep "${parallel[@]}" "${arguments[@]}" ;;
-esac
-
-# Each list of arguments has its own record, so rerunning one failed test does not erase that of the whole tier.
-progress=".pytest_cache/progress/$(printf '%s\n' "${arguments[@]%/}" | sha256sum | cut -c -16)"
-if [ -z "$continuing" ]; then
-    mkdir -p "${progress%/*}"
-    : > "$progress"
-elif [ ! -e "$progress" ]; then
-    echo "$0: this command has not run before; give the arguments of the interrupted one, or omit --continue" >&2
-    exit 2
-fi
-
 NO_TESTS=5 # pytest's exit code
 status=$NO_TESTS
-[ ! -s "$progress" ] || status=0
-run_tiers() {
+
+# run_pytest ARGS: add the outcome of one pytest run to $status.
+run_pytest() {
     local code=0
-    "${pytest[@]}" --progress "$progress" "$@" || code=$?
+    "${pytest[@]}" "$@" || code=$?
     case "$code" in
     0) [ "$status" = 1 ] || status=0 ;;
     1) status=1 ;;
@@ -67,7 +54,30 @@ run_tiers() {
     *) exit "$code" ;; # interrupted, or wrong arguments
     esac
 }
-run_tiers --tiers quick,ci,slow "${parallel[@]}" "${arguments[@]}"
-run_tiers "${arguments[@]}" --tiers timed -n 0
-[ "$status" != 1 ] || echo "$0: tests failed; add --continue to the same command to rerun only those" >&2
+
+run_full_tier() {
+    # Each list of arguments has its own record, so rerunning one failed test does not erase that of the whole tier.
+    local progress
+    progress=".pytest_cache/progress/$(printf '%s\n' "${arguments[@]%/}" | sha256sum | cut -c -16)"
+    if [ -z "$continuing" ]; then
+        mkdir -p "${progress%/*}"
+        : > "$progress"
+    elif [ ! -e "$progress" ]; then
+        refuse "this command has not run before; give the arguments of the interrupted one, or omit --continue"
+    fi
+    [ ! -s "$progress" ] || status=0
+    trap 'case $? in 1 | 2 | 130) echo "$0: add --continue to this command to run the tests that have not passed" >&2 ;; esac' EXIT
+    run_pytest --progress "$progress" --tiers quick,ci,slow "${parallel[@]}" "${arguments[@]}"
+    echo "The tests that bound elapsed time, if any, now run alone."
+    run_pytest --progress "$progress" "${arguments[@]}" --tiers timed -n 0
+    [ "$status" != 0 ] || echo "No test failed, and $(wc -l < "$progress") have passed."
+}
+
+case "$mode" in
+--full) run_full_tier ;;
+--ci) run_pytest --tiers ci "${parallel[@]}" "${arguments[@]}" ;;
+--sweep) DILOCO_SEED="${DILOCO_SEED:-random}" run_pytest --tiers sweep "${parallel[@]}" "${arguments[@]}" ;;
+*) if [ "$#" = 0 ]; then run_pytest --tiers quick "${parallel[@]}"; else run_pytest --tiers quick,ci "$@"; fi ;;
+esac
+[ "$status" != "$NO_TESTS" ] || echo "$0: no test was selected; the tests may need --full or --sweep (see --help)" >&2
 exit "$status"

@@ -14,7 +14,7 @@ class Progress:
         self._called: set[str] = set()
 
     def pytest_report_header(self) -> list[str]:
-        return [f"continuing: {len(self._earlier)} tests passed earlier ({self._file})"] * bool(self._earlier)
+        return [f"leaving out the {len(self._earlier)} tests that have passed so far"] * bool(self._earlier)
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         config.hook.pytest_deselected(items=[item for item in items if item.nodeid in self._earlier])

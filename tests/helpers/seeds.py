@@ -20,28 +20,28 @@ One = Callable[[int], Counter[str] | None]
 """Runs one seed and optionally returns counts."""
 
 
-def _ranges(variable: str, **counts: int) -> Iterator[tuple[str, range]]:
-    counts["ci"], first = int(os.environ.get(variable, counts["ci"])), SEED
+def _ranges(**counts: int) -> Iterator[tuple[str, range]]:
+    counts["ci"], first = int(os.environ.get("DILOCO_SEEDS", counts["ci"])), SEED
     for tier, count in counts.items():
         yield tier, range(first, first := first + count)
 
 
-def seed_ranges(variable: str, *, ci: int, slow: int, sweep: int) -> list[Any]:
+def seed_ranges(*, ci: int, slow: int, sweep: int) -> list[Any]:
     """Return one range of seeds per tier, as parameters. The ranges follow each other from ``SEED``.
 
-    The environment variable ``variable`` replaces the count ``ci``.
+    DILOCO_SEEDS replaces the count ``ci``.
     """
     return [
         pytest.param(
             seeds, id=tier, marks=[getattr(pytest.mark, tier), pytest.mark.timeout(600 + 5 * len(seeds))]
         )
-        for tier, seeds in _ranges(variable, ci=ci, slow=slow, sweep=sweep)
+        for tier, seeds in _ranges(ci=ci, slow=slow, sweep=sweep)
     ]
 
 
-def single_seeds(variable: str, *, ci: int, slow: int, sweep: int, pinned: Sequence[int] = ()) -> list[Any]:
+def single_seeds(*, ci: int, slow: int, sweep: int, pinned: Sequence[int] = ()) -> list[Any]:
     """As ``seed_ranges``, with a parameter for each seed. The ``pinned`` seeds have failed once, and always run in CI."""
-    tiers = {seed: tier for tier, seeds in _ranges(variable, ci=ci, slow=slow, sweep=sweep) for seed in seeds}
+    tiers = {seed: tier for tier, seeds in _ranges(ci=ci, slow=slow, sweep=sweep) for seed in seeds}
     tiers |= dict.fromkeys(pinned, "ci")
     return [pytest.param(seed, marks=getattr(pytest.mark, tier)) for seed, tier in tiers.items()]
 

@@ -1,7 +1,6 @@
 """An island that is signalled at any time exits with a resumable checkpoint."""
 
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -12,12 +11,11 @@ from tests.helpers.seeds import SEED, replayed_by
 from tests.helpers.tiers import sweep
 
 REPO = Path(__file__).parents[2]
-STOPS = int(os.environ.get("DILOCO_STOPS", "6"))
 
 
 @pytest.mark.real_processes
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("count", [STOPS, *sweep(50)])
+@pytest.mark.parametrize("count", [6, *sweep(50)])
 @replayed_by(f"DILOCO_SEED={SEED}")
 def test_a_signal_at_any_time_leaves_a_resumable_checkpoint(count: int, tmp_path: Path) -> None:
     """Half of the islands receive the signal twice, 10 ms apart."""

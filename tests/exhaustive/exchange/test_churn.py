@@ -1,4 +1,4 @@
-"""Islands join and leave during slots, in seeded random schedules. DILOCO_SCHEDULES sets their number."""
+"""Islands join and leave during slots, in seeded random schedules. DILOCO_SEEDS sets their number."""
 
 from collections import Counter
 
@@ -11,13 +11,13 @@ from tests.helpers.seeds import run_seeds, seed_ranges
 from torchtitan_diloco.exchange.peer import protocol
 
 
-@pytest.mark.parametrize("seeds", seed_ranges("DILOCO_SCHEDULES", ci=20, slow=120, sweep=1000))
+@pytest.mark.parametrize("seeds", seed_ranges(ci=20, slow=120, sweep=1000))
 def test_islands_that_come_and_go(seeds: range) -> None:
     """Never two digests for one version, no inner step counted twice, progress after the last event; see ``account``.
 
-    Replay one with DILOCO_SEED=<seed> DILOCO_SCHEDULES=1. A failure comes with the smallest schedule that fails as well.
+    Replay one with DILOCO_SEED=<seed> DILOCO_SEEDS=1. A failure comes with the smallest schedule that fails as well.
     """
-    counts = run_seeds(run_drawn, seeds, "DILOCO_SEED={seed} DILOCO_SCHEDULES=1", seconds=120)
+    counts = run_seeds(run_drawn, seeds, "DILOCO_SEED={seed} DILOCO_SEEDS=1", seconds=120)
     assert counts["schedules"] == len(seeds)
     if len(seeds) >= 1000:
         rare = [f"{k} in {p}" for k in KINDS for p in PHASES if counts[f"{k} in {p}"] < len(seeds) // 1000]

@@ -1,4 +1,4 @@
-"""The slot protocol under seeded random fault schedules. DILOCO_SCHEDULES sets their number."""
+"""The slot protocol under seeded random fault schedules. DILOCO_SEEDS sets their number."""
 
 from collections.abc import Callable
 from functools import partial
@@ -16,16 +16,16 @@ from tests.exhaustive.exchange.simulation import (
 from tests.helpers.seeds import run_seeds, seed_ranges
 
 
-@pytest.mark.parametrize("seeds", seed_ranges("DILOCO_SCHEDULES", ci=20, slow=120, sweep=1000))
+@pytest.mark.parametrize("seeds", seed_ranges(ci=20, slow=120, sweep=1000))
 @pytest.mark.parametrize("draw, share", [(drawn, 1), (drawn_with_owners, 10)], ids=["few", "owners"])
 def test_random_schedules_of_faults(draw: Callable[[int], Schedule], share: int, seeds: range) -> None:
     """Never two digests for one version, no inner step counted twice, progress after the last fault; see ``account``.
 
-    Replay one with DILOCO_SEED=<seed> DILOCO_SCHEDULES=1. A failure comes with the smallest schedule that fails as well.
+    Replay one with DILOCO_SEED=<seed> DILOCO_SEEDS=1. A failure comes with the smallest schedule that fails as well.
     share: one in so many of the schedules, since those of more islands take longer.
     """
     seeds = seeds[::share]
-    replay = "DILOCO_SEED={seed} DILOCO_SCHEDULES=1"
+    replay = "DILOCO_SEED={seed} DILOCO_SEEDS=1"
     counts = run_seeds(partial(run_drawn, draw=draw), seeds, replay, seconds=120)
     assert counts["schedules"] == len(seeds)
     if len(seeds) > 100:  # enough schedules have a whole window after the last fault

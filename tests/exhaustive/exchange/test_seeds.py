@@ -11,7 +11,7 @@ import pytest
 
 from tests.helpers.seeds import SeedFailed, replayed_by, run_seeds
 
-REPLAY = "DILOCO_SEED={seed} DILOCO_SCHEDULES=1"
+REPLAY = "DILOCO_SEED={seed} DILOCO_SEEDS=1"
 
 
 def one(how: str, at: int, seed: int) -> Counter[str]:
@@ -44,7 +44,7 @@ def test_every_seed_is_done_once():
     ],
 )
 def test_a_seed_that_goes_wrong_is_named(how, what):
-    with pytest.raises(SeedFailed, match=f"DILOCO_SEED=18 DILOCO_SCHEDULES=1: {what}"):
+    with pytest.raises(SeedFailed, match=f"DILOCO_SEED=18 DILOCO_SEEDS=1: {what}"):
         run_seeds(partial(one, how, 18), range(7, 30), REPLAY, seconds=0.5)
 
 

@@ -18,7 +18,7 @@ from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
 
 REGRESSIONS = (20,)  # a state download is followed by a result within one step
-SEEDS = single_seeds("DILOCO_STOPS", ci=0, slow=10, sweep=60, pinned=REGRESSIONS)
+SEEDS = single_seeds(ci=0, slow=10, sweep=60, pinned=REGRESSIONS)
 METHODS = ["decoupled", "diloco"]
 
 

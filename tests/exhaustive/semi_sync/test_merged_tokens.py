@@ -17,7 +17,7 @@ REGRESSIONS = (
     46,  # an island resumes one step before the end, after some fragments' final slots
     66,  # deltas of several fragments leave at one step, and only some are merged before a stop
 )
-SEEDS = single_seeds("DILOCO_STOPS", ci=2, slow=14, sweep=100, pinned=REGRESSIONS)
+SEEDS = single_seeds(ci=2, slow=14, sweep=100, pinned=REGRESSIONS)
 
 
 @pytest.fixture
