@@ -1,5 +1,6 @@
 """Assign tiers and timeouts by folder, fix all seeds, and keep tests on loopback, on the CPU and on one thread."""
 
+import atexit
 import gc
 import json
 import os
@@ -95,7 +96,9 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_unconfigure() -> None:
-    gc.unfreeze()  # Triton's bindings would report the frozen objects as leaks, below the summary
+    """Let the interpreter collect everything at its exit, or Triton's bindings would report the frozen objects as leaks."""
+    gc.unfreeze()
+    atexit.unregister(gc.freeze)  # see scripts/test_env.sh
 
 
 @pytest.fixture(autouse=True)

@@ -15,6 +15,7 @@ from torchtitan_diloco.titan.version import V04
 pytestmark = [
     needs_root,
     pytest.mark.sweep,
+    pytest.mark.real_processes,
     pytest.mark.skipif(V04, reason="the TorchFT baseline is TorchTitan 0.3's"),
 ]
 
