@@ -1,14 +1,21 @@
 """Atomic and durable file writes that survive process and machine crashes."""
 
+import errno
+import fcntl
 import logging
+import mmap
 import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from io import FileIO
 from pathlib import Path
 from secrets import token_hex
 from threading import Lock
 
 logger = logging.getLogger(__name__)
+
+DIRECT_BYTES = 8 << 20
+"""Size of the writes that bypass the page cache."""
 
 
 def sync(path: Path) -> None:
@@ -98,9 +105,14 @@ def is_torn(path: Path) -> bool:
 
 
 def write_whole(
-    path: Path, pieces: Iterable[bytes | memoryview], final: Callable[[], Path] | None = None
+    path: Path,
+    pieces: Iterable[bytes | memoryview],
+    final: Callable[[], Path] | None = None,
+    direct: bool = False,
 ) -> None:
     """Replace a file atomically and flush it to disk. ``final`` gives another path, once the pieces are written.
+
+    ``direct`` bypasses the page cache where the file system allows it. That saves most of the CPU time of a large file.
 
     Raises OSError. The old file is then intact, unless only the flush of the folder failed.
     """
@@ -108,7 +120,7 @@ def write_whole(
     unfinished = path.with_name(f".{path.name}.{token_hex(8)}")
     try:
         with open(unfinished, "wb") as file:
-            for piece in pieces:
+            for piece in _write_direct(file.fileno(), pieces) if direct else pieces:
                 file.write(piece)
             file.flush()
             os.fsync(file.fileno())
@@ -117,3 +129,25 @@ def write_whole(
     except BaseException:  # also from the source of the pieces
         unfinished.unlink(missing_ok=True)
         raise
+
+
+def _write_direct(descriptor: int, pieces: Iterable[bytes | memoryview]) -> list[bytes]:
+    """Write as many whole ``DIRECT_BYTES`` as there are, and return the rest. Raises OSError."""
+    usual = fcntl.fcntl(descriptor, fcntl.F_GETFL)
+    with suppress(OSError, AttributeError):  # the file system or the platform lacks O_DIRECT
+        fcntl.fcntl(descriptor, fcntl.F_SETFL, usual | os.O_DIRECT)
+    aligned, filled = memoryview(mmap.mmap(-1, DIRECT_BYTES, flags=mmap.MAP_PRIVATE)), 0
+    for piece in map(memoryview, pieces):
+        while count := min(len(piece), DIRECT_BYTES - filled):
+            aligned[filled : filled + count] = piece[:count]
+            piece, filled = piece[count:], (filled + count) % DIRECT_BYTES
+            written = DIRECT_BYTES if filled else 0
+            while written < DIRECT_BYTES:
+                try:
+                    written += os.write(descriptor, aligned[written:])
+                except OSError as error:  # some file systems accept the flag, and then refuse the write
+                    if error.errno != errno.EINVAL or fcntl.fcntl(descriptor, fcntl.F_GETFL) == usual:
+                        raise
+                    fcntl.fcntl(descriptor, fcntl.F_SETFL, usual)
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, usual)
+    return [bytes(aligned[:filled])]

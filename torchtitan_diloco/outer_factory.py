@@ -103,6 +103,7 @@ def build_merger(
     island: int,
     islands: int,
     hub_clock: bool = False,
+    decodes_for_rda: bool = False,
 ) -> Merger:
     """Build the merger of one of ``islands`` islands, or of the hub. Raises ValueError naming the invalid setting."""
     wire, feedback = build_codec(codec), codec.has_result_feedback
@@ -123,5 +124,6 @@ def build_merger(
         moment_codec=make_codec(moments.wire),
         consensus=merge.consensus,
         device=device,
+        decodes_for_rda=decodes_for_rda,
     )
     return TensorMerger(wire, merge.weight, fragments, islands, feedback, run_id, island, policy, result)

@@ -5,7 +5,7 @@ Mutations of the compiled kernels are listed separately, since they require reco
 
 from tests.helpers.mutations import Fault
 from torchtitan_diloco.outer.codec import codec, feedback, fp4, integer, nibbles, noise, topk
-from torchtitan_diloco.outer.kernels import numba_ops
+from torchtitan_diloco.outer.kernels import numba_ops, numba_sums
 
 CODEC_FAULTS = [
     Fault("integers cut instead of rounded", integer, "scaled.round_()", "scaled.trunc_()", "int8"),
@@ -33,7 +33,8 @@ CODEC_FAULTS = [
           "low.bitwise_right_shift_(self._four)", "topk"),
     Fault("sections of the second piece misplaced", codec, "(b + lo, b + hi)", "(b + lo - lo % 2, b + hi - lo % 2)",
           "pieces"),
-    Fault("the tail keeps an earlier piece", codec, "self._padded = torch.zeros(", "self._padded = torch.ones(", "int8"),
+    Fault("the tail keeps an earlier piece", codec, "scratch.values[count:].zero_()",
+          "scratch.values[count:].fill_(1)", "int8"),
     Fault("share forgotten", integer, "self._scale.mul_(share)", "pass", "sums"),
     Fault("share multiplied into the values, not the scales", integer, "rows.mul_(self._quantizer.factors(scales, share))",
           "rows.mul_(self._quantizer.factors(scales, None)).mul_(share)", "sums"),
@@ -43,8 +44,8 @@ CODEC_FAULTS = [
     Fault("residual not added", feedback, "        delta.add_(self.residual)\n", "", "feedback"),
     Fault("residual never moves", feedback, "self.residual, self._candidate = self._candidate, None",
           "self._candidate = None", "feedback"),
-    Fault("error of the wrong sign", codec, "torch.sub(part, self._decoded[:count], out=error[here])",
-          "torch.sub(self._decoded[:count], part, out=error[here])", "feedback"),
+    Fault("error of the wrong sign", codec, "torch.sub(part, scratch.decoded[:count], out=error)",
+          "torch.sub(scratch.decoded[:count], part, out=error)", "feedback"),
     Fault("noise always rounds down", integer, "scaled.add_(uniform).floor_()", "scaled.floor_()", "int8 with noise"),
     Fault("noise one bit short", fp4, "Noise(size, 23, device)", "Noise(size, 22, device)", "fp4 with noise"),
     Fault("the same noise in every slot", noise, 'f"{slot}:{part}', 'f"{part}', "fp4 with noise"),
@@ -63,11 +64,18 @@ UNIT_FAULTS = [
 """Golden runs are too small to detect these reliably, because freshly allocated memory holds zeros."""
 
 LOOP_FAULTS = [
-    Fault("integers cut instead of rounded", numba_ops, "np.rint(mine[i] * inverse)", "mine[i] * inverse", "int8"),
-    Fault("ties away from zero", numba_ops, "np.rint(mine[i] * inverse)",
-          "np.copysign(np.floor(np.abs(mine[i] * inverse) + float32(0.5)), mine[i])", "int8 at the extremes"),
+    Fault("integers cut instead of rounded", numba_ops, "np.rint(scaled)", "scaled", "int8"),
+    Fault("ties away from zero", numba_ops, "np.rint(scaled)",
+          "np.copysign(np.floor(np.abs(scaled) + float32(0.5)), scaled)", "int8 at the extremes"),
     Fault("scale rounded to nearest", numba_ops, "product + uint32(0xFFFF)", "product + uint32(0x7FFF)", "int8"),
-    Fault("largest scale forgotten", numba_ops, "), LARGEST_SCALE)", "), INFINITY)", "int8 at the extremes"),
+    Fault("largest scale forgotten", numba_ops, "), limit)", "), INFINITY)", "int8 at the extremes"),
+    Fault("largest scale of int8 for int4", numba_ops, "uint32(0x7E120000)", "LARGEST_SCALE", "int4 at the extremes"),
+    Fault("sign of int4 not masked", numba_ops, "uint8(even & 15)", "uint8(even)", "int4"),
+    Fault("halves of a byte swapped", numba_sums, "28 - 4 * (i % 8)", "28 - 4 * (i % 8 ^ 1)", "int4"),
+    Fault("int4 without a sign", numba_sums, "builder.ashr(_nibbles(builder, address), INTEGERS([28]",
+          "builder.lshr(_nibbles(builder, address), INTEGERS([28]", "int4"),
+    Fault("fp4 without a sign", numba_sums, "0x83800000", "0x03800000", "fp4"),
+    Fault("every block has the first scale", numba_sums, "row + 1, row_end + block", "row, row_end + block", "int8"),
     Fault("tiny blocks forgotten", numba_ops, "(127 - 100) << 23", "1", "int8 at the extremes"),
     Fault("signed maximum", numba_ops, "uint32(bits_of(values[i]) & MAGNITUDE)", "uint32(bits_of(values[i]))", "int8"),
     Fault("share forgotten", numba_ops, "number_of(uint32(halves << uint32(16))) * float32(share)",
@@ -75,18 +83,18 @@ LOOP_FAULTS = [
     Fault("sum becomes the last term", numba_ops, "target[i] += ", "target[i] = ", "sums"),
     Fault("product not rounded before it is added", numba_ops, "target[i] += float32(np.int8(mine[i])) * factor",
           "target[i] = float32(np.float64(target[i]) + np.float64(mine[i]) * np.float64(factor))", "sums"),
-    Fault("noise always rounds down", numba_ops, "mine[i] * inverse + uniform", "mine[i] * inverse", "int8 with noise"),
+    Fault("noise always rounds down", numba_ops, "scaled + uniform", "scaled", "int8 with noise"),
     Fault("fp4 ties down", numba_ops, "2**32 + 2**22 -", "2**32 + 2**22 - 1 -", "fp4 at the extremes"),
     Fault("fp4 without rounding to the smallest level", numba_ops, "(y if y > ONE else ONE) + y", "y + y", "fp4"),
     Fault("fp4 scale cut instead of rounded", numba_ops, "stochastic else HALF_MANTISSA", "stochastic else uint32(0)", "fp4"),
     Fault("fp4 values above the top level", numba_ops, "TOP_LEVEL if y > TOP_LEVEL else y", "y", "fp4 at the extremes"),
     Fault("fp4 sign lost", numba_ops, "uint32(bits & SIGN)", "uint32(0)", "fp4"),
-    Fault("an outer step without nesterov's delta", numba_ops, "(delta[i] + velocity * mu) * rate", "velocity * mu * rate",
+    Fault("an outer step without nesterov's delta", numba_ops, "gradient + velocity * mu if", "velocity * mu if",
           "outer step"),
-    Fault("an outer step with one rounding less", numba_ops, "(delta[i] + velocity * mu) * rate",
-          "float32(np.float64(delta[i]) + np.float64(velocity) * np.float64(mu)) * rate", "outer step"),
+    Fault("an outer step with one rounding less", numba_ops, "gradient + velocity * mu if",
+          "float32(np.float64(gradient) + np.float64(velocity) * np.float64(mu)) if", "outer step"),
     Fault("an outer step the other way",
-          numba_ops, "anchor[i] - velocity * rate", "anchor[i] + velocity * rate", "outer step"),
+          numba_ops, "after = before - ", "after = before + ", "outer step"),
     Fault("fp4 noise one bit short", numba_ops, "noise(i, begin, secret) >> uint32(9)",
           "noise(i, begin, secret) >> uint32(10)", "fp4 with noise"),
 ]  # fmt: skip

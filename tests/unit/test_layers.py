@@ -213,6 +213,8 @@ def test_the_parts_of_the_hub_import_downwards():
         "core",
         "http",
         "workers",
+        "speed",
+        "backlog",
         "health",
         "spool_folders",
         "reports",

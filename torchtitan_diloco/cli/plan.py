@@ -52,7 +52,7 @@ class PlanOptions:
     """Rate of the hub's link, which the islands share (default: not a limit)."""
 
     merge_threads: int = 1
-    """CPU threads that run the merge rule: the hub's cores or, over gloo, each island's OMP_NUM_THREADS."""
+    """The hub's cores or, over gloo, each island's OMP_NUM_THREADS."""
 
     calibrate: tyro.conf.UseAppendAction[list[Path]] = field(default_factory=list)
     """Take step times from this run folder, of the same model, batch and hardware. Repeat it for several sites."""

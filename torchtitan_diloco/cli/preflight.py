@@ -1,10 +1,11 @@
-"""`torchtitan-diloco preflight`: check an island's environment before it allocates GPUs."""
+"""`torchtitan-diloco preflight`: check an island's environment before it allocates GPUs, or the hub's host."""
 
+import math
 import os
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
 
@@ -17,10 +18,15 @@ from rich.text import Text
 
 from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, island_paths, require_expanded
+from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, hub_paths, island_paths, require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.storage.ownership import folder_of
+from torchtitan_diloco.planning.link import Link
+from torchtitan_diloco.planning.resources import has_hub
+from torchtitan_diloco.planning.scenario import build_scenario
+from torchtitan_diloco.preflight.hub_host import hub_host_rows
 from torchtitan_diloco.preflight.job import is_first_node, job_rows
 from torchtitan_diloco.preflight.node import defect
 from torchtitan_diloco.preflight.rows import Row
@@ -30,6 +36,8 @@ from torchtitan_diloco.slurm.nodes import note
 
 LIMIT_S, LEAST_S = 9.3, 5.0
 """Time limit from process start, which a slow file system delays, and minimum time for the checks."""
+ANY_MODEL = ("--model.name=llama3", "--model.flavor=debugmodel")
+"""Stands in for the model when a hub's file has none. Only figures per parameter are then reported."""
 WIDTH = 140
 """Columns of the table in a file, where rich would take 80 and cut addresses."""
 STYLE = {"ok": "green", "warn": "yellow", "fail": "bold red"}
@@ -41,8 +49,9 @@ class PreflightOptions:
     """Check that an island can run, in at most ten seconds.
 
     On a login node, with --site: checks settings, files, disk space and software. On a compute node: checks GPUs, memory,
-    files, and outbound and inbound connections. Exit code 0: no check failed, 2: a check failed; the table shows the
-    remedy. Any setting of FILE can be overridden with --section.key value.
+    files, and outbound and inbound connections. On the hub's host, with --hub: measures for up to a minute whether the host
+    keeps up with the run. Exit code 0: no check failed, 2: a check failed; the table shows the remedy. Any setting of FILE
+    can be overridden with --section.key value.
     """
 
     file: Annotated[Path, tyro.conf.Positional]
@@ -62,6 +71,15 @@ class PreflightOptions:
     wait: float = 0.0
     """Additional seconds to wait for the preflights of other islands."""
 
+    hub: bool = False
+    """Measure this host as the run's hub. It is the default for a file from `hub init`."""
+
+    run: Path | None = None
+    """With --hub: the islands' TOML file, if FILE has only the hub's settings."""
+
+    step_s: float | None = None
+    """With --hub: seconds per inner step (default: estimated as by `plan`)."""
+
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
@@ -71,7 +89,12 @@ def main(argv: Sequence[str]) -> int:
         raise UserError(f"--wait {options.wait:g}: give seconds from 0 to a day")
     if any(word.partition("=")[0] == "--island.id" for word in overrides):
         raise UserError("island.id: `preflight` takes --island N instead")
-    run = load_config(options.file, overrides).with_model().config
+    loaded = load_config(options.file, overrides)
+    if options.hub or (has_only_hub(loaded.config) and options.site is None and options.island is None):
+        return check_hub_host(loaded.config, options, overrides)
+    if options.run or options.step_s is not None:
+        raise UserError("--run and --step-s describe the load of a hub; add --hub, or leave them out")
+    run = loaded.with_model().config
     profile = load_site(options.site, options.file) if options.site else None
     config = island_of(run, options.island, options.site)
     # On a login node (--site), the job's own variables are not set yet; only folders that are probed must be known.
@@ -92,6 +115,41 @@ def main(argv: Sequence[str]) -> int:
         tell(rows, console, f"{os.uname().nodename}: ")
     if options.leave_out is not None:
         return leave_out(options.leave_out, defect(rows), console)
+    return 2 if any(row.outcome == "fail" for row in rows) else 0
+
+
+def has_only_hub(config: RunConfig) -> bool:
+    """Return whether the file is like one from `hub init`. The islands' file names the hub as their transport."""
+    return bool(config.syncer.tokens) and not config.transport.traits.uses_hub
+
+
+def check_hub_host(config: RunConfig, options: PreflightOptions, overrides: Sequence[str]) -> int:
+    """Measure this host as the hub of ``config``, and return the exit code. Raises UserError."""
+    if options.site or options.island is not None or options.leave_out or options.wait:
+        raise UserError(
+            "--site, --island, --leave-out and --wait check an island; leave them out on the hub's host"
+        )
+    if options.step_s is not None and not 1e-6 <= options.step_s <= 1e6:
+        raise UserError("--step-s: give a value from 1e-06 to 1e+06")
+    require_expanded(config, hub_paths(config))
+    is_run_known = options.run is not None or not has_only_hub(config)
+    run = load_config(options.run or options.file, [*overrides, *(() if is_run_known else ANY_MODEL)])
+    own = replace(config.syncer, dir=str(folder_of(config)))
+    config = replace(run.with_model().config, syncer=own, milestones=config.milestones)
+    if is_run_known and (config.semi_sync.traits.gossip or not has_hub(config)):
+        raise UserError(
+            f'no hub merges the run of {options.run or options.file}; give a file with transport.kind = "hub" or '
+            '"spool", and a method other than "gossip"'
+        )
+    scenario = build_scenario(
+        config,
+        [Link(math.inf, 0.0)],
+        near=options.run or options.file,
+        step_s=[options.step_s] if options.step_s else (),
+        merge_threads=len(os.sched_getaffinity(0)),
+    )
+    rows = hub_host_rows(scenario, is_run_known)
+    show(rows, Console(file=sys.stdout, highlight=False, width=None if sys.stdout.isatty() else WIDTH))
     return 2 if any(row.outcome == "fail" for row in rows) else 0
 
 
@@ -118,7 +176,7 @@ def island_of(run: RunConfig, number: int | None, site: str | None = None) -> Ru
     if number is None:
         if ids:
             raise UserError(
-                f"--island: specify which of the [[islands]] this is ({', '.join(map(str, ids))})"
+                f"--island: specify which of the [[islands]] this is ({', '.join(map(str, ids))}), or give --hub"
             )
         number = run.island.id
     is_added = run.data.assignment == "elastic" and number >= 0

@@ -1,4 +1,4 @@
-"""The hub's own report: its disk, its certificate, its latest merge and its crashes."""
+"""The hub's own report: its disk, its certificate, its backlog, its latest merge and its crashes."""
 
 import logging
 import shutil
@@ -12,6 +12,7 @@ from cryptography import x509
 
 from torchtitan_diloco import __version__
 from torchtitan_diloco.checkpoint.disk_space import little_space
+from torchtitan_diloco.hub.backlog import Backlog
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.observe.summary.model import POINTS, HubReport, Outage
 from torchtitan_diloco.observe.summary.stored import load_hub_report, save_hub_report
@@ -26,8 +27,10 @@ class HubHealth:
     """Keeps ``report`` up to date, and a copy in ``folder`` from which the next hub learns whether this one crashed."""
 
     def __init__(
-        self, run: HubRun, folder: Path | None, cert: str, now: Callable[[], float] = time.time
-    ) -> None:
+        self, run: HubRun, folder: Path | None, cert: str, now: Callable[[], float] = time.time,
+        backlog: Backlog | None = None,
+    ) -> None:  # fmt: skip
+        self._backlog = backlog
         self._run, self._folder, self._cert, self._now = run, folder, cert, now
         before = (load_hub_report(folder) if folder else None) or HubReport(now(), running=False)
         self._crashes = before.crashes
@@ -54,6 +57,7 @@ class HubHealth:
                 sum(tensor.nbytes for tensor in state.copy().tensors().values()) if state else 0
             ),
             "certificate": self._certificate(),
+            "hub_behind": self._backlog.alert if self._backlog and running else "",
             "checkpoint": failures.get("state") and f"its state is not saved: {failures['state']}",
             "milestone": failures.get("milestone"),
         }

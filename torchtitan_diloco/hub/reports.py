@@ -13,6 +13,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.hub.backlog import SAMPLE_S, Backlog
 from torchtitan_diloco.hub.health import HubHealth
 from torchtitan_diloco.hub.http.auth import ISLANDS
 from torchtitan_diloco.hub.http.dashboard import dashboard_routes
@@ -57,7 +58,8 @@ class Reports:
         self._saved, self._loaded = dict(self._latest), dict(self._latest)
         self._heard: set[Member] = set()  # seen with a heartbeat by this process
         self._warning = ""
-        self._health = HubHealth(service.hub.run, folder, cert)
+        self._backlog = Backlog(service.hub)
+        self._health = HubHealth(service.hub.run, folder, cert, backlog=self._backlog)
         self._for_islands: dict[str, str] = {}  # the alerts that a site cannot find in its own folder
 
     def serve(self) -> None:
@@ -71,7 +73,7 @@ class Reports:
         service.add_route("POST", ROUTE, self._post, ISLANDS)
         service.app.routes.extend(dashboard_routes(read, service.access))
         service.status = self.status
-        service.beside += [self._keep_saving, self._follow_spools]
+        service.beside += [self._keep_saving, self._follow_spools, self._sample_backlog]
 
     def run(self) -> Run:
         """Combine the reports with the hub's own knowledge of who is alive."""
@@ -184,6 +186,11 @@ class Reports:
             self._accept(message.member, msgspec.json.encode(message.body))
         except (RequestError, ValueError, RecursionError) as error:
             self._warn(f"ignoring a report of island {message.member.island}: {error}")
+
+    async def _sample_backlog(self) -> None:
+        while True:
+            await asyncio.sleep(SAMPLE_S)
+            self._backlog.sample(self._service.is_waiting_for_disk)
 
     async def _keep_saving(self) -> None:
         while True:

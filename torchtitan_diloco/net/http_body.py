@@ -3,14 +3,16 @@
 import asyncio
 import gzip
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from functools import lru_cache
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 import torch
 import xxhash
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
 
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_client import CHECKSUM
@@ -22,6 +24,25 @@ CHUNK_LIMIT = 16 << 20  # payload bytes per request
 PIECE = 256 << 10  # bytes that are handed to a connection at once
 REASON_LIMIT = 2000  # characters
 GZIP_FROM = 1000  # bytes
+BODY_THREADS = "diloco.body_threads"
+
+
+class BodyThreads(Protocol):
+    """An ASGI extension that moves a large body in a thread.
+
+    A method returns False if it has done nothing, and the body must take the usual way. Both raise ClientDisconnect.
+    """
+
+    async def receive_body(self, nbytes: int, consume: Callable[[bytes | memoryview], None]) -> bool:
+        """Pass the request's body, none of which has been read, to ``consume`` in pieces."""
+
+    async def send_body(self, body: memoryview) -> bool:
+        """Send the response's body, after its headers."""
+
+
+def body_threads(scope: Scope) -> BodyThreads | None:
+    threads: BodyThreads | None = scope.get("extensions", {}).get(BODY_THREADS)
+    return threads
 
 
 def length_of(request: Request, limit: int) -> int:
@@ -47,21 +68,26 @@ async def body_of(request: Request, limit: int) -> bytes:
 async def take_chunk(request: Request, where: Callable[[], Upload]) -> Upload:
     """Stream a chunk into place, mark it received once complete and verified, and return its buffer. Raises RequestError."""
     offset, size = query(request, "offset"), length_of(request, CHUNK_LIMIT)
-    at = offset
+    upload, threads, at = where(), body_threads(request.scope), offset
+
+    def put(piece: bytes | memoryview) -> None:
+        nonlocal at
+        at += len(piece)
+        if at <= offset + size:
+            upload.put(at - len(piece), piece)
+
     try:
-        where().check(offset, size)
-        async for piece in request.stream():
-            at += len(piece)
-            if at > offset + size:
-                break
-            # Check for every piece: the same chunk may have arrived on another connection and be in use.
-            where().put(at - len(piece), piece)
+        upload.check(offset, size)
+        if not (threads and await threads.receive_body(size, put)):
+            async for piece in request.stream():
+                put(piece)
+                if at > offset + size:
+                    break
         if at != offset + size:
             raise RequestError(
                 "malformed", f"request body is {at - offset} bytes, but Content-Length is {size}"
             )
         # Checksum the buffer itself: another connection may have written a corrupt copy of this chunk meanwhile.
-        upload = where()
         with upload.frozen(offset, at):
             checksum = await asyncio.to_thread(upload.checksum, offset, at)
         if where() is not upload:
@@ -83,7 +109,25 @@ def chunk_of(request: Request, data: torch.Tensor) -> Response:
         )
     chunk = read_bytes(data, offset, offset + size)
     headers = {CHECKSUM: xxhash.xxh3_64_hexdigest(chunk), "content-length": str(size)}
-    return StreamingResponse(in_pieces(chunk), media_type="application/octet-stream", headers=headers)
+    return _ChunkResponse(chunk, headers)
+
+
+class _ChunkResponse(StreamingResponse):
+    """Sends a chunk without a copy: in a thread if the server has them, and otherwise in pieces."""
+
+    def __init__(self, chunk: memoryview, headers: dict[str, str]) -> None:
+        super().__init__(in_pieces(chunk), media_type="application/octet-stream", headers=headers)
+        self._chunk = chunk
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if (threads := body_threads(scope)) is None:
+            return await super().__call__(scope, receive, send)
+        await send({"type": "http.response.start", "status": self.status_code, "headers": self.raw_headers})
+        with suppress(ClientDisconnect):
+            if not await threads.send_body(self._chunk):
+                async for piece in self.body_iterator:
+                    await send({"type": "http.response.body", "body": piece, "more_body": True})
+            await send({"type": "http.response.body", "body": b""})
 
 
 async def in_pieces(chunk: memoryview) -> AsyncIterator[memoryview]:

@@ -67,6 +67,9 @@ REQUIRES = "requires"
 UNVERSIONED_REFUSAL = "invalid literal for int()"
 """Part of the error with which a hub of 0.3.0 or older rejects a spec with ``REQUIRES``."""
 
+DECODES_FOR_RDA = "the rounding of RDA in release 0.3.0"
+"""A setting of the islands that replay a tape of that release, or an earlier one."""
+
 HUB = -1
 """Island id used when the hub encodes."""
 
@@ -170,8 +173,9 @@ class RunSpec:
         """The hub merges whole fragments and sends them encoded, with a residual of its own."""
         codec = self._section("codec", CodecConfig)
         return build_merger(
-            codec, *self._merging, self.fragments(), self.run_id, HUB, self.islands, self.hub_clock
-        )
+            codec, *self._merging, self.fragments(), self.run_id, HUB, self.islands, self.hub_clock,
+            decodes_for_rda=DECODES_FOR_RDA in self.settings,
+        )  # fmt: skip
 
     def moments_due(self, version: int) -> tuple[str, ...]:
         """Return the moments that the hub averages in the merge that creates a fragment's version, if it decides that."""

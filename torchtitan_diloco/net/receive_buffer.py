@@ -1,5 +1,6 @@
 """Reassemble chunks that arrive out of order, possibly duplicated, over several connections."""
 
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -11,7 +12,7 @@ from torchtitan_diloco.outer.kernels import buffer_pool
 
 
 class Upload:
-    """Receive buffer for a payload or tensor. Not thread-safe."""
+    """Receive buffer for a payload or tensor. Any thread may call ``put``; one thread calls the other methods."""
 
     def __init__(self, nbytes: int, into: torch.Tensor | None = None) -> None:
         """Receive into a given flat tensor, or into new memory. Raises RequestError when there is no memory for it."""
@@ -22,6 +23,7 @@ class Upload:
             raise RequestError("refused", f"the hub has no memory for {nbytes} bytes: {error}") from None
         self._here: list[tuple[int, int]] = []  # received ranges, sorted and disjoint
         self._frozen: list[tuple[int, int]] = []
+        self._writing = threading.Lock()  # a range that is frozen or received must not be written any more
 
     def check(self, offset: int, size: int) -> None:
         """Raise ValueError if the range is out of bounds."""
@@ -37,14 +39,13 @@ class Upload:
         if not 0 <= offset <= stop <= self.nbytes:
             raise ValueError(f"bytes {offset} to {stop} lie outside of {self.nbytes}")
         target = self.data.numpy().data
-        writable = self.missing()
-        for first, last in self._frozen:
-            writable = [
-                (c, d) for a, b in writable for c, d in ((a, min(b, first)), (max(a, last), b)) if c < d
-            ]
-        for start, end in writable:
-            low, high = max(offset, start), min(stop, end)
-            if low < high:
+        with self._writing:
+            writable = [(max(offset, a), min(stop, b)) for a, b in self.missing() if a < stop and offset < b]
+            for first, last in self._frozen:
+                writable = [
+                    (c, d) for a, b in writable for c, d in ((a, min(b, first)), (max(a, last), b)) if c < d
+                ]
+            for low, high in writable:
                 target[low:high] = piece[low - offset : high - offset]
 
     @property
@@ -67,18 +68,21 @@ class Upload:
     @contextmanager
     def frozen(self, start: int, stop: int) -> Iterator[None]:
         """Protect a range from ``put`` while another thread verifies it."""
-        self._frozen.append((start, stop))
+        with self._writing:
+            self._frozen.append((start, stop))
         try:
             yield
         finally:
-            self._frozen.remove((start, stop))
+            with self._writing:
+                self._frozen.remove((start, stop))
 
     def add(self, start: int, stop: int) -> None:
         """Mark a range as received and verified."""
         apart = [(a, b) for a, b in self._here if b < start or a > stop]
         touching = [(a, b) for a, b in self._here if b >= start and a <= stop]
         merged = (min([start, *(a for a, _ in touching)]), max([stop, *(b for _, b in touching)]))
-        self._here = sorted([*apart, merged])
+        with self._writing:
+            self._here = sorted([*apart, merged])
 
     def missing(self) -> list[tuple[int, int]]:
         """Ranges that have not arrived."""

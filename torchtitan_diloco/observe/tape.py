@@ -2,7 +2,7 @@
 
 Each line is a JSON object with a ``kind``:
 
-- ``start``: an incarnation joined the run at ``step``.
+- ``start``: an incarnation joined the run at ``step``. ``fused_rda`` is missing if RDA rounded as in release 0.3.0.
 - ``heal``: the island loaded the hub's state instead of replaying results.
 - ``apply``: after ``step``, it applied the result of ``slot``: takers, participants, weights and digest.
 - ``send``: after ``step``, it sent ``fragment``: base version, steps, tokens and proposed amendments.
@@ -66,6 +66,12 @@ def read_tape(run: str, island: int) -> list[dict[str, Any]]:
             "uninterrupted run can be replayed"
         )
     return lines
+
+
+def has_fused_rda(run: str) -> bool:
+    """Return whether a run folder was recorded with RDA's present rounding. Raises UserError."""
+    lines = read_tape(run, min(recorded_islands(run), default=0))
+    return next(line for line in lines if line["kind"] == "start").get("fused_rda") is True
 
 
 def read_script(run: str) -> dict[int, list[int]]:

@@ -1,11 +1,15 @@
-"""Norms of deltas and outer steps. Their last bits vary between CPUs, so islands must never compare their own results."""
+"""Norms of deltas and outer steps. Their last bits may vary between CPUs, so islands must never compare their own results."""
 
 import math
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 
 from torchtitan_diloco.outer.kernels.tiles import pieces
+
+WIDTH, GROUP = 32, 4096
+"""RDA adds the squares of each ``GROUP`` values into ``WIDTH`` partial sums. Event tapes depend on this order."""
 
 
 def square_norm(flat: torch.Tensor) -> float:
@@ -18,12 +22,29 @@ def square_norm(flat: torch.Tensor) -> float:
     return total
 
 
+def ordered_square(tile: torch.Tensor) -> float:
+    """Return the squared L2 norm of a CPU tile with the bits of ``numba_sums``. Overwrites the tile."""
+    squares = tile.square_().numpy()
+    if rest := -len(squares) % GROUP:
+        squares = np.pad(squares, (0, rest))
+    with np.errstate(all="ignore"):
+        return add_partial_sums(squares.reshape(-1, GROUP // WIDTH, WIDTH).sum(axis=1).ravel())
+
+
+def add_partial_sums(sums: np.ndarray) -> float:
+    return float(sums.astype(np.float64).sum())
+
+
 @dataclass(slots=True)
 class StepNorms:
     """Squared L2 norms of the merged delta and of the anchor's change, summed over 1-D tiles."""
 
     delta_sq: float = 0.0
     update_sq: float = 0.0
+
+    def add(self, other: "StepNorms") -> None:
+        self.delta_sq += other.delta_sq
+        self.update_sq += other.update_sq
 
     def add_delta(self, delta: torch.Tensor) -> None:
         self.delta_sq += float(torch.dot(delta, delta))

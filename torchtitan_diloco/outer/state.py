@@ -1,5 +1,6 @@
 """The canonical outer state of a run: anchor, momentum, version, lineage and counters, unsharded and named."""
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -25,7 +26,7 @@ from torchtitan_diloco.outer.description import (
 from torchtitan_diloco.outer.digest import Checksum, digest, is_finite, link
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
-from torchtitan_diloco.outer.kernels.tiles import piece_length
+from torchtitan_diloco.outer.kernels.threads import Turns, spread
 from torchtitan_diloco.outer.leases import Leases, Request
 from torchtitan_diloco.outer.lineage import (
     extend,
@@ -440,31 +441,39 @@ def step_into(
     merged: Merged,
     first: int = 0,
 ) -> OuterStepResult:
-    """Run the outer step and its checks in one pass over memory, tile by tile as the delta is merged.
+    """Run the outer step and its checks in one pass over memory, on all threads, tile by tile as the delta is merged.
 
     The new anchor overwrites the delta, and the optimizer's new state goes to the tensors in ``new``. If the tensors hold
     only a part of the fragment, ``first`` is its offset.
     """
-    delta, old = merged.delta, state.buffers()
-    scratch = torch.empty(min(piece_length(), delta.numel()), dtype=delta.dtype)
-    before, after, values, finite = Checksum(), Checksum(), delta.numpy(), True
-    norms = StepNorms()
-    for here in merged.pieces_of(piece_length()):
-        piece = delta[here]
-        before.add(values[here])
-        norms.add_delta(piece)
-        for part, group in optimizer.by_rate(first + here.start, first + here.stop):
-            group.update(
-                state.anchor[here][part],
-                piece[part],
-                {name: old[name][here][part] for name in new if name in old},
-                {name: tensor[here][part] for name, tensor in new.items()},
-                scratch[part],
-                state.version + 1,
-            )
-        after.add(values[here])
-        norms.add_update(state.anchor[here], piece, scratch[: piece.numel()])
-        finite = finite and is_finite(piece)
+    delta, old, tiles = merged.delta, state.buffers(), merged.take_tiles()
+    before, after, values = Checksum(), Checksum(), delta.numpy()
+    first_turns, second_turns = Turns(), Turns()  # a checksum must see the tiles in order
+
+    def step(number: int) -> tuple[StepNorms, bool]:
+        (here, fills), norms = tiles[number], StepNorms()
+        try:
+            for fill in fills:
+                fill()
+            with first_turns.take(number):
+                before.add(values[here])
+            for part, group in optimizer.by_rate(first + here.start, first + here.stop):
+                at = slice(here.start + part.start, here.start + part.stop)
+                buffers = {name: old[name][at] for name in new if name in old}, {n: new[n][at] for n in new}
+                norms.add(group.measured_update(state.anchor[at], delta[at], *buffers, state.version + 1))
+            with second_turns.take(number):
+                after.add(values[here])
+        except BaseException:
+            first_turns.cancel()
+            second_turns.cancel()
+            raise
+        # If the anchor's change is finite, so is the new anchor.
+        return norms, math.isfinite(norms.update_sq) or is_finite(delta[here])
+
+    norms, finite = StepNorms(), True
+    for tile_norms, is_tile_finite in spread(step, range(len(tiles)), delta.numel()):
+        norms.add(tile_norms)
+        finite = finite and is_tile_finite
     momentum = new.pop(MOMENTUM_BUFFER, None)
     extra = {**new, **merged.moments}
     for tensor in extra.values():

@@ -66,6 +66,9 @@ class Estimate:
     """The same on the threads and islands that share the work."""
     sync_period_s: float = 0.0
     """Time between two syncs of a fragment. It exceeds ``interval_s`` if exchanges cannot keep up."""
+    hub_core_s: float = 0.0
+    """The hub's CPU time per sync interval, on all threads together."""
+    hub_cores: int = 1
 
 
 def estimate(scenario: Scenario) -> Estimate:
@@ -121,6 +124,8 @@ def estimate(scenario: Scenario) -> Estimate:
         merge_core_s=merging.core_s,
         merge_wall_s=merging.wall_s,
         sync_period_s=timing.sync_period_s,
+        hub_core_s=timing.hub_core_s,
+        hub_cores=scenario.merge_threads,
     )
 
 
@@ -182,7 +187,7 @@ def _caveats(scenario: Scenario) -> Iterator[str]:
     if sync.codec.wire not in WIRE_SETTINGS:
         yield f'semi_sync.codec.wire = "{sync.codec.wire}" is modelled as float32'
     if unknown := merge_rules(sync) - {*SHIPPED[MERGE]}:
-        yield f"merging with {', '.join(sorted(unknown))} is modelled as RDA, and can take much longer"
+        yield f"merging with {', '.join(sorted(unknown))} is modelled as a cheap rule, and can take much longer"
     if merge_rules(sync) & {"iso_c", "iso_c_fast"} and known_shape(scenario.config) is None:
         yield "the time of Iso-C is a rough estimate, since this model's matrices are not modelled"
     if merge_rules(sync) != {"mean"} and sync.merge.device == "auto":

@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
-from torchtitan_diloco.outer.merge.cost import is_serial, memory_limit, merge_s, working_bytes
+from torchtitan_diloco.outer.merge.cost import TILE_THREADS, is_serial, memory_limit, merge_s, working_bytes
 from torchtitan_diloco.outer.registry import MERGE, SHIPPED
 from torchtitan_diloco.planning.model_size import known_shape, tensor_shapes
 from torchtitan_diloco.planning.resources import has_hub
@@ -50,9 +50,19 @@ def merge_cost(scenario: Scenario) -> MergeCost:
         tensors, (*groups, ("", default)), sync.num_islands, merge.iso_c_block, merge.consensus
     )
     owners = 1 if has_hub(config) else sync.num_islands
+    if _is_fused(scenario):
+        core_s = sum(seconds for seconds, _ in costs)
+        slowest = _schedule(costs, fragment_count(sync), owners, 1, 0).wall_s
+        return MergeCost(core_s, slowest / min(scenario.merge_threads, TILE_THREADS))
     # The speed-up of one tensor on several threads is unknown, so none is assumed.
     threads = scenario.merge_threads if _is_parallel(scenario) else 1
     return _schedule(costs, fragment_count(sync), owners, threads, memory_limit(scenario.parameters))
+
+
+def _is_fused(scenario: Scenario) -> bool:
+    """Return whether all tensors are merged tile by tile, without a decoded copy."""
+    sync = scenario.config.semi_sync
+    return merge_rules(sync) <= {"mean", "rda"} and not sync.merge.consensus
 
 
 def _is_parallel(scenario: Scenario) -> bool:
@@ -68,10 +78,12 @@ def merge_warnings(scenario: Scenario, round_s: float) -> Iterator[str]:
     if cost.wall_s <= round_s:
         return
     threads = f"on {scenario.merge_threads} CPU thread(s)"
-    if not _is_parallel(scenario):
+    if not _is_parallel(scenario) and not _is_fused(scenario):
         threads, remedies = "(one tensor at a time, counted as one CPU thread)", []
     elif merge_cost(replace(scenario, merge_threads=10_000)).wall_s <= round_s:
         remedies = ["give the merging process more threads (see --merge-threads)"]
+    elif _is_fused(scenario):
+        remedies = []
     else:  # each slot waits for its slowest tensor
         remedies = ["use fewer fragments and more threads (see --merge-threads)"]
     remedies += ['use "iso_c_fast"'] * ("iso_c" in rules)

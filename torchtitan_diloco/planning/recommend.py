@@ -12,7 +12,7 @@ from torchtitan_diloco.planning.estimate import fits_gpu, fits_memory
 from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY
 from torchtitan_diloco.planning.length import run_steps
 from torchtitan_diloco.planning.scenario import Scenario
-from torchtitan_diloco.planning.timing import GOOD_UTILIZATION, MERGE_RULE, WINDOW, predict
+from torchtitan_diloco.planning.timing import GOOD_UTILIZATION, HUB_CPU, MERGE_RULE, WINDOW, predict
 from torchtitan_diloco.planning.traffic import codec_bytes, fragment_count
 
 Settings = dict[str, Any]
@@ -24,6 +24,7 @@ FRAGMENTS = (4, 10, 20)
 OVERLAPS = (1, 2, 4, 9)
 STREAMS = (8, 16, 32, 64)
 FACTORS = range(1, 11)
+ENOUGH_CORES = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +65,20 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
     notes = [] if best_score >= GOOD_UTILIZATION else [_shortfall(chosen), *_own_intervals(chosen)]
     if slow_rule:
         notes.append("The merge rule is the limit: choose a cheaper one, or see --merge-threads.")
+    if current_score < GOOD_UTILIZATION and _is_short_of_hub_cores(scenario):
+        notes.append(
+            f"A hub with {ENOUGH_CORES} cores would keep up with the current settings (--merge-threads)."
+        )
     if best and current_score < 0 <= best_score:
         notes.insert(0, "The current settings do not fit the nodes' host memory.")
     if any(fits_gpu(island, scenario.parameters) is False for island in chosen.islands):
         notes.insert(0, f"No sync setting makes the model fit the GPUs; first {LESS_GPU_MEMORY}.")
     return Recommendation(settings, _flags(scenario, best), timing.utilization, timing.bottleneck, notes)
+
+
+def _is_short_of_hub_cores(scenario: Scenario) -> bool:
+    more = replace(scenario, merge_threads=ENOUGH_CORES)
+    return HUB_CPU in predict(scenario).exchange_s and _score(more) >= GOOD_UTILIZATION
 
 
 def _shortfall(scenario: Scenario) -> str:

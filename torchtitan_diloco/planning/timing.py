@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from torchtitan_diloco.config.validation.codec import SPARSE
 from torchtitan_diloco.outer.merge.cost import RDA_S
 from torchtitan_diloco.planning import resources
+from torchtitan_diloco.planning.hub_load import hub_load, tile_threads, transfer_rate
 from torchtitan_diloco.planning.merging import merge_cost
 from torchtitan_diloco.planning.scenario import Island, Scenario
 from torchtitan_diloco.planning.traffic import FLOAT32, codec_bytes, fragment_count, traffic
@@ -20,18 +21,18 @@ GOSSIP_MESSAGE_VALUES = 2**19
 ROUND_TRIPS = 2
 """Of the messages that open and commit a slot."""
 HOST_RATE = 800e6
-"""Bytes per second that one process sends and receives."""
+"""Bytes per second that one gateway sends and receives."""
 COPY_RATE = 5e9
 """Bytes per second between a rank's parameters and host memory."""
 ENCODE_S, DECODE_S, OUTER_STEP_S = 1.2e-9, 0.4e-9, 1.0e-9
-"""Seconds per parameter on one core."""
+"""Seconds per parameter on one core of a gateway."""
 SPARSE_ENCODE_S, SPARSE_DECODE_S = 10e-9, 1.5e-9
 """The same for top-k codecs with error feedback, at a density of a few percent."""
 RULE_S = RDA_S
 """Kept for programs written against earlier versions; use `planning.merging.merge_cost`."""
 GOOD_UTILIZATION = 0.95
 
-MERGE_RULE = "merge rule"
+MERGE_RULE, HUB_CPU = "merge rule", "hub CPU"
 WINDOW = "transport.streams"
 """The bottleneck of connections that keep too few bytes in flight for the link's delay."""
 
@@ -46,6 +47,7 @@ class Timing:
         exchange_s: Time of one slot's exchange, by cause.
         utilizations: Each island's share of time in inner steps.
         utilization: Their mean, weighted by GPUs.
+        hub_core_s: The hub's CPU time on all threads together.
     """
 
     interval_s: float
@@ -54,6 +56,7 @@ class Timing:
     utilizations: list[float]
     utilization: float
     bottleneck: str
+    hub_core_s: float = 0.0
 
 
 def predict(scenario: Scenario) -> Timing:
@@ -63,26 +66,31 @@ def predict(scenario: Scenario) -> Timing:
     exchange_s = sum(causes.values())
     busy = [island.compute_s + _copy_s(scenario, island) for island in islands]
     never_waits = sync.traits.hub_clock or sync.traits.standalone
+    load = hub_load(scenario, min(busy) if sync.traits.hub_clock else max(busy))
+    hub_s = load.core_s / scenario.merge_threads  # transfers, merges and writes share the hub's cores
     if never_waits:
         periods, interval = busy, min(busy) if sync.traits.hub_clock else max(busy)
         # Slots of different fragments are pipelined, so the slowest stage sets the pace.
-        sync_period = max(interval, exchange_s, slots * max(causes.values(), default=0))
+        sync_period = max(interval, exchange_s, hub_s, slots * max(causes.values(), default=0))
     else:
         stalls = (_stall_s(scenario, island, exchange_s, slots) for island in islands)
-        interval = sync_period = max(slots * exchange_s, *map(sum, zip(busy, stalls, strict=True)))
+        interval = sync_period = max(slots * exchange_s, hub_s, *map(sum, zip(busy, stalls, strict=True)))
         periods = [interval] * len(islands)
     shares = [island.compute_s / period for island, period in zip(islands, periods, strict=True)]
     utilization = _mean(scenario, shares)
     if utilization >= GOOD_UTILIZATION and sync_period <= interval:
         bottleneck = "compute"
     else:
+        slowest = max(causes, key=causes.__getitem__)
+        if sync_period == hub_s and load.rule_s < load.core_s / 2:
+            slowest = HUB_CPU
         lost = {
             "host copies": _mean(scenario, [_copy_s(scenario, island) for island in islands]),
             "slowest island": 0 if never_waits else max(busy) - _mean(scenario, busy),
-            max(causes, key=causes.__getitem__): sync_period - (interval if never_waits else max(busy)),
+            slowest: sync_period - (interval if never_waits else max(busy)),
         }
         bottleneck = max(lost, key=lost.__getitem__)
-    return Timing(interval, sync_period, causes, shares, utilization, bottleneck)
+    return Timing(interval, sync_period, causes, shares, utilization, bottleneck, load.core_s)
 
 
 def rejoin_s(scenario: Scenario, island: Island) -> float:
@@ -111,7 +119,7 @@ def rate_limits(scenario: Scenario, island: Island, sharing: int) -> dict[str, f
         )
     if hub:
         limits["hub bandwidth"] = scenario.hub_rate * TCP_EFFICIENCY / sharing
-        limits["hub throughput"] = HOST_RATE / sharing
+        limits["hub throughput"] = transfer_rate(scenario) / sharing
     return limits
 
 
@@ -146,8 +154,8 @@ def _exchange(scenario: Scenario, slots: int) -> dict[str, float]:
     causes["gateway CPU"] = per_gateway * (encode_s + decode_s + OUTER_STEP_S)
     if resources.has_hub(scenario.config) and not sync.traits.gossip:
         causes[f"{down_limit} (download)"] = values * moved.received / down_rate
-        causes["hub CPU"] = values * (len(islands) * decode_s + OUTER_STEP_S)
-    if "hub CPU" not in causes or sync.codec.result == "exact":  # the island decodes the others' payloads
+        causes[HUB_CPU] = hub_load(scenario, 0).merge_s / slots / tile_threads(scenario)
+    if HUB_CPU not in causes or sync.codec.result == "exact":  # the island decodes the others' payloads
         causes["gateway CPU"] += per_gateway * decode_s * (len(islands) - 1)
     return causes
 

@@ -10,6 +10,8 @@ from typing import Any
 
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.transport import Hello, Joined, LineageSuperseded, Transport, Waiting
+from torchtitan_diloco.net.hub_messages import DECODES_FOR_RDA
+from torchtitan_diloco.observe.tape import has_fused_rda
 from torchtitan_diloco.outer.features import markers
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.quorum import Header
@@ -83,6 +85,7 @@ class Session:
         self.rejoins += 1
         if self.rejoins and setup.drain.reason:  # the request to stop went to the previous transport
             self.transport.stop()
+        tape = setup.config.decoupled.replay
         hello = Hello(
             island=setup.island,
             incarnation=f"{setup.incarnation}{'+' * self.rejoins}",
@@ -92,6 +95,7 @@ class Session:
             settings={
                 **setup.settings,
                 **markers(setup.settings),
+                **({DECODES_FOR_RDA: True} if tape and not has_fused_rda(tape) else {}),
                 "the model's parameters": fingerprint(self._fragments),
                 "the arithmetic of slots, which torchtitan-diloco's version decides": ARITHMETIC,
             },

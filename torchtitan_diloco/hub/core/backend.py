@@ -57,6 +57,6 @@ class MergeBackend:
 def replay_result(merger: Merger, fragment: int, payload: torch.Tensor, step: OuterStep) -> OuterStepResult:
     """Apply an encoded result that was read from disk. Raises ValueError if it cannot be decoded."""
     try:
-        return step(merger.decode(fragment, payload))
+        return step(merger.decode(fragment, payload, lazily=True))
     except (IndexError, RuntimeError) as error:
         raise ValueError(f"its result is damaged: {error}") from error

@@ -189,5 +189,5 @@ class MergeJob:
         self.payload, weights = self.merger.own(self.fragment, self.slot, slices, self.contributions)
         self.contributions = []
         # Use the encoded result that islands receive, so that their outer step is identical.
-        self.advance = self.outer_step(self.merger.decode(self.fragment, self.payload))
+        self.advance = self.outer_step(self.merger.decode(self.fragment, self.payload, lazily=True))
         self.weights = tuple(weights)

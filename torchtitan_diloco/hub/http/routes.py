@@ -77,6 +77,7 @@ class Service:
         self._grace: asyncio.TimerHandle | None = None
         self._visible: object = None  # what the long polls were last woken for
         self._warned: deque[str] = deque(maxlen=64)
+        self._is_write_backlog_full = False
         self.beside: list[Callable[[], Coroutine[Any, Any, None]]] = []
         """Background tasks that run in the event loop for the service's lifetime."""
         self.ending: Callable[[], bool] = lambda: False
@@ -116,6 +117,11 @@ class Service:
             lifespan=self._lifespan,
             exception_handlers={HTTPException: self._no_endpoint},
         )
+
+    @property
+    def is_waiting_for_disk(self) -> bool:
+        """Whether a merge waits for saves, or a committed slot for the journal."""
+        return self._is_write_backlog_full or self.hub.run.store.writes.is_busy
 
     def add_route(self, method: str, path: str, handler: Handler, who: frozenset[str]) -> None:
         """Serve another route, with the same access control and error responses."""
@@ -232,12 +238,14 @@ class Service:
     async def _merge(self, job: Any) -> None:
         began = self.hub.now()
         while not self.hub.make_room():
+            self._is_write_backlog_full = True
             if self.hub.now() - began > SLOW_DISK_S:
                 self._warn_once(
                     "merges are waiting for the disk; raise syncer.save_interval_s or syncer.write_backlog_mb, or move "
                     "syncer.dir to a faster disk"
                 )
             await asyncio.sleep(TICK_S / 10)
+        self._is_write_backlog_full = False
         await asyncio.get_running_loop().run_in_executor(self._merging, job.run)
         self.hub.done(job)
         self._spawn(self.hub.run.store.writes.flushed)  # stop on a failed write even if no island asks

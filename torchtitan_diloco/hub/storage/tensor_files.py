@@ -9,7 +9,7 @@ import torch
 
 from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.commit_marker import hashed
-from torchtitan_diloco.durable import sync, write_whole
+from torchtitan_diloco.durable import DIRECT_BYTES, sync, write_whole
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer import safetensors_io
 from torchtitan_diloco.outer.digest import Checksum
@@ -45,7 +45,10 @@ class TensorFiles:
 
     def write(self, file: str, name: str, tensor: torch.Tensor) -> dict[str, Any]:
         """Write a tensor durably and return its manifest entry. Raises OSError."""
-        write_whole(self._folder / file, safetensors_io.write(name, tensor))
+        # Only a restart reads the state again, so it must not push the result log out of the page cache.
+        write_whole(
+            self._folder / file, safetensors_io.write(name, tensor), direct=tensor.nbytes >= DIRECT_BYTES
+        )
         return {"file": file, "bytes": safetensors_io.length(name, tensor), CHECKSUM: checksum(tensor)}
 
     def offload(self, tensor: torch.Tensor) -> torch.Tensor:

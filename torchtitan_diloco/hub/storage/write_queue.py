@@ -29,6 +29,10 @@ class WriteQueue:
         else:
             run()
 
+    @property
+    def is_busy(self) -> bool:
+        return self._last is not None and not self._last.done()
+
     def wait(self) -> None:
         """Block until the submitted writes are durable. Raises the error of a failed one."""
         if self._last is not None:

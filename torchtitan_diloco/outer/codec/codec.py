@@ -1,17 +1,24 @@
 """The codec interface, and the plan that applies a codec to a long tensor in cache-sized chunks."""
 
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate
+from weakref import WeakValueDictionary
 
 import torch
 
 from torchtitan_diloco.outer.kernels.flat_view import Values
-from torchtitan_diloco.outer.kernels.tiles import PIECE
+from torchtitan_diloco.outer.kernels.threads import spread
+from torchtitan_diloco.outer.kernels.tiles import PIECE, LazyTiles
+from torchtitan_diloco.outer.norms import ordered_square
 
 CACHED_VALUES = PIECE
-"""Chunk size on a CPU, in elements."""
+"""Chunk size on a CPU, in elements, for codecs that pass over a chunk many times."""
 
 LAUNCHED_VALUES = 1 << 24
 """Chunk size on an accelerator, where kernel launches dominate and 256 MB of scratch is cheap."""
@@ -42,6 +49,25 @@ class Kernel(ABC):
         self.decode(wire, scratch, share)
         total.add_(scratch)
 
+    def fused_sum(
+        self,
+        buffers: Sequence[torch.Tensor],
+        starts: Sequence[int],
+        shares: Sequence[float],
+        out: torch.Tensor,
+    ) -> bool:
+        """Compute a weighted sum in one pass if the kernel can, and return whether it did.
+
+        ``starts`` has the offset of each section, which is the same in all ``buffers``.
+        """
+        return False
+
+    def fused_square(
+        self, buffers: Sequence[torch.Tensor], starts: Sequence[int], shares: Sequence[float]
+    ) -> float | None:
+        """Like ``fused_sum``, but return only the sum's ``ordered_square``, or None."""
+        return None
+
 
 class Codec(ABC):
     """Settings of one encoding. Immutable, and equal on every island of a run.
@@ -54,6 +80,11 @@ class Codec(ABC):
 
     is_plain: bool = False
     """Whether an encoding is the float32 values themselves."""
+
+    @property
+    def cached_values(self) -> int:
+        """Chunk size on a CPU, in elements."""
+        return CACHED_VALUES
 
     @property
     @abstractmethod
@@ -75,7 +106,7 @@ class Codec(ABC):
     def prepare(
         self, numel: int, device: torch.device | str = "cpu", cached_values: int | None = None
     ) -> "Plan":
-        """Build a plan for tensors of ``numel`` values on ``device``, and allocate all its scratch memory.
+        """Build a plan for tensors of ``numel`` values on ``device``, and allocate the scratch memory of one thread.
 
         ``cached_values`` overrides the device's chunk size. It affects speed and memory, never the result.
         """
@@ -101,47 +132,71 @@ class Chunk:
     bytes: tuple[tuple[int, int], ...]
 
 
-class Plan:
-    """Encode and decode tensors of one length without allocating. Not thread-safe, because it holds scratch memory.
+class _Scratch:
+    """A kernel for ``size`` values and the buffers around it, for one thread at a time."""
 
-    Buffers need no alignment. All methods raise ValueError if a tensor has the wrong length or dtype, or is not contiguous.
+    def __init__(self, codec: Codec, size: int, device: torch.device) -> None:
+        self.kernel = codec.kernel(size, device)
+        self.share = torch.empty((), device=device)
+        self.values, self.decoded = torch.empty(size, device=device), torch.empty(size, device=device)
+        self.wire = [torch.empty(n, dtype=torch.uint8, device=device) for n in codec.sections(size)]
+
+
+_idle: WeakValueDictionary[tuple[int, int, torch.device], deque[_Scratch]] = WeakValueDictionary()
+"""The scratch memory that no thread is using, by codec object, size and device. The plans that share it keep it alive."""
+
+
+class Plan:
+    """Encode and decode tensors of one length, on all threads. Only the first use by a further thread allocates.
+
+    Several threads may use a plan at once. Buffers need no alignment. Methods raise ValueError if a tensor has the wrong
+    length or dtype, or is not contiguous.
     """
 
     def __init__(self, codec: Codec, numel: int, device: torch.device, cached_values: int | None) -> None:
         if numel < 0:
             raise ValueError(f"a tensor cannot have {numel} values")
         if cached_values is None:
-            cached_values = CACHED_VALUES if device.type == "cpu" else LAUNCHED_VALUES
+            cached_values = codec.cached_values if device.type == "cpu" else LAUNCHED_VALUES
         self.codec = codec
         self.numel = numel
         self.dtype = torch.float32
         self.nbytes = codec.nbytes(numel)
-        size = max(1, cached_values // codec.unit) * codec.unit
-        tail = -(-(numel % size) // codec.unit) * codec.unit
-        self._chunks = self._cut(
-            size,
-            codec.kernel(size, device) if numel >= size else None,
-            codec.kernel(tail, device) if tail else None,
-        )
-        # The tail stays zero and pads a partial block.
-        self._padded = torch.zeros(tail, device=device)
-        self._padded_wire = [torch.empty(n, dtype=torch.uint8, device=device) for n in codec.sections(tail)]
-        self._share = torch.empty((), device=device)
-        self._decoded = torch.empty(size if numel >= size else tail, device=device)
-        self._total = torch.empty_like(self._decoded if codec.is_plain else self._share)
+        self._device, self._cached_values = device, cached_values
+        self._bases = list(accumulate(codec.sections(numel), initial=0))[:-1]
+        self._idle: dict[int, deque[_Scratch]] = {}
+        tiles = self.tiles()
+        for here in tiles[:1] + tiles[-1:]:
+            with self._chunk(here):
+                pass
 
-    def _cut(self, size: int, full: Kernel | None, tail: Kernel | None) -> tuple[Chunk, ...]:
-        lengths = self.codec.sections(self.numel)
-        bases = list(accumulate(lengths, initial=0))[:-1]
-        chunks = []
-        for start in range(0, self.numel, size):
-            stop = min(start + size, self.numel)
-            kernel = full if stop - start == size else tail
-            assert kernel is not None
-            low, high = self.codec.sections(start), self.codec.sections(stop)
-            places = tuple((b + lo, b + hi) for b, lo, hi in zip(bases, low, high, strict=True))
-            chunks.append(Chunk(start, stop, kernel, places))
-        return tuple(chunks)
+    def tiles(self, part: slice | None = None, unit: int = 1) -> list[slice]:
+        """Split the tensor, or a ``part`` of it, into cache-sized tiles at multiples of the codec's unit and of ``unit``."""
+        part, unit = part or slice(0, self.numel), math.lcm(unit, self.codec.unit)
+        size = max(1, self._cached_values // unit) * unit
+        return [slice(start, min(start + size, part.stop)) for start in range(part.start, part.stop, size)]
+
+    @contextmanager
+    def _chunk(self, here: slice) -> Iterator[tuple[Chunk, _Scratch]]:
+        """Locate a tile in the encoding, and lend scratch memory for it."""
+        codec, size = self.codec, -(-(here.stop - here.start) // self.codec.unit) * self.codec.unit
+        if not 0 <= here.start < here.stop <= self.numel or here.start % codec.unit:
+            raise ValueError(f"{here} is not a tile of {self.numel} values in units of {codec.unit}")
+        if (idle := self._idle.get(size)) is None:
+            idle = self._idle[size] = _idle.setdefault((id(codec), size, self._device), deque())
+        try:
+            scratch = idle.pop()
+        except IndexError:
+            scratch = _Scratch(codec, size, self._device)
+        low, high = codec.sections(here.start), codec.sections(here.stop)
+        places = tuple((b + lo, b + hi) for b, lo, hi in zip(self._bases, low, high, strict=True))
+        try:
+            yield Chunk(here.start, here.stop, scratch.kernel, places), scratch
+        finally:
+            idle.append(scratch)
+
+    def _each_tile(self, work: Callable[[slice], None]) -> None:
+        spread(work, self.tiles(), self.numel if self._device.type == "cpu" else 0)
 
     def encode(
         self,
@@ -166,22 +221,51 @@ class Plan:
             check_flat(error, torch.float32, self.numel)
             if not isinstance(values, torch.Tensor):
                 raise ValueError("computing the encoding error requires values to be a tensor")
-        for chunk in self._chunks:
-            kernel, here = chunk.kernel, slice(chunk.start, chunk.stop)
-            count = chunk.stop - chunk.start
-            part = self._part(values, here, first)
+        if isinstance(values, torch.Tensor):
+            lost = lambda here: None if error is None else error[here]
+            return self._each_tile(
+                lambda here: self.encode_tile(here, values[here], buffer, seed, lost(here), first)
+            )
+        for here in self.tiles():  # in order, since reading may add to sums
+            read = partial(values.read, slice(first + here.start, first + here.stop))
+            self.encode_tile(here, read, buffer, seed, first=first)
+
+    def encode_tile(
+        self,
+        here: slice,
+        values: torch.Tensor | Callable[[torch.Tensor], None],
+        buffer: torch.Tensor,
+        seed: int | None = None,
+        error: torch.Tensor | None = None,
+        first: int = 0,
+    ) -> None:
+        """Like ``encode``, for one of ``tiles``. ``values`` may be a function that writes them to its argument.
+
+        ``values`` and ``error`` have the tile's length, and ``buffer`` holds the whole encoding.
+        """
+        count = here.stop - here.start
+        check_flat(buffer, torch.uint8, self.nbytes)
+        with self._chunk(here) as (chunk, scratch):
+            kernel, part = (
+                chunk.kernel,
+                values if isinstance(values, torch.Tensor) else scratch.values[:count],
+            )
+            check_flat(part, torch.float32, count)
+            if not isinstance(values, torch.Tensor):
+                values(part)
             wire = sections = [buffer[low:high] for low, high in chunk.bytes]
             if count == kernel.size:
-                kernel.encode(part, wire, seed or 0, first + chunk.start)
-            else:
-                self._padded[:count].copy_(part)
-                wire = self._padded_wire
-                kernel.encode(self._padded, wire, seed or 0, first + chunk.start)
+                kernel.encode(part, wire, seed or 0, first + here.start)
+            else:  # zeros pad a partial block
+                scratch.values[:count].copy_(part)
+                scratch.values[count:].zero_()
+                wire = scratch.wire
+                kernel.encode(scratch.values, wire, seed or 0, first + here.start)
                 for section, padded in zip(sections, wire, strict=True):
                     section.copy_(padded[: section.numel()])
             if error is not None:
-                kernel.decode(wire, self._decoded[: kernel.size])
-                torch.sub(part, self._decoded[:count], out=error[here])
+                kernel.decode(wire, scratch.decoded)
+                torch.sub(part, scratch.decoded[:count], out=error)
 
     def decode(self, buffer: torch.Tensor, out: torch.Tensor) -> None:
         """Decode ``buffer`` (uint8 ``[nbytes]``) into ``out`` (float32 ``[numel]``).
@@ -189,15 +273,22 @@ class Plan:
         The result is bitwise identical on any CPU and thread count. Buffers are not validated, so one from another program
         may decode to non-finite values.
         """
-        self._decode(buffer, out, None, add=False)
+        self._check_all([buffer], out)
+        self._each_tile(lambda here: self.sum_tile(here, [buffer], None, out[here]))
 
     def decode_scaled(self, buffer: torch.Tensor, share: float, out: torch.Tensor) -> None:
         """``out = share * decoded``, each product rounded to float32."""
-        self._decode(buffer, out, share, add=False)
+        self.weighted_sum([buffer], [share], out)
 
     def decode_add(self, buffer: torch.Tensor, share: float, accumulator: torch.Tensor) -> None:
         """``accumulator += share * decoded``, product and sum each rounded to float32, in one pass over memory."""
-        self._decode(buffer, accumulator, share, add=True)
+
+        def add(here: slice) -> None:
+            with self._chunk(here) as (chunk, scratch):
+                self._decode_chunk(chunk, scratch, buffer, accumulator[here], share, add=True)
+
+        self._check_all([buffer], accumulator)
+        self._each_tile(add)
 
     @property
     def in_place(self) -> bool:
@@ -209,74 +300,79 @@ class Plan:
     ) -> None:
         """``out = (share_0 * decoded_0 + share_1 * decoded_1) + ...``: ``decode_scaled`` of the first, then ``decode_add``
         of the others in turn, bit for bit, with ``out`` going through memory once."""
-        for _ in self.sum_by_pieces(buffers, shares, out):
-            pass
+        self._check_all(buffers, out)
+        self._each_tile(lambda here: self.sum_tile(here, buffers, shares, out[here]))
 
     def sum_by_pieces(
-        self, buffers: Sequence[torch.Tensor], shares: Sequence[float], out: torch.Tensor
-    ) -> Iterator[slice]:
-        """Compute ``weighted_sum`` lazily, yielding each range of ``out`` when it is complete."""
-        for buffer in buffers:
-            check_flat(buffer, torch.uint8, self.nbytes)
-        check_flat(out, torch.float32, self.numel)
-        numbers = self._numbers(buffers)
-        for chunk in self._chunks:
-            target = out[chunk.start : chunk.stop]
-            if numbers:
-                self._sum_numbers(chunk, numbers, shares, target)
-            else:
-                for number, (buffer, share) in enumerate(zip(buffers, shares, strict=True)):
-                    self._decode_chunk(chunk, buffer, target, share, add=number > 0)
-            yield slice(chunk.start, chunk.stop)
+        self, buffers: Sequence[torch.Tensor], shares: Sequence[float] | None, out: torch.Tensor
+    ) -> LazyTiles:
+        """Compute ``weighted_sum`` lazily, yielding each range of ``out`` when it is complete. See also ``sum_tile``."""
+        self._check_all(buffers, out)
+        fill = lambda here: self.sum_tile(here, buffers, shares, out[here])
+        return LazyTiles((here, partial(fill, here)) for here in self.tiles())
 
-    def _numbers(self, buffers: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """View the buffers as float32 if they need no decoding."""
-        if not self.codec.is_plain:
-            return []
-        size = self.dtype.itemsize
-        return [(b if b.data_ptr() % size == 0 else b.clone()).view(self.dtype) for b in buffers]
+    def sum_tile(
+        self, here: slice, buffers: Sequence[torch.Tensor], shares: Sequence[float] | None, out: torch.Tensor
+    ) -> None:
+        """Write one of ``tiles`` of a ``weighted_sum`` to ``out``, of that length. Without shares, ``decode`` one buffer."""
+        self._check_all(buffers)
+        check_flat(out, torch.float32, here.stop - here.start)
+        with self._chunk(here) as (chunk, scratch):
+            is_whole, starts = out.numel() == chunk.kernel.size, [low for low, _ in chunk.bytes]
+            if is_whole and chunk.kernel.fused_sum(buffers, starts, shares or [1.0], out):
+                return
+            if self.codec.is_plain and shares:
+                return self._sum_numbers(chunk, scratch, buffers, shares, out)
+            for number, (buffer, share) in enumerate(zip(buffers, shares or [None], strict=True)):
+                self._decode_chunk(chunk, scratch, buffer, out, share, add=number > 0)
+
+    def square_tile(self, here: slice, buffers: Sequence[torch.Tensor], shares: Sequence[float]) -> float:
+        """Return the ``ordered_square`` of ``sum_tile``. CPU only."""
+        self._check_all(buffers)
+        with self._chunk(here) as (chunk, scratch):
+            count, starts = here.stop - here.start, [low for low, _ in chunk.bytes]
+            square = (
+                chunk.kernel.fused_square(buffers, starts, shares) if count == chunk.kernel.size else None
+            )
+            if square is None:
+                self.sum_tile(here, buffers, shares, scratch.values[:count])
+                square = ordered_square(scratch.values[:count])
+        return square
 
     def _sum_numbers(
-        self, chunk: Chunk, numbers: Sequence[torch.Tensor], shares: Sequence[float], target: torch.Tensor
-    ) -> None:
-        """Sum one chunk. All inputs are read before the write, because the target may alias one."""
-        here, count = slice(chunk.start, chunk.stop), target.numel()
-        total, product = self._total[:count], self._decoded[:count]
-        for i, (values, share) in enumerate(zip(numbers, shares, strict=True)):
-            last = target if i == len(numbers) - 1 else total
-            torch.mul(values[here], self._share.fill_(share), out=product if i else last)
+        self, chunk: Chunk, scratch: _Scratch, buffers: Sequence[torch.Tensor], shares: Sequence[float], out: torch.Tensor
+    ) -> None:  # fmt: skip
+        """Sum float32 encodings. All inputs are read before the write, because ``out`` may alias one."""
+        (low, high), total, product = chunk.bytes[0], scratch.values, scratch.decoded
+        for i, (buffer, share) in enumerate(zip(buffers, shares, strict=True)):
+            last, encoded = out if i == len(buffers) - 1 else total, buffer[low:high]
+            if encoded.data_ptr() % self.dtype.itemsize or encoded.storage_offset() % self.dtype.itemsize:
+                encoded = scratch.wire[0].copy_(encoded)
+            torch.mul(encoded.view(self.dtype), scratch.share.fill_(share), out=product if i else last)
             if i:
                 torch.add(total, product, out=last)
 
-    def _decode(self, buffer: torch.Tensor, out: torch.Tensor, share: float | None, *, add: bool) -> None:
-        check_flat(buffer, torch.uint8, self.nbytes)
-        check_flat(out, torch.float32, self.numel)
-        for chunk in self._chunks:
-            self._decode_chunk(chunk, buffer, out[chunk.start : chunk.stop], share, add)
-
     def _decode_chunk(
-        self, chunk: Chunk, buffer: torch.Tensor, target: torch.Tensor, share: float | None, add: bool
-    ) -> None:
+        self, chunk: Chunk, scratch: _Scratch, buffer: torch.Tensor, target: torch.Tensor, share: float | None, add: bool
+    ) -> None:  # fmt: skip
         kernel, count = chunk.kernel, target.numel()
-        factor = None if share is None else self._share.fill_(share)
-        wire, decoded = [buffer[low:high] for low, high in chunk.bytes], self._decoded[: kernel.size]
+        factor = None if share is None else scratch.share.fill_(share)
+        wire = [buffer[low:high] for low, high in chunk.bytes]
         if count != kernel.size:
-            for section, padded in zip(wire, self._padded_wire, strict=True):
+            for section, padded in zip(wire, scratch.wire, strict=True):
                 padded[: section.numel()].copy_(section)
-            kernel.decode(self._padded_wire, decoded, factor)
-            (target.add_ if add else target.copy_)(decoded[:count])
+            kernel.decode(scratch.wire, scratch.decoded, factor)
+            (target.add_ if add else target.copy_)(scratch.decoded[:count])
         elif add:
-            kernel.add(wire, target, factor, decoded)
+            kernel.add(wire, target, factor, scratch.decoded)
         else:
             kernel.decode(wire, target, factor)
 
-    def _part(self, values: torch.Tensor | Values, here: slice, first: int) -> torch.Tensor:
-        """Return one chunk of the input, valid until the next call."""
-        if isinstance(values, torch.Tensor):
-            return values[here]
-        part = self._decoded[: here.stop - here.start]
-        values.read(slice(first + here.start, first + here.stop), part)
-        return part
+    def _check_all(self, buffers: Sequence[torch.Tensor], out: torch.Tensor | None = None) -> None:
+        for buffer in buffers:
+            check_flat(buffer, torch.uint8, self.nbytes)
+        if out is not None:
+            check_flat(out, torch.float32, self.numel)
 
     def check(self, values: torch.Tensor | Values, buffer: torch.Tensor, seed: int | None) -> None:
         """Raise ValueError where ``encode`` would."""

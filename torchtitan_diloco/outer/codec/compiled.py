@@ -1,15 +1,19 @@
 """Compiled CPU codec kernels (see ``outer.kernels.jit``), faster than the torch kernels and bitwise identical."""
 
+from collections.abc import Sequence
+
+import numpy as np
 import torch
 
 from torchtitan_diloco.outer.codec.codec import Kernel, Wire
 from torchtitan_diloco.outer.codec.noise import STEP
-from torchtitan_diloco.outer.kernels.jit import MOST_THREADS, Loop, want
+from torchtitan_diloco.outer.kernels.jit import Loop, want
+from torchtitan_diloco.outer.norms import GROUP, WIDTH, add_partial_sums
 
 
 def compiled(kernel: Kernel, wire: str, block: int, stochastic: bool, device: torch.device) -> Kernel:
-    """On a CPU, wrap the kernel to use compiled code once that is ready. ``wire`` is "int8" or "fp4"."""
-    if device.type != "cpu" or torch.get_num_threads() > MOST_THREADS:
+    """On a CPU, wrap the kernel to use compiled code once that is ready. ``wire`` is "int8", "int4" or "fp4"."""
+    if device.type != "cpu":
         return kernel
     want("step_sgd")  # numba is being loaded anyway
     return CompiledKernel(kernel, wire, block, stochastic)
@@ -23,6 +27,8 @@ class CompiledKernel(Kernel):
         self.size = otherwise.size
         self._block, self._stochastic, self._otherwise = block, stochastic, otherwise
         self._encode, self._decode = want(f"encode_{wire}"), want(f"decode_{wire}")
+        self._fused = None if block % WIDTH else want(f"sum_{wire}")
+        self._squares = np.empty(-(-self.size // GROUP) * WIDTH, np.float32)
 
     def encode(self, values: torch.Tensor, wire: Wire, seed: int, first: int) -> None:
         if not self._encode.done() or (loop := self._encode.result()) is None:
@@ -41,6 +47,32 @@ class CompiledKernel(Kernel):
         if (loop := self._decoder()) is None:
             return self._otherwise.add(wire, total, share, scratch)
         self._sum(loop, wire, total, share, add=True)
+
+    def fused_sum(
+        self,
+        buffers: Sequence[torch.Tensor],
+        starts: Sequence[int],
+        shares: Sequence[float],
+        out: torch.Tensor,
+    ) -> bool:
+        return out.is_cpu and self._run_fused(buffers, starts, shares, out.data_ptr(), square=False)
+
+    def fused_square(
+        self, buffers: Sequence[torch.Tensor], starts: Sequence[int], shares: Sequence[float]
+    ) -> float | None:
+        is_done = self._run_fused(buffers, starts, shares, self._squares.ctypes.data, square=True)
+        return add_partial_sums(self._squares) if is_done else None
+
+    def _run_fused(
+        self, buffers: Sequence[torch.Tensor], starts: Sequence[int], shares: Sequence[float], out: int, square: bool
+    ) -> bool:  # fmt: skip
+        """The kernel takes addresses, so the plan must have checked the sizes of all tensors."""
+        loop = self._fused.result() if self._fused and self._fused.done() else None
+        if loop is None or len(buffers) != len(shares) or not all(buffer.is_cpu for buffer in buffers):
+            return False
+        wires = np.array([buffer.data_ptr() + start for buffer in buffers for start in starts], np.uint64)
+        loop(wires, np.array(shares, np.float64), self._block, self.size, out, square)
+        return True
 
     def _decoder(self) -> Loop | None:
         return self._decode.result() if self._decode.done() else None

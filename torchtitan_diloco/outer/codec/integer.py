@@ -49,7 +49,8 @@ class Int4(BlockCodec):
         return 2 * -(-numel // self.block), -(-numel // 2)
 
     def kernel(self, size: int, device: torch.device) -> Kernel:
-        return Int4Kernel(size, self.block, self.stochastic, device)
+        kernel = Int4Kernel(size, self.block, self.stochastic, device)
+        return compiled(kernel, "int4", self.block, self.stochastic, device)
 
 
 class Quantizer:

@@ -1,12 +1,13 @@
 """A plan that encodes slices separately, so that each can go to a different island."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import torch
 
 from torchtitan_diloco.outer.codec.codec import Codec, Plan, check_flat
 from torchtitan_diloco.outer.kernels.flat_view import Values
+from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +26,7 @@ class Slice:
 
 
 class SlicedPlan:
-    """A ``Plan`` whose encoding concatenates those of the slices. Not thread-safe.
+    """A ``Plan`` whose encoding concatenates those of the slices.
 
     It decodes to the same values as an unsliced plan. With one slice, the bytes are identical too.
     """
@@ -63,29 +64,26 @@ class SlicedPlan:
 
     def decode(self, buffer: torch.Tensor, out: torch.Tensor) -> None:
         """As ``Plan.decode``."""
-        check_flat(buffer, torch.uint8, self.nbytes)
-        check_flat(out, torch.float32, self.numel)
-        for s in self.slices:
-            s.plan.decode(buffer[s.low : s.high], out[s.start : s.stop])
+        self.sum_by_pieces([buffer], None, out).finish()
 
     def weighted_sum(
         self, buffers: Sequence[torch.Tensor], shares: Sequence[float], out: torch.Tensor
     ) -> None:
         """As ``Plan.weighted_sum``."""
-        for _ in self.sum_by_pieces(buffers, shares, out):
-            pass
+        self.sum_by_pieces(buffers, shares, out).finish()
 
     def sum_by_pieces(
-        self, buffers: Sequence[torch.Tensor], shares: Sequence[float], out: torch.Tensor
-    ) -> Iterator[slice]:
+        self, buffers: Sequence[torch.Tensor], shares: Sequence[float] | None, out: torch.Tensor
+    ) -> LazyTiles:
         """As ``Plan.sum_by_pieces``."""
         for buffer in buffers:
             check_flat(buffer, torch.uint8, self.nbytes)
         check_flat(out, torch.float32, self.numel)
+        jobs: list[Job] = []
         for s in self.slices:
             parts = [buffer[s.low : s.high] for buffer in buffers]
-            for piece in s.plan.sum_by_pieces(parts, shares, out[s.start : s.stop]):
-                yield slice(s.start + piece.start, s.start + piece.stop)
+            jobs += s.plan.sum_by_pieces(parts, shares, out[s.start : s.stop]).take(s.start)
+        return LazyTiles(jobs)
 
     def check(self, values: torch.Tensor | Values, buffer: torch.Tensor, seed: int | None) -> None:
         """Raise ValueError where ``encode`` would."""

@@ -1,4 +1,4 @@
-"""Compile ``numba_ops``: single-pass CPU kernels that match torch bit for bit.
+"""Compile ``numba_ops`` and ``numba_sums``: single-pass CPU kernels that match torch bit for bit.
 
 Importing numba takes 100 MB, and uncached compilation a second or two. A background thread does both when a codec first needs
 them. Torch is used until then, or if numba is unavailable.
@@ -8,32 +8,32 @@ import logging
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
+from importlib import import_module
 from types import ModuleType
-
-import torch
+from typing import Any
 
 logger = logging.getLogger(__name__)
 
 MOST_THREADS = 2
-"""Largest torch thread count at which the single-threaded kernels are known to be faster."""
+"""Kept for programs written against earlier versions. The kernels now serve any number of threads."""
 
-Loop = Callable[..., None]
+Loop = Callable[..., Any]
 
 _wanted: dict[str, "Future[Loop | None]"] = {}
 _maker = ThreadPoolExecutor(1, "loops")  # the thread starts on first use
 
 
 def want(name: str) -> "Future[Loop | None]":
-    """Start compiling a function of ``numba_ops`` on the first call. The result is None if compilation fails."""
+    """Start compiling a kernel on the first call. The result is None if compilation fails."""
     if name not in _wanted:
         _wanted[name] = _maker.submit(_make, name)
     return _wanted[name]
 
 
 def ready(name: str) -> Loop | None:
-    """Return a requested function of ``numba_ops`` if it is compiled and faster than torch."""
+    """Return a requested kernel if it is compiled."""
     future = _wanted.get(name)
-    return future.result() if future and future.done() and torch.get_num_threads() <= MOST_THREADS else None
+    return future.result() if future and future.done() else None
 
 
 def warm_up() -> None:
@@ -44,9 +44,8 @@ def warm_up() -> None:
 
 def _make(name: str) -> Loop | None:
     try:
-        from torchtitan_diloco.outer.kernels import numba_ops
-
-        return compile_loop(numba_ops, name)
+        module = "numba_sums" if name.startswith("sum_") else "numba_ops"
+        return compile_loop(import_module(f"{__package__}.{module}"), name)
     except Exception as error:  # torch computes the same result
         known = any(future.done() and future.result() is None for future in list(_wanted.values()))
         level = logging.DEBUG if known else logging.INFO
@@ -56,7 +55,7 @@ def _make(name: str) -> Loop | None:
 
 
 def compile_loop(module: ModuleType, name: str, cached: bool = True) -> Loop:
-    """Compile a function of ``numba_ops``. If ``cached``, store it beside the module or in the user's cache."""
+    """Compile a function of ``module``. If ``cached``, store it beside the module or in the user's cache."""
     import numba
     from llvmlite import binding
     from numba import types
@@ -67,13 +66,14 @@ def compile_loop(module: ModuleType, name: str, cached: bool = True) -> Loop:
     # Payload sections and external buffers may be unaligned.
     numbers, octets = (types.Array(kind, 1, "C", aligned=False) for kind in (types.float32, types.uint8))
     count, flag, real = types.int64, types.boolean, types.float64
-    arguments = {
-        "encode": (numbers, octets, octets, count, flag, count, count),
-        "decode": (octets, octets, real, numbers, count, flag),
-        "step": (numbers, numbers, numbers, numbers, real, real, flag),
+    signature = {
+        "encode": types.void(numbers, octets, octets, count, flag, count, count),
+        "decode": types.void(octets, octets, real, numbers, count, flag),
+        "sum": types.void(types.uint64[::1], real[::1], count, count, count, flag),
+        "step": types.UniTuple(real, 2)(numbers, numbers, numbers, numbers, real, real, flag),
     }[name.partition("_")[0]]
     # By numpy's rules a division by zero raises nothing.
-    make = partial(numba.njit, types.void(*arguments), nogil=True, error_model="numpy")
+    make = partial(numba.njit, signature, nogil=True, error_model="numpy")
     function: Loop = getattr(module, name)
     if cached:
         # Use separate cache files per CPU type: concurrent writers can mix up the entries of numba's index.

@@ -1,4 +1,4 @@
-"""Single-pass CPU kernels for the outer step, int8 and fp4_e3m0. Codecs work in blocks that fit the L1 cache.
+"""Single-pass CPU kernels for the outer step, int8, int4 and fp4_e3m0. Codecs work in blocks that fit the L1 cache.
 
 Only ``jit`` imports this module. Results match ``optim.sgd``, ``codec.integer`` and ``codec.fp4`` bit for bit, with every
 product and sum rounded to float32. Integer results are cast because numba otherwise uses 64 bits, at half the speed. Numba's
@@ -21,6 +21,7 @@ TINY = uint32((127 - 100) << 23)  # 2^-100
 INVERSE_QMAX = float32(1 / 127)
 LARGEST_SCALE = uint32(0x7C010000)  # the largest bfloat16 that times 127 does not overflow
 QMAX = float32(127)
+INVERSE_QMAX_4, LARGEST_SCALE_4, QMAX_4 = float32(1 / 7), uint32(0x7E120000), float32(7)  # the same for int4
 UNIT = float32(2.0**-24)
 
 ZERO, ONE, TOP_LEVEL = float32(0), float32(1), float32(64)
@@ -63,6 +64,36 @@ def noise(i: int, start: uint32, key: uint32) -> uint32:
     return uint32(z * SECOND_MULTIPLIER)
 
 
+@njit(inline="always")
+def choose_scale(values: Numbers, scales: Octets, row: int, inverse_qmax: float32, limit: uint32) -> float32:
+    """Store a block's scale and return its inverse, or zero if the block's codes are all zero."""
+    most = largest(values)
+    if most < TINY or most >= INFINITY:
+        scales[2 * row] = scales[2 * row + 1] = 0 if most < TINY else 255  # 255: NaN
+        return ZERO
+    product = bits_of(number_of(most) * inverse_qmax)
+    scale = min(uint32(uint32(product + uint32(0xFFFF)) & uint32(0xFFFF0000)), limit)
+    scales[2 * row], scales[2 * row + 1] = uint8(scale >> uint32(16)), uint8(scale >> uint32(24))
+    return ONE / number_of(scale)
+
+
+@njit(inline="always")
+def factor_of(scales: Octets, row: int, share: float) -> float32:
+    halves = uint32(uint32(scales[2 * row]) | uint32(uint32(scales[2 * row + 1]) << uint32(8)))
+    return number_of(uint32(halves << uint32(16))) * float32(share)
+
+
+@njit
+def nearest(scaled: float32) -> np.int32:
+    return np.int32(np.rint(scaled))
+
+
+@njit
+def at_random(scaled: float32, random: uint32, qmax: float32) -> np.int32:
+    uniform = float32(np.int32(random >> uint32(8))) * UNIT
+    return np.int32(min(max(np.floor(scaled + uniform), -qmax), qmax))
+
+
 def encode_int8(
     values: Numbers, scales: Octets, codes: Octets, block: int, stochastic: bool, start: int, key: int
 ) -> None:
@@ -71,39 +102,66 @@ def encode_int8(
     for row in range(len(values) // block):
         low, high = row * block, (row + 1) * block
         mine, out = values[low:high], codes[low:high]
-        most = largest(mine)
-        if most < TINY or most >= INFINITY:
-            scales[2 * row] = scales[2 * row + 1] = 0 if most < TINY else 255  # 255: NaN
+        inverse = choose_scale(mine, scales, row, INVERSE_QMAX, LARGEST_SCALE)
+        if inverse == ZERO:
+            out[:] = 0
+        elif stochastic:
             for i in range(block):
-                out[i] = 0
-            continue
-        product = bits_of(number_of(most) * INVERSE_QMAX)
-        scale = min(uint32(uint32(product + uint32(0xFFFF)) & uint32(0xFFFF0000)), LARGEST_SCALE)
-        scales[2 * row], scales[2 * row + 1] = uint8(scale >> uint32(16)), uint8(scale >> uint32(24))
-        inverse = ONE / number_of(scale)
-        if stochastic:
-            for i in range(block):
-                uniform = float32(np.int32(noise(low + i, begin, secret) >> uint32(8))) * UNIT
-                code = np.floor(mine[i] * inverse + uniform)
-                out[i] = np.int8(min(max(code, -QMAX), QMAX))
+                out[i] = at_random(mine[i] * inverse, noise(low + i, begin, secret), QMAX)
         else:
             for i in range(block):
-                out[i] = np.int8(np.rint(mine[i] * inverse))
+                out[i] = nearest(mine[i] * inverse)
 
 
 def decode_int8(scales: Octets, codes: Octets, share: float, out: Numbers, block: int, add: bool) -> None:
     """Decode whole blocks, overwriting or adding to float32 ``out``."""
     for row in range(len(out) // block):
         low, high = row * block, (row + 1) * block
-        mine, target = codes[low:high], out[low:high]
-        halves = uint32(uint32(scales[2 * row]) | uint32(uint32(scales[2 * row + 1]) << uint32(8)))
-        factor = number_of(uint32(halves << uint32(16))) * float32(share)
+        mine, target, factor = codes[low:high], out[low:high], factor_of(scales, row, share)
         if add:
             for i in range(block):
                 target[i] += float32(np.int8(mine[i])) * factor
         else:
             for i in range(block):
                 target[i] = float32(np.int8(mine[i])) * factor
+
+
+@njit
+def pack(even: np.int32, odd: np.int32) -> uint8:
+    return uint8(uint8(even & 15) | uint8(odd << 4))
+
+
+def encode_int4(
+    values: Numbers, scales: Octets, packed: Octets, block: int, stochastic: bool, start: int, key: int
+) -> None:
+    """Like ``encode_int8``, with two codes per byte."""
+    begin, secret = uint32(start), uint32(key)
+    for row in range(len(values) // block):
+        low, high = row * block, (row + 1) * block
+        mine, out = values[low:high], packed[low // 2 : high // 2]
+        inverse = choose_scale(mine, scales, row, INVERSE_QMAX_4, LARGEST_SCALE_4)
+        if inverse == ZERO:
+            out[:] = 0
+        elif stochastic:
+            for j in range(block // 2):
+                even = at_random(mine[2 * j] * inverse, noise(low + 2 * j, begin, secret), QMAX_4)
+                odd = at_random(mine[2 * j + 1] * inverse, noise(low + 2 * j + 1, begin, secret), QMAX_4)
+                out[j] = pack(even, odd)
+        else:
+            for j in range(block // 2):
+                out[j] = pack(nearest(mine[2 * j] * inverse), nearest(mine[2 * j + 1] * inverse))
+
+
+def decode_int4(scales: Octets, packed: Octets, share: float, out: Numbers, block: int, add: bool) -> None:
+    """Like ``decode_int8``, with two codes per byte."""
+    for row in range(len(out) // block):
+        low, high = row * block, (row + 1) * block
+        mine, target, factor = packed[low // 2 : high // 2], out[low:high], factor_of(scales, row, share)
+        for j in range(block // 2):
+            even = float32(np.int8(np.int8(mine[j] << 4) >> 4)) * factor
+            odd = float32(np.int8(np.int8(mine[j]) >> 4)) * factor
+            target[2 * j] = target[2 * j] + even if add else even
+            target[2 * j + 1] = target[2 * j + 1] + odd if add else odd
 
 
 @njit
@@ -175,18 +233,25 @@ def decode_fp4(exponents: Octets, packed: Octets, share: float, out: Numbers, bl
                 target[2 * j + 1] = level_fp4(uint32(both >> uint32(4))) * factor
 
 
+@njit(fastmath={"reassoc"})
+def plus(total: float32, term: float32) -> float32:
+    """Add to a sum whose order the compiler may choose, so that it can vectorize the loop."""
+    return total + term
+
+
 def step_sgd(
     anchor: Numbers, delta: Numbers, old: Numbers, momentum: Numbers, decay: float, lr: float, nesterov: bool
-) -> None:
-    """Run ``OuterSGD.step`` with existing momentum, writing the new anchor to ``delta`` and momentum to ``momentum``."""
-    mu, rate = float32(decay), float32(lr)
-    if nesterov:
-        for i in range(len(delta)):
-            velocity = old[i] * mu + delta[i]
-            momentum[i] = velocity
-            delta[i] = anchor[i] - (delta[i] + velocity * mu) * rate
-    else:
-        for i in range(len(delta)):
-            velocity = old[i] * mu + delta[i]
-            momentum[i] = velocity
-            delta[i] = anchor[i] - velocity * rate
+) -> tuple[float, float]:
+    """Run ``OuterSGD.step`` with existing momentum, writing the new anchor to ``delta`` and momentum to ``momentum``.
+
+    Returns the squared norms of the delta and of the anchor's change, whose last bits vary between CPUs.
+    """
+    mu, rate, delta_sq, update_sq = float32(decay), float32(lr), ZERO, ZERO
+    for i in range(len(delta)):
+        before, gradient = anchor[i], delta[i]
+        velocity = old[i] * mu + gradient
+        after = before - (gradient + velocity * mu if nesterov else velocity) * rate
+        momentum[i], delta[i] = velocity, after
+        delta_sq = plus(delta_sq, gradient * gradient)
+        update_sq = plus(update_sq, (after - before) * (after - before))
+    return float(delta_sq), float(update_sq)

@@ -8,8 +8,12 @@ FLOPS = 80e9
 SVD_WIDE, SVD_TALL, EIGH = 50, 20, 10
 """Time of a factorization, as operations at ``FLOPS`` per entry and row of the shorter side."""
 
-RDA_S = 1.7e-9
-_ELEMENTWISE_S = {"mean": 0.0, "rda": RDA_S, "ties": 55e-9, "dare": 8e-9, "fisher": 5e-9}
+TILE_THREADS = 8
+"""Most threads that share a fragment's tiles. Each tile holds the GIL for a part of its time, so more would wait for it."""
+
+RDA_S, FUSED_RDA_S = 1.7e-9, 0.4e-9
+"""Seconds per parameter and island: of RDA on decoded deltas, and straight from their encodings."""
+_ELEMENTWISE_S = {"mean": 0.0, "rda": FUSED_RDA_S, "ties": 55e-9, "dare": 8e-9, "fisher": 5e-9}
 """Rule -> seconds per parameter and island."""
 
 _COPIES = {
@@ -25,7 +29,7 @@ _COPIES = {
 
 
 def merge_s(rule: str, shape: Sequence[int], islands: int, block: int) -> float:
-    """Return the seconds on one core to merge a tensor, beyond decoding. A third party's rule counts as "rda"."""
+    """Return the seconds on one core to merge a tensor, beyond decoding. A third party's rule counts as ``RDA_S``."""
     numel = math.prod(shape)
     if rule not in ("iso_c", "iso_c_fast"):
         return numel * islands * _ELEMENTWISE_S.get(rule, RDA_S)
@@ -48,8 +52,9 @@ def working_bytes(rule: str, numel: int, islands: int, consensus: bool = False) 
 def is_serial(rules: Collection[str], consensus: bool) -> bool:
     """Return whether a run with these rules merges one tensor at a time, on all threads.
 
-    The bits of "rda", "iso_c", "fisher" and the consensus metrics depend on the number of threads that compute them, and
-    recorded runs must replay. "iso_c_fast" has no serial recordings, and needs the parallelism even with the metrics.
+    The bits of "iso_c", "fisher", the consensus metrics and "rda" on decoded deltas depend on the number of threads that
+    compute them, and recorded runs must replay. "iso_c_fast" has no serial recordings, and needs the parallelism even with
+    the metrics.
     """
     return any(rule in rules for rule in ("rda", "iso_c", "fisher")) or (
         consensus and "iso_c_fast" not in rules

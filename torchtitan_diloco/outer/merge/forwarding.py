@@ -37,7 +37,7 @@ class ForwardingMerger(Merger):
         self._candidates[fragment] = (slot, {})
         return torch.cat(parts, out=result), weights_of(contributions, self._weight)
 
-    def decode(self, fragment: int, payload: torch.Tensor) -> Merged:
+    def decode(self, fragment: int, payload: torch.Tensor, lazily: bool = False) -> Merged:
         plan, weights = self._plans[fragment], self.weights_in(fragment, payload)
         payloads = torch.split(payload, plan.nbytes)[: len(weights)]
         delta = buffer_pool.empty(plan.numel, plan.dtype)

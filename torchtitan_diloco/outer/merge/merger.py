@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 from typing import NamedTuple
 
 import torch
@@ -11,6 +10,7 @@ from torchtitan_diloco.outer.codec import Codec, SlicedPlan, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.merge.consensus import ConsensusSums
+from torchtitan_diloco.outer.merge.linear import Destination, Sum, encode_sums
 from torchtitan_diloco.outer.merge.slices import cut
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, mean, weights_of
 
@@ -63,7 +63,7 @@ class Merger:
         self._candidates: dict[int, tuple[int, dict[int, torch.Tensor]]] = {}  # fragment -> slot, by slice
 
     def make_plans(self) -> list[SlicedPlan]:
-        """Return new codec plans for the fragments' deltas. Each thread needs its own."""
+        """Return new codec plans for the fragments' deltas."""
         return [SlicedPlan(self._codec, self._ranges(fragment)) for fragment in self._fragments]
 
     def _ranges(self, fragment: Fragment) -> Sequence[tuple[int, int]]:
@@ -126,7 +126,7 @@ class Merger:
 
         The contributions' payloads contain only these slices, concatenated.
         """
-        plan, kept, candidates = self._plans[fragment], self._residuals[fragment], {}
+        plan, kept, candidates = self._plans[fragment], self._residuals[fragment], dict[int, torch.Tensor]()
         shares = weights_of(contributions, self._weight)
         if self._codec.is_plain and self._result_codec.is_plain and len(slices) == len(plan.slices):
             self._candidates[fragment] = (slot, {})
@@ -135,6 +135,7 @@ class Merger:
         seed = noise_seed(self._run_id, slot, len(self._plans) + fragment, self._island)
         results = self._result_plans[fragment].slices
         encoded = buffer_pool.empty(sum(results[j].nbytes for j in slices), torch.uint8)
+        ordered, pairs = sorted(contributions, key=lambda c: c.island), []
         there = here = slice(0, 0)
         for j in slices:
             source, part = plan.slices[j], results[j]
@@ -142,25 +143,21 @@ class Merger:
                 slice(there.stop, there.stop + source.nbytes),
                 slice(here.stop, here.stop + part.nbytes),
             )
-            parts = [replace(c, payload=c.payload[there], spare=False) for c in contributions]
-            merged = mean(parts, self._weight, source.plan)[0].whole()
-            if not self._error_feedback:
-                part.plan.encode(merged, encoded[here], seed, first=part.start)
-                continue
-            if j in kept:
-                merged += kept[j]
-            part.plan.encode(merged, encoded[here], seed, error=merged, first=part.start)
-            if part.nbytes:  # a fragment of few units leaves some slices empty
-                candidates[j] = merged
+            if self._error_feedback and part.nbytes:  # a fragment of few units leaves some slices empty
+                candidates[j] = buffer_pool.empty(part.plan.numel)
+            payloads, whole = [c.payload[there] for c in ordered], slice(0, part.plan.numel)
+            to = Destination(part.plan, encoded[here], part.start, candidates.get(j), kept.get(j))
+            pairs.append((Sum(source.plan, payloads, weights_of(ordered, self._weight), whole), to))
+        encode_sums(pairs, seed)
         self._candidates[fragment] = (slot, candidates)
         return encoded, shares
 
-    def decode(self, fragment: int, payload: torch.Tensor) -> Merged:
-        """Decode the merged delta from the owners' encoded slices."""
+    def decode(self, fragment: int, payload: torch.Tensor, lazily: bool = False) -> Merged:
+        """Decode the merged delta from the owners' encoded slices, or ``lazily`` let the outer step do that tile by tile."""
         plan = self._result_plans[fragment]
         delta = buffer_pool.empty(plan.numel, plan.dtype)
-        plan.decode(payload, delta)
-        return Merged.of(delta)
+        merged = Merged(delta, plan.sum_by_pieces([payload], None, delta))
+        return merged if lazily else Merged.of(merged.whole())
 
     def settle(self, fragment: int, slot: int, committed: bool) -> None:
         """Finalize a slot. After a sliced merge, keep residuals only for the slices that this island owned."""

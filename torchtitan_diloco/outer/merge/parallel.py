@@ -4,19 +4,16 @@ Matrix products and sums round differently with the number of threads that share
 and the result is the same on a machine's one core as on all of them.
 """
 
-import os
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from functools import cache
+from concurrent.futures import Future, wait
 from typing import TypeVar
 
 import torch
 
-T = TypeVar("T")
+from torchtitan_diloco.outer.kernels.threads import pool_of
 
-_STARTING = threading.Lock()
+T = TypeVar("T")
 
 
 def run_in_order(jobs: Iterable[tuple[int, Callable[[], T]]], memory: int) -> Iterator[T]:
@@ -28,7 +25,7 @@ def run_in_order(jobs: Iterable[tuple[int, Callable[[], T]]], memory: int) -> It
     if threads == 1:
         yield from (job() for _, job in jobs)
         return
-    pool = _pool(os.getpid(), threads)
+    pool = pool_of("merge", threads)
     pending: deque[tuple[int, Future[T]]] = deque()
     try:
         for nbytes, job in jobs:
@@ -39,19 +36,3 @@ def run_in_order(jobs: Iterable[tuple[int, Callable[[], T]]], memory: int) -> It
             yield pending.popleft()[1].result()
     finally:  # after an error, the caller may reuse the buffers that the remaining jobs read
         wait([future for _, future in pending if not future.cancel()])
-
-
-@cache
-def _pool(pid: int, threads: int) -> ThreadPoolExecutor:
-    """Return a process's pool. Threads do not survive a fork."""
-    return ThreadPoolExecutor(threads, "merge", _use_one_thread, (threads,))
-
-
-def _use_one_thread(default: int) -> None:
-    """Limit torch to the calling thread. That also changes the default of new threads, which another thread restores."""
-    with _STARTING:
-        torch.get_num_threads()  # a thread's first call applies the default, and would undo the limit
-        torch.set_num_threads(1)
-        restore = threading.Thread(target=torch.set_num_threads, args=(default,))
-        restore.start()
-        restore.join()

@@ -23,12 +23,14 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.codec import Codec, Plan, SlicedPlan, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.kernels.tiles import Job, LazyTiles
 from torchtitan_diloco.outer.merge.consensus import ConsensusSums
 from torchtitan_diloco.outer.merge.cost import is_serial, memory_limit, working_bytes
+from torchtitan_diloco.outer.merge.linear import Destination, Sum, decode_sums, encode_sums, radial
 from torchtitan_diloco.outer.merge.merger import DELTA, Merger, Segment
 from torchtitan_diloco.outer.merge.parallel import run_in_order
 from torchtitan_diloco.outer.merge.registry import MEAN, MergeRule, merge_tensor
-from torchtitan_diloco.outer.merge.rules import MergeContext
+from torchtitan_diloco.outer.merge.rules import MergeContext, rda
 from torchtitan_diloco.outer.merge.slices import group_tensors
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, weights_of
 from torchtitan_diloco.outer.moments import EXP_AVG_SQ, MOMENTS, MomentSchedule
@@ -43,7 +45,10 @@ Channels = Mapping[str, torch.Tensor]
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class MergePolicy:
-    """What a ``TensorMerger`` computes. ``rules`` are keyed by tensor name and run on ``device``."""
+    """What a ``TensorMerger`` computes. ``rules`` are keyed by tensor name and run on ``device``.
+
+    With ``decodes_for_rda``, RDA rounds as in release 0.3.0, whose event tapes need that.
+    """
 
     rules: Mapping[str, MergeRule]
     context: MergeContext
@@ -51,6 +56,7 @@ class MergePolicy:
     moment_codec: Codec
     consensus: bool
     device: torch.device
+    decodes_for_rda: bool = False
 
     @property
     def is_parallel(self) -> bool:
@@ -154,26 +160,31 @@ class TensorMerger(Merger):
             )
         payload = buffer_pool.empty(sum(self.sizes(fragment, slot, moments)), torch.uint8)
         cursor = _Cursor(payload)
-        # A new plan, because the exchange thread may be using the shared one.
-        encoder = SlicedPlan(self._policy.moment_codec, self._ranges(self._fragments[fragment]))
+        encoder = self._moment_plans[fragment]
         for part, moment in zip(self._plans[fragment].slices, encoder.slices, strict=True):
             cursor.take(part.nbytes).copy_(delta[part.low : part.high])
             for name in sent:
                 moment.plan.encode(moments[name][part.start : part.stop], cursor.take(moment.nbytes))
         return payload
 
-    def decode(self, fragment: int, payload: torch.Tensor) -> Merged:
+    def decode(self, fragment: int, payload: torch.Tensor, lazily: bool = False) -> Merged:
         cursor, pieces = _Cursor(payload), self._fragments[fragment].pieces
         slot, consensus = self.read_headers(fragment, payload)
         averaged = self._policy.moments.averaged(slot, self.chosen_in(payload))
         values = {name: buffer_pool.empty(self._plans[fragment].numel) for name in (DELTA, *averaged)}
+        jobs: list[Job] = []
         for group in self._groups[fragment]:
             cursor.take(HEADER.size)
             for i in group:
                 for name, plan in self._channels(fragment, i, averaged, result=True).items():
-                    plan.decode(cursor.take(plan.nbytes), values[name][pieces[i].slice])
-        merged = Merged.of(values.pop(DELTA))
-        return replace(merged, moments=values, consensus=consensus)
+                    tiles = plan.sum_by_pieces(
+                        [cursor.take(plan.nbytes)], None, values[name][pieces[i].slice]
+                    )
+                    if name == DELTA:
+                        jobs += tiles.take(pieces[i].offset)
+                    tiles.finish()
+        merged = Merged(values.pop(DELTA), LazyTiles(jobs))
+        return replace(merged if lazily else Merged.of(merged.whole()), moments=values, consensus=consensus)
 
     def _ranges(self, fragment: Fragment) -> Sequence[tuple[int, int]]:
         return [(piece.offset, piece.offset + piece.numel) for piece in fragment.pieces]
@@ -198,7 +209,7 @@ class TensorMerger(Merger):
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
     ) -> tuple[torch.Tensor, list[float]]:
         contributions = sorted(contributions, key=lambda c: c.island)
-        schedule, kept, residuals = self._policy.moments, self._residuals[fragment], {}
+        schedule, kept, residuals = self._policy.moments, self._residuals[fragment], dict[int, torch.Tensor]()
         chosen = [name for name in MOMENTS if any(c.moments.get(name) for c in contributions)]
         weights, sizes = weights_of(contributions, self._weight), self.result_sizes(fragment, slot, chosen)
         sent = [schedule.sent(fragment, slot, c.moments) for c in contributions]
@@ -214,18 +225,30 @@ class TensorMerger(Merger):
             for j in slices
             for i in self._groups[fragment][j]
         }
-        tensors = self._merge_tensors(fragment, slot, inputs, weights, batches)
+        sums_of = self._weighted_sums(fragment, inputs, weights)
+        # The consensus metrics need the merged tensor. Otherwise a weighted sum is encoded tile by tile.
+        fused: dict[int, list[Sum]] = {} if self._policy.consensus else sums_of
+        others = {i: channels for i, channels in inputs.items() if i not in fused}
+        tensors, pairs = self._merge_tensors(fragment, slot, others, weights, batches, sums_of), []
         # Parts are numbered after those of the deltas, so that no rounding noise is used twice.
         seed = noise_seed(self._run_id, slot, len(self._plans) + fragment, self._island)
         for j in slices:
             header, sums = writer.take(HEADER.size), ConsensusSums()
             for i in self._groups[fragment][j]:
-                merged, measured = next(tensors)
-                sums = sums.plus(measured)
-                if self._error_feedback:
-                    residuals[i] = merged = merged + kept.get(i, 0.0)
                 part = self._result_plans[fragment].slices[i]
-                part.plan.encode(merged, writer.take(part.nbytes), seed, residuals.get(i), part.start)
+                to = Destination(part.plan, writer.take(part.nbytes), part.start)
+                if self._error_feedback:
+                    residuals[i] = buffer_pool.empty(part.plan.numel)
+                    zeros = torch.zeros(()).expand(part.plan.numel)  # adding them turns -0 into 0
+                    to = replace(to, error=residuals[i], carried=kept.get(i, zeros))
+                if i in fused:
+                    pairs += [(each, to) for each in fused[i]]
+                else:
+                    merged, measured = next(tensors)
+                    sums = sums.plus(measured)
+                    if to.carried is not None:
+                        merged = torch.add(merged, to.carried, out=to.error)
+                    part.plan.encode(merged, to.buffer, seed, to.error, part.start)
                 plan = self._moment_plans[fragment].slices[i].plan
                 for name, shares in senders.items():
                     average = _average_moment(
@@ -234,8 +257,31 @@ class TensorMerger(Merger):
                     plan.encode(average, writer.take(plan.nbytes))
             bits = sum(1 << MOMENTS.index(name) for name in chosen)
             HEADER.pack_into(header.numpy().data, 0, slot, *sums, bits)
+        encode_sums(pairs, seed)
         self._candidates[fragment] = (slot, residuals)
         return result, weights
+
+    def _weighted_sums(
+        self, fragment: int, inputs: Mapping[int, Sequence[Channels]], weights: Sequence[float]
+    ) -> dict[int, list[Sum]]:
+        """Return the tensors whose result is a weighted sum of the encoded deltas. Under RDA, each expert has its own."""
+        policy, unit = self._policy, math.lcm(self._codec.unit, self._result_codec.unit)
+        found: dict[int, list[Sum]] = {}
+        to_rescale: list[tuple[int, Sum]] = []
+        for i, channels in inputs.items():
+            piece, plan = self._fragments[fragment].pieces[i], self._plans[fragment].slices[i].plan
+            rule, size = policy.rules[piece.spec.name], math.prod(piece.shape[-2:])
+            mean = Sum(plan, [each[DELTA] for each in channels], weights, slice(0, piece.numel))
+            is_radial = rule.function is rda and policy.device.type == "cpu" and not policy.decodes_for_rda
+            if rule is MEAN:
+                found[i] = [mean]
+            elif is_radial and size and (size == piece.numel or size % unit == 0):
+                to_rescale += [
+                    (i, replace(mean, part=slice(at, at + size))) for at in range(0, piece.numel, size)
+                ]
+        for (i, _), each in zip(to_rescale, radial([mean for _, mean in to_rescale]), strict=True):
+            found.setdefault(i, []).append(each)
+        return found
 
     def _senders(self, name: str, contributions: Sequence[Contribution]) -> dict[int, float]:
         """Return the weights in a moment's average, by the index of each contribution that has the moment."""
@@ -250,6 +296,7 @@ class TensorMerger(Merger):
         inputs: Mapping[int, Sequence[Channels]],
         weights: Sequence[float],
         batches: Sequence[float],
+        sums_of: Mapping[int, Sequence[Sum]],
     ) -> Iterator[tuple[torch.Tensor, ConsensusSums]]:
         """Yield ``_merge_deltas`` for each tensor in ``inputs``, in parallel if the rules and the device allow it."""
         policy, jobs = self._policy, []
@@ -257,7 +304,8 @@ class TensorMerger(Merger):
             piece = self._fragments[fragment].pieces[i]
             rule = policy.rules[piece.spec.name]
             nbytes = working_bytes(rule.name, piece.numel, len(weights), policy.consensus)
-            jobs.append((nbytes, partial(self._merge_deltas, fragment, slot, i, channels, weights, batches)))
+            job = partial(self._merge_deltas, fragment, slot, i, channels, weights, batches, sums_of.get(i))
+            jobs.append((nbytes, job))
         if policy.is_parallel:
             return run_in_order(jobs, memory_limit(sum(f.numel for f in self._fragments)))
         return (job() for _, job in jobs)
@@ -270,24 +318,24 @@ class TensorMerger(Merger):
         inputs: Sequence[Channels],
         weights: Sequence[float],
         batches: Sequence[float],
+        parts: Sequence[Sum] | None,
     ) -> tuple[torch.Tensor, ConsensusSums]:
-        """Return the flat merged delta of tensor ``i``. ``batches`` are the islands' tokens per step."""
+        """Return the flat merged delta of tensor ``i``, which may be given as ``parts``. ``batches`` are tokens per step."""
         policy, piece = self._policy, self._fragments[fragment].pieces[i]
         rule = policy.rules[piece.spec.name]
-        codecs = {name: plan.codec for name, plan in self._channels(fragment, i, [EXP_AVG_SQ]).items()}
+        plans = self._channels(fragment, i, [EXP_AVG_SQ])
 
         def load(name: str) -> list[torch.Tensor]:
-            plan = codecs[name].prepare(piece.numel)  # threads cannot share a plan's scratch memory
-            return [_decoded(plan, each[name]).view(piece.shape).to(policy.device) for each in inputs]
+            return [_decoded(plans[name], each[name]).view(piece.shape).to(policy.device) for each in inputs]
 
         context = replace(policy.context, seed=noise_seed(f"{self._run_id}/{piece.spec.name}", slot, i, 0))
         deltas = load(DELTA) if not rule.of_mean or policy.consensus else []
-        if rule.of_mean:  # fused with decoding, which spares a copy of the tensor per island
-            merged = buffer_pool.empty(piece.numel)
-            codecs[DELTA].prepare(piece.numel).weighted_sum([each[DELTA] for each in inputs], weights, merged)
-            if rule is not MEAN:
-                mean = merged.view(piece.shape).to(policy.device)
-                merged = merge_tensor(rule, [mean], [1.0], context)
+        if parts is not None:
+            decode_sums(parts, merged := buffer_pool.empty(piece.numel))
+        elif rule.of_mean:  # fused with decoding, which spares a copy of the tensor per island
+            mean = buffer_pool.empty(piece.numel)
+            plans[DELTA].weighted_sum([each[DELTA] for each in inputs], weights, mean)
+            merged = merge_tensor(rule, [mean.view(piece.shape).to(policy.device)], [1.0], context)
         else:
             if rule.needs_fisher:
                 # Adam's v is the square of a batch mean, so it shrinks as the batch grows.

@@ -1,7 +1,7 @@
 """The weighted-mean merge rule."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -9,6 +9,7 @@ import torch
 
 from torchtitan_diloco.outer.codec import Plan, SlicedPlan
 from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.kernels.tiles import LazyTiles, regrouped
 from torchtitan_diloco.outer.merge.consensus import ConsensusSums
 
 Weight = Literal["tokens", "steps", "equal"]
@@ -55,9 +56,16 @@ class Merged:
 
     def whole(self) -> torch.Tensor:
         """Finish the merge and return the delta."""
+        if isinstance(self.pieces, LazyTiles):
+            self.pieces.finish()
         for _ in self.pieces:
             pass
         return self.delta
+
+    def take_tiles(self) -> list[tuple[slice, list[Callable[[], None]]]]:
+        """Cover the delta with tiles, each with the functions that the caller must run to complete it, on any thread."""
+        jobs = self.pieces.take() if isinstance(self.pieces, LazyTiles) else []
+        return regrouped(jobs, self.whole().numel())
 
     def pieces_of(self, length: int) -> Iterator[slice]:
         """Regroup the tiles into ``length`` values each. The last may be shorter."""

@@ -11,6 +11,8 @@ import torch
 from torchtitan_diloco.outer.amendments import LR, MIN_LR_FACTOR, MOMENTUM, SCHEDULE, Amendment, at
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.fragments import Fragment
+from torchtitan_diloco.outer.kernels import buffer_pool
+from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 
 MOMENTUM_BUFFER = "momentum"
@@ -95,3 +97,18 @@ class OuterOptimizer(ABC):
         Writes the new anchor to ``delta`` and the new state to ``new``. ``anchor`` and ``old``, which is empty at the first
         step, stay unchanged because a heal may be reading them.
         """
+
+    def measured_update(
+        self,
+        anchor: torch.Tensor,
+        delta: torch.Tensor,
+        old: Mapping[str, torch.Tensor],
+        new: Mapping[str, torch.Tensor],
+        count: int,
+    ) -> StepNorms:
+        """Run ``update`` on one tile and return its norms. Several threads call this at once, with different tiles."""
+        norms, scratch = StepNorms(), buffer_pool.empty(delta.numel(), delta.dtype)
+        norms.add_delta(delta)
+        self.update(anchor, delta, old, new, scratch, count)
+        norms.add_update(anchor, delta, scratch)
+        return norms

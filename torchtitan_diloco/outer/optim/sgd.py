@@ -11,6 +11,7 @@ from functools import lru_cache
 import torch
 
 from torchtitan_diloco.outer.kernels.jit import ready
+from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
 
 
@@ -44,6 +45,33 @@ class OuterSGD(OuterOptimizer):
     ) -> None:
         self.step(anchor, delta, old.get(MOMENTUM_BUFFER), new.get(MOMENTUM_BUFFER), scratch)
 
+    def measured_update(
+        self,
+        anchor: torch.Tensor,
+        delta: torch.Tensor,
+        old: Mapping[str, torch.Tensor],
+        new: Mapping[str, torch.Tensor],
+        count: int,
+    ) -> StepNorms:
+        norms = None
+        if type(self) is OuterSGD:  # a subclass may have another update
+            norms = self._compiled_step(anchor, delta, old.get(MOMENTUM_BUFFER), new.get(MOMENTUM_BUFFER))
+        return norms or OuterOptimizer.measured_update(self, anchor, delta, old, new, count)
+
+    def _compiled_step(
+        self,
+        anchor: torch.Tensor,
+        delta: torch.Tensor,
+        old: torch.Tensor | None,
+        momentum: torch.Tensor | None,
+    ) -> StepNorms | None:
+        """Run ``step`` in one pass. Return None, with nothing changed, if no compiled kernel applies."""
+        loop = ready("step_sgd") if delta.dtype == torch.float32 else None
+        if loop is None or old is None or momentum is None:
+            return None
+        arrays = anchor.numpy(), delta.numpy(), old.numpy(), momentum.numpy()
+        return StepNorms(*loop(*arrays, self.momentum, self.lr, self.nesterov))
+
     def step(
         self,
         anchor: torch.Tensor,
@@ -61,10 +89,8 @@ class OuterSGD(OuterOptimizer):
             momentum: Receives the new momentum. None without momentum.
             scratch: Overwritten.
         """
-        loop = ready("step_sgd") if delta.dtype == torch.float32 else None
-        if loop is not None and old is not None and momentum is not None:
-            arrays = anchor.numpy(), delta.numpy(), old.numpy(), momentum.numpy()
-            return loop(*arrays, self.momentum, self.lr, self.nesterov)
+        if self._compiled_step(anchor, delta, old, momentum):
+            return
         if momentum is not None:
             decay = number(self.momentum, delta.dtype)
             if old is None:

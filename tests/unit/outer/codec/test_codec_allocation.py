@@ -54,10 +54,10 @@ def test_encoding_and_decoding_allocate_nothing(wire, rounding):
 
 
 def test_scratch_does_not_grow_with_the_tensor():
-    """Preparing for 50 million values takes as much memory as for one million."""
+    """Preparing for 400 million values takes as much memory as for eight million."""
     for wire in ("int8", "int4", "fp4_e3m0", "topk"):
         coder = make_codec(wire, rounding="stochastic")
         # Both are whole numbers of pieces, so neither has a tail.
-        small, large = (sum(allocated(lambda n=n, coder=coder: coder.prepare(n << 18))) for n in (8, 381))
+        small, large = (sum(allocated(lambda n=n, coder=coder: coder.prepare(n << 20))) for n in (8, 381))
         assert large == small
-        assert small < 20 * 2**20
+        assert small < 80 * coder.cached_values

@@ -16,7 +16,7 @@ from torchtitan_diloco.outer.kernels import jit
 from torchtitan_diloco.outer.kernels.jit import warm_up
 
 NUMEL = 20_001
-WIRES = ["int8", "fp4_e3m0"]
+WIRES = ["int8", "int4", "fp4_e3m0"]
 
 
 def through(wire: str, values: torch.Tensor, rounding: Rounding = "nearest") -> tuple[bytes, bytes]:

@@ -61,7 +61,7 @@ def test_the_number_of_threads_does_not_change_a_parallel_result(rule, consensus
 
 @pytest.mark.parametrize(
     ("rule", "consensus"),
-    [("rda", False), ("iso_c", False), ("fisher", False), ("mean", True), ("ties", True)],
+    [("rda", True), ("iso_c", False), ("fisher", False), ("mean", True), ("ties", True)],
 )
 def test_results_that_depend_on_the_number_of_threads_use_all_of_them(rule, consensus, threads):
     """Recorded runs replay only if this holds."""

@@ -10,7 +10,7 @@ from torchtitan_diloco.exchange.hub_client.follower import HubView
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Heal, LineageSuperseded, Outcome
 from torchtitan_diloco.island.data_path import Gather, completed, gathered
-from torchtitan_diloco.observe.tape import TapeWriter
+from torchtitan_diloco.observe.tape import TapeWriter, has_fused_rda
 from torchtitan_diloco.outer.amendments import Amendment, Changes
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.moments import new_averages
@@ -91,7 +91,8 @@ class Gateway:
         self.loop, self.session, self.transport = loop, loop.session, transport
         self.options = loop.setup.config.decoupled
         self.tape = TapeWriter(loop.setup.trace.folder)
-        self.tape.write("start", step)
+        is_fused = not self.options.replay or has_fused_rda(self.options.replay)
+        self.tape.write("start", step, **({"fused_rda": True} if is_fused else {}))
         # The version for which each fragment's unsent progress would be on time.
         self._bases = [state.version for state in self.outer.states]
         self._sent: dict[int, Sent] = {}

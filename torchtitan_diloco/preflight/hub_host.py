@@ -1,0 +1,137 @@
+"""Measure the hub's host, and compare it with the work that `plan` expects of the run."""
+
+import os
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.storage.ownership import STATE, folder_of
+from torchtitan_diloco.outer.merge.cost import merge_s
+from torchtitan_diloco.planning import resources
+from torchtitan_diloco.planning.hub_load import LOG_S, hub_load
+from torchtitan_diloco.planning.merging import merge_cost
+from torchtitan_diloco.planning.scenario import Scenario
+from torchtitan_diloco.planning.traffic import merge_rules
+from torchtitan_diloco.preflight.rows import Outcome, Row
+from torchtitan_diloco.units import duration, size
+
+MATRIX, MATRICES = (1024, 2048), 16
+"""The sample of a fragment. It is larger than a CPU's cache."""
+RULE_S = 2.0
+"""Expected time of one merge under a slow rule, to which its sample is shortened."""
+SAMPLE_ISLANDS = 8
+"""Most islands in the sample. The time of more is extrapolated."""
+TIGHT = 0.7
+"""Share of a sync interval from which the hub has little room for joiners and saves."""
+
+
+def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
+    """Take the measurements, one after the other. Raises UserError for invalid merge settings."""
+    from torchtitan_diloco.hub import speed
+
+    config, parameters, cores = scenario.config, scenario.parameters, scenario.merge_threads
+    interval_s = (min if config.semi_sync.traits.hub_clock else max)(i.compute_s for i in scenario.islands)
+    load, host, folder = hub_load(scenario, interval_s), os.uname().nodename, _existing(folder_of(config))
+    threads = speed.merge_threads()
+    merge_cpu_s, merge_wall_s = _merge_times(replace(scenario, merge_threads=threads))
+    byte_s = speed.time_transfers(is_encrypted=bool(config.syncer.cert))
+    rows = [
+        _row("merge", host, f"{1e9 * merge_wall_s / parameters:.1f} ns per parameter on {threads} thread(s)"),
+        _row(
+            "transfers",
+            host,
+            f"{size(1 / byte_s)}/s per core, {'with' if config.syncer.cert else 'without'} TLS",
+        ),
+    ]
+    try:
+        written = speed.time_writes(folder, min(speed.WRITE_BYTES, shutil.disk_usage(folder).free // 4 + 1))
+    except OSError as error:
+        remedy = "set syncer.dir to a folder that you can write"
+        return [*rows, _row("writes", str(folder), error.strerror or str(error), "fail", remedy)]
+    rows.append(_row("writes", str(folder), f"{size(1 / written.wall_s)}/s"))
+    if not is_run_known:
+        seen = (
+            "unknown, as the file does not describe the run; the figures above are for the default settings"
+        )
+        return [*rows, _row("hub keeps up", host, seen, "warn", "name the islands' file with --run FILE")]
+    others_s = load.control_s + load.transferred * byte_s + load.logged * LOG_S + load.saved * written.cpu_s
+    cpu_remedy = (
+        "use a host with more or faster cores, a smaller semi_sync.codec.wire or a cheaper merge rule"
+    )
+    disk_remedy = (
+        "move syncer.dir to a faster disk, or raise syncer.save_interval_s and syncer.result_log_size"
+    )
+    return [
+        *rows,
+        _keeps_up("CPU", host, max(merge_wall_s, (merge_cpu_s + others_s) / cores), interval_s, cpu_remedy),
+        _keeps_up("disk", str(folder), (load.logged + load.saved) * written.wall_s, interval_s, disk_remedy),
+        _row(
+            "link",
+            host,
+            f"not measured; it must carry {8e-9 * load.transferred / interval_s:.2g} Gbit/s in and out together",
+        ),
+        *_capacity(config, parameters, host, folder),
+    ]
+
+
+def _merge_times(scenario: Scenario) -> tuple[float, float]:
+    """Return the CPU time and the wall time of a sync interval's merges.
+
+    The mean is timed per parameter. Other rules depend on the tensors' shapes, so the slowest one calibrates `plan`'s model.
+    """
+    from torchtitan_diloco.hub import speed
+
+    islands = min(SAMPLE_ISLANDS, len(scenario.islands))
+    sync = scenario.changed({"semi_sync.num_islands": islands}).config.semi_sync
+    modelled = lambda rule: merge_s(rule, MATRIX, islands, sync.merge.iso_c_block)
+    rule, rules = max(sorted(merge_rules(sync)), key=modelled), merge_cost(scenario)
+    values = scenario.parameters * len(scenario.islands) / islands
+    try:
+        mean = speed.time_merge(sync, "mean", MATRIX, MATRICES)
+        if not rules.core_s:
+            return mean.cpu_s * values, mean.wall_s * values
+        timed = speed.time_merge(sync, rule, MATRIX, max(1, min(MATRICES, int(RULE_S / modelled(rule)))))
+    except ValueError as error:
+        raise UserError(str(error)) from None
+    factor = max(0.0, timed.cpu_s - mean.cpu_s) * MATRIX[0] * MATRIX[1] / modelled(rule)
+    return mean.cpu_s * values + factor * rules.core_s, mean.wall_s * values + factor * rules.wall_s
+
+
+def _keeps_up(what: str, place: str, busy_s: float, interval_s: float, remedy: str) -> Row:
+    share = busy_s / interval_s
+    seen = f"busy for {duration(busy_s)} of each sync interval's {duration(interval_s)} ({share:.0%})"
+    outcome: Outcome = "fail" if share >= 1 else "warn" if share >= TIGHT else "ok"
+    return _row(f"{what} keeps up", place, seen, outcome, f"{remedy}; or raise semi_sync.sync_every")
+
+
+def _capacity(config: RunConfig, parameters: int, host: str, folder: Path) -> list[Row]:
+    """Check memory and disk space, unless workers on other hosts hold the state."""
+    if config.syncer.worker_urls:
+        return []
+    memory, total = sum(resources.hub_memory(config, parameters).values()), psutil.virtual_memory().total
+    disk, free = sum(resources.hub_disk(config, parameters).values()), shutil.disk_usage(folder).free
+    is_begun = (folder_of(config) / STATE).exists()  # it then uses a part of the space already
+    return [
+        _row(
+            "memory", host, f"needs {size(memory)} of {size(total)}", "ok" if memory <= total else "fail",
+            "use a host with more memory, or spread the hub with syncer.worker_urls",
+        ),
+        _row(
+            "disk space", str(folder), f"needs up to {size(disk)}; {size(free)} free",
+            "ok" if disk <= free else "warn" if is_begun else "fail",
+            "move syncer.dir to a larger disk, or lower milestones.keep",
+        ),
+    ]  # fmt: skip
+
+
+def _row(name: str, place: str, seen: str, outcome: Outcome = "ok", remedy: str = "") -> Row:
+    return Row(name, "here", place, outcome, seen, "" if outcome == "ok" else remedy)
+
+
+def _existing(folder: Path) -> Path:
+    """Return the folder, or the nearest one above it that exists."""
+    return next(each for each in (folder.absolute(), *folder.absolute().parents) if each.exists())
