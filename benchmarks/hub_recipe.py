@@ -51,7 +51,7 @@ from torchtitan_diloco.semi_sync.partition import partition
 
 RECIPE = REPO / "train_configs" / "14b_decoupled.toml"
 RELEASE = "20a7717"
-SIZES = {"2M": (64, 3072), "140M": (512, 15_360), "580M": (1024, 30_720), "1.3B": (1536, 46_080)}
+SIZES = {"140M": (512, 15_360), "580M": (1024, 30_720), "1.3B": (1536, 46_080)}
 """Name -> width and vocabulary. The depth and the proportions are the recipe's."""
 MATRIX = (5120, 17408)
 """The largest matrix of the recipe's layers."""

@@ -159,6 +159,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "hub.direct": ("net.http_client",),
     "hub.far": ("hub.remote_tensor",),
     "hub.http.routes": ("net.hub_messages", "net.validation"),
+    "hub.http.listener": ("hub.http.limits",),
     "hub.http.server": ("hub.server",),
     "hub.hub": ("hub.core.coordinator", "hub.core.run"),
     "hub.limits": ("hub.http.limits",),
@@ -218,7 +219,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "outer.quorum": ("net.hub_messages",),
     "outer.shares": ("outer.data_assignment",),
     "outer.slices": ("outer.merge.slices",),
-    "outer.state": ("outer.description",),
+    "outer.state": ("outer.description", "outer.kernels.tiles"),
     "outer.stream": ("outer.safetensors_io",),
     "outer.values": ("outer.kernels.flat_view",),
     "preflight.dial": ("preflight.connections",),
@@ -228,6 +229,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "semi_sync.amending": ("semi_sync.live_config",),
     "semi_sync.assembly": ("semi_sync.methods.sync.quorum",),
     "semi_sync.beginning": ("titan.method_setup",),
+    "semi_sync.compression": ("outer.kernels.jit",),
     "semi_sync.decoupled": ("semi_sync.methods.decoupled",),
     "semi_sync.decoupled.gateway": ("semi_sync.methods.decoupled.gateway",),
     "semi_sync.decoupled.method": ("semi_sync.methods.decoupled.method",),
@@ -267,7 +269,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "semi_sync.sync.method": ("semi_sync.methods.sync.method",),
     "semi_sync.sync.progress": ("semi_sync.methods.sync.progress",),
     "semi_sync.sync.quorum": ("semi_sync.methods.sync.quorum",),
-    "semi_sync.wire": ("semi_sync.compression",),
+    "semi_sync.wire": ("semi_sync.compression", "outer.kernels.jit"),
     "semi_sync.wiring": ("titan.method_setup",),
 }
 """Released module -> the modules that now hold its contents."""

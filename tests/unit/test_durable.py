@@ -1,6 +1,7 @@
 """Atomic and durable file writes."""
 
 import errno
+import fcntl
 import os
 import threading
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.timeouts import HANG_S
+from torchtitan_diloco import durable
 from torchtitan_diloco.durable import InPlaceFile, write_whole
 
 
@@ -68,3 +70,25 @@ def test_an_in_place_file_that_is_not_closed_releases_its_descriptor(tmp_path):
     assert is_open()
     del file
     assert not is_open()
+
+
+@pytest.mark.parametrize("refusal", [None, "flag", "write"])
+@pytest.mark.parametrize("size", [0, 5, 8192, 3 * 8192 + 1])
+def test_a_direct_write_is_whole_also_where_the_file_system_refuses_it(size, refusal, tmp_path, monkeypatch):
+    real_fcntl, real_write, data = fcntl.fcntl, os.write, os.urandom(size)
+
+    def control(descriptor, command, flags=0):
+        if refusal == "flag" and flags & os.O_DIRECT:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        return real_fcntl(descriptor, command, flags)
+
+    def write(descriptor, piece):
+        if refusal == "write" and real_fcntl(descriptor, fcntl.F_GETFL) & os.O_DIRECT:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        return real_write(descriptor, piece[:4096])
+
+    monkeypatch.setattr(durable, "DIRECT_BYTES", 8192)
+    monkeypatch.setattr(fcntl, "fcntl", control)
+    monkeypatch.setattr(os, "write", write)
+    write_whole(tmp_path / "state", [data[:3], b"", data[3:20_000], data[20_000:]], direct=True)
+    assert (tmp_path / "state").read_bytes() == data

@@ -68,6 +68,7 @@ def time_merge(sync: SemiSyncConfig, rule: str, shape: tuple[int, int], count: i
     fragments = whole_model([TensorSpec(f"w{i}", shape, torch.float32) for i in range(count)])
     merge, numel = replace(sync.merge, method=rule, rules=[]), count * math.prod(shape)
     merger = build_merger(sync.codec, merge, OptimizerStateConfig(), fragments, "", 0, 1)
+    jit.want_outer_step([numel])
     jit.warm_up()
     values, plan, payloads = buffer_pool.empty(numel), merger.make_plans()[0], []
     for _ in range(sync.num_islands):

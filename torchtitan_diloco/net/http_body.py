@@ -2,6 +2,7 @@
 
 import asyncio
 import gzip
+import weakref
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import lru_cache
@@ -68,16 +69,17 @@ async def body_of(request: Request, limit: int) -> bytes:
 async def take_chunk(request: Request, where: Callable[[], Upload]) -> Upload:
     """Stream a chunk into place, mark it received once complete and verified, and return its buffer. Raises RequestError."""
     offset, size = query(request, "offset"), length_of(request, CHUNK_LIMIT)
-    upload, threads, at = where(), body_threads(request.scope), offset
+    # A stalled connection must not keep the buffer of an island that has left in memory.
+    target, threads, at = weakref.ref(where()), body_threads(request.scope), offset
 
     def put(piece: bytes | memoryview) -> None:
         nonlocal at
         at += len(piece)
-        if at <= offset + size:
+        if at <= offset + size and (upload := target()):
             upload.put(at - len(piece), piece)
 
     try:
-        upload.check(offset, size)
+        where().check(offset, size)
         if not (threads and await threads.receive_body(size, put)):
             async for piece in request.stream():
                 put(piece)
@@ -88,9 +90,10 @@ async def take_chunk(request: Request, where: Callable[[], Upload]) -> Upload:
                 "malformed", f"request body is {at - offset} bytes, but Content-Length is {size}"
             )
         # Checksum the buffer itself: another connection may have written a corrupt copy of this chunk meanwhile.
+        upload = where()
         with upload.frozen(offset, at):
             checksum = await asyncio.to_thread(upload.checksum, offset, at)
-        if where() is not upload:
+        if where() is not target():
             raise RequestError("gone", "the upload has been restarted")
         if checksum != request.headers.get(CHECKSUM):
             raise RequestError("malformed", f"the chunk at {offset} does not match its checksum")

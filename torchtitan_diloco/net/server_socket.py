@@ -31,11 +31,17 @@ class ServerSocket:
     """An accepted socket, with TLS if ``context`` is given. The handshake takes place in the first calls of ``recv``."""
 
     def __init__(self, link: socket.socket, context: ssl.SSLContext | None) -> None:
+        """Raises OSError if the client has already gone."""
         link.setblocking(False)
         self.is_encrypted = context is not None
         self._link = link
         if context is not None:
             self._link = context.wrap_socket(link, server_side=True, do_handshake_on_connect=False)
+            try:  # without a peer, some versions of Python leave the socket unencrypted
+                self._link.getpeername()
+            except OSError:
+                self._link.close()
+                raise
         self._lock, self._is_lent, self._is_closed = threading.Lock(), False, False
         _open[self._link.fileno()] = self
 

@@ -1,15 +1,11 @@
-"""Norms of deltas and outer steps. Their last bits may vary between CPUs, so islands must never compare their own results."""
+"""Norms of deltas and outer steps. Their last bits vary between CPUs, so islands must never compare their own results."""
 
 import math
 from dataclasses import dataclass
 
-import numpy as np
 import torch
 
 from torchtitan_diloco.outer.kernels.tiles import pieces
-
-WIDTH, GROUP = 32, 4096
-"""RDA adds the squares of each ``GROUP`` values into ``WIDTH`` partial sums. Event tapes depend on this order."""
 
 
 def square_norm(flat: torch.Tensor) -> float:
@@ -20,19 +16,6 @@ def square_norm(flat: torch.Tensor) -> float:
         square = float(torch.dot(tile, tile))
         total += square if math.isfinite(square) else float(tile.double().square().sum())
     return total
-
-
-def ordered_square(tile: torch.Tensor) -> float:
-    """Return the squared L2 norm of a CPU tile with the bits of ``numba_sums``. Overwrites the tile."""
-    squares = tile.square_().numpy()
-    if rest := -len(squares) % GROUP:
-        squares = np.pad(squares, (0, rest))
-    with np.errstate(all="ignore"):
-        return add_partial_sums(squares.reshape(-1, GROUP // WIDTH, WIDTH).sum(axis=1).ravel())
-
-
-def add_partial_sums(sums: np.ndarray) -> float:
-    return float(sums.astype(np.float64).sum())
 
 
 @dataclass(slots=True)

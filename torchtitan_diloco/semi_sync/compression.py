@@ -11,17 +11,13 @@ from torchtitan_diloco.outer.codec import ErrorFeedback, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.flat_view import Values, whole
-from torchtitan_diloco.outer.kernels.jit import want, warm_up
+from torchtitan_diloco.outer.kernels.jit import want_outer_step, warm_up
 from torchtitan_diloco.outer_factory import build_codec, build_merger
-
-LARGE = 16_000_000
-"""Fragment size in elements (64 MB of float32) from which the outer step justifies numba's cost of a second and 100 MB."""
 
 
 def compile_kernels(sizes: Sequence[int]) -> None:
     """Compile the kernels for flat tensors of these sizes now, rather than during the first slots."""
-    if max(sizes, default=0) >= LARGE:
-        want("step_sgd")
+    want_outer_step(sizes)
     warm_up()
 
 

@@ -1,11 +1,9 @@
 """Islands and hubs of the releases and of this checkout train one run together, or refuse it by name."""
 
-import io
 import re
 import shutil
 import subprocess
 import sys
-import tarfile
 from contextlib import ExitStack
 from functools import cache
 from unittest import mock
@@ -15,7 +13,8 @@ import pytest
 
 from benchmarks.harness import hub_islands, real_run
 from benchmarks.harness.hub_islands import RUN
-from benchmarks.harness.real_run import REPO, HandStarted, offline, write_config
+from benchmarks.harness.real_run import REPO, HandStarted, local_run, offline, write_config
+from benchmarks.harness.releases import extract
 from tests.helpers import hub_process
 from tests.helpers.features import example_feature, island_at, state_files, store_run
 from tests.helpers.hub_process import HubProcess
@@ -27,6 +26,7 @@ from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.observe.summary.model import UNVERSIONED
+from torchtitan_diloco.observe.tape import has_fused_rda
 from torchtitan_diloco.observe.views.status import run_status
 
 RELEASES = {"0.1.0": "3be8548", "0.2.0": "0724af7", "0.3.0": "20a7717"}
@@ -47,12 +47,9 @@ def released(package_of):
 
 def unpack(commit, folder):
     try:
-        command = ["git", "archive", commit, "torchtitan_diloco"]
-        archive = subprocess.run(command, cwd=REPO, capture_output=True, check=True).stdout
+        extract(commit, "torchtitan_diloco", folder)
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"needs git and a history that includes {commit}")
-    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-        files.extractall(folder)
     # An installed copy of the package must not take precedence.
     found = subprocess.check_output(
         [sys.executable, "-c", "import torchtitan_diloco; print(torchtitan_diloco.__file__)"],
@@ -239,3 +236,23 @@ def test_an_old_island_is_refused_after_a_rollback_and_does_not_undo_it(kind, re
     assert [(event["round"], event["participants"]) for event in rounds] == [
         (slot, [0]) for slot in range(2, 12)
     ]
+
+
+@pytest.mark.timeout(400)
+def test_a_tape_of_release_0_3_with_rda_replays(package_of, corpus, tmp_path):
+    """The result is sent as float32, so that any other rounding of RDA would change the digests."""
+    config = write_config(tmp_path, corpus)
+    settings = [
+        "--transport.kind=hub", "--semi_sync.method=decoupled", "--semi_sync.fragments=2", "--semi_sync.merge.method=rda",
+        "--semi_sync.codec.wire=int4", "--semi_sync.codec.result=fp32", "--model.n_layers=1", "--training.steps=20",
+    ]  # fmt: skip
+    with (
+        mock.patch.object(real_run, "REPO", package_of("0.3.0")),
+        local_run(tmp_path, config, *settings) as old,
+    ):
+        assert old.end() == 0, old.output + old.errors
+    assert any(len(event["participants"]) == 2 for event in old.events(0, "round"))
+    replay = ("--job.name=again", f"--replay={old.path}")
+    with local_run(tmp_path, config, *settings, *replay, name="again") as new:
+        assert new.end() == 0, new.output + new.errors
+    assert new.common_digests() == old.common_digests() and not has_fused_rda(str(new.path))

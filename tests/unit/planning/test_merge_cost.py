@@ -8,7 +8,7 @@ from torchtitan_diloco.cli.plan import main
 from torchtitan_diloco.config.schema.run import ModelConfig, RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.model import BlankModel
-from torchtitan_diloco.outer.merge.cost import merge_s
+from torchtitan_diloco.outer.merge.cost import FUSED_RDA_S, TILE_THREADS, merge_s
 from torchtitan_diloco.outer.registry import MERGE, SHIPPED
 from torchtitan_diloco.planning.model_size import known_shape, tensor_shapes
 from torchtitan_diloco.titan import cpu
@@ -82,16 +82,36 @@ def test_the_summary_shows_the_interval_that_the_rule_allows(tmp_path, capsys, m
     assert "because exchanges cannot keep up with the configured 3.4 min" in shown and "in parallel" in shown
 
 
-@pytest.mark.parametrize("rule", ["rda", "iso_c", "fisher"])
+@pytest.mark.parametrize("rule", ["iso_c", "fisher"])
 def test_threads_are_not_counted_for_rules_that_merge_one_tensor_at_a_time(rule, plan):
     one, many = plan(rule), plan(rule, "--merge-threads 32")
-    assert (one["exchange_s"], one["hub_memory"]) == (many["exchange_s"], many["hub_memory"])
+    assert (one["merge_wall_s"], one["hub_memory"]) == (many["merge_wall_s"], many["hub_memory"])
     assert "--merge-threads" not in warning(many)
+
+
+def test_rda_is_spread_over_threads_and_needs_no_copies(plan):
+    one, many = plan("rda"), plan("rda", "--merge-threads 32")
+    assert one["merge_wall_s"] == pytest.approx(TILE_THREADS * many["merge_wall_s"])
+    assert "merge rule" not in one["hub_memory"]
+
+
+def test_a_hub_with_too_few_cores_is_the_bottleneck_although_each_stage_alone_keeps_up(plan):
+    recipe = (
+        "--semi_sync.method decoupled --semi_sync.codec.wire int4 --island.gateways per_node --slurm.nodes 8"
+    )
+    one, many = (plan("rda", f"{recipe} --semi_sync.sync_every 120 --merge-threads {n}") for n in (1, 8))
+    assert (
+        10 * max(one["exchange_s"].values()) < one["interval_s"] < one["hub_core_s"] == one["sync_period_s"]
+    )
+    assert (one["bottleneck"], many["bottleneck"]) == ("hub CPU", "compute")
+    assert any("8 cores would keep up" in note for note in one["recommendation"]["notes"])
 
 
 def test_only_matched_tensors_count_and_islands_share_them_over_gloo(plan):
     some, more = plan("rda", mean="tok_embeddings|lm_head|feed_forward"), plan("rda", kind="gloo")
-    assert more["merge_core_s"] - some["merge_core_s"] == pytest.approx(40 * 3 * 5120 * 17408 * 3 * 1.7e-9)
+    assert more["merge_core_s"] - some["merge_core_s"] == pytest.approx(
+        40 * 3 * 5120 * 17408 * 3 * FUSED_RDA_S
+    )
     assert more["exchange_s"]["merge rule"] == pytest.approx(more["merge_core_s"] / 10 / 3, rel=0.15)
 
 

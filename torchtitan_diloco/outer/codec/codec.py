@@ -10,12 +10,12 @@ from functools import partial
 from itertools import accumulate
 from weakref import WeakValueDictionary
 
+import numpy as np
 import torch
 
 from torchtitan_diloco.outer.kernels.flat_view import Values
 from torchtitan_diloco.outer.kernels.threads import spread
 from torchtitan_diloco.outer.kernels.tiles import PIECE, LazyTiles
-from torchtitan_diloco.outer.norms import ordered_square
 
 CACHED_VALUES = PIECE
 """Chunk size on a CPU, in elements, for codecs that pass over a chunk many times."""
@@ -65,8 +65,24 @@ class Kernel(ABC):
     def fused_square(
         self, buffers: Sequence[torch.Tensor], starts: Sequence[int], shares: Sequence[float]
     ) -> float | None:
-        """Like ``fused_sum``, but return only the sum's ``ordered_square``, or None."""
+        """Like ``fused_sum``, but return only the sum's ``square``, or None."""
         return None
+
+    def square(self, tile: torch.Tensor) -> float:
+        """Return the squared L2 norm of a CPU tile, with the same bits on any thread count. Overwrites the tile."""
+        return sum_in_lanes(tile.square_().numpy(), 64, 4096)
+
+
+def sum_in_lanes(values: np.ndarray, rows: int, width: int) -> float:
+    """Add each ``rows`` rows of ``width`` values in float32, and the results in float64. Event tapes depend on this order."""
+    if rest := -len(values) % width:
+        values = np.pad(values, (0, rest))
+    whole = len(values) // (rows * width) * rows * width
+    with np.errstate(all="ignore"):
+        sums = values[:whole].reshape(-1, rows, width).sum(axis=1).ravel()
+        if whole < len(values):
+            sums = np.concatenate([sums, values[whole:].reshape(-1, width).sum(axis=0)])
+        return float(sums.astype(np.float64).sum())
 
 
 class Codec(ABC):
@@ -327,7 +343,7 @@ class Plan:
                 self._decode_chunk(chunk, scratch, buffer, out, share, add=number > 0)
 
     def square_tile(self, here: slice, buffers: Sequence[torch.Tensor], shares: Sequence[float]) -> float:
-        """Return the ``ordered_square`` of ``sum_tile``. CPU only."""
+        """Return the squared L2 norm of ``sum_tile``. CPU only."""
         self._check_all(buffers)
         with self._chunk(here) as (chunk, scratch):
             count, starts = here.stop - here.start, [low for low, _ in chunk.bytes]
@@ -336,7 +352,7 @@ class Plan:
             )
             if square is None:
                 self.sum_tile(here, buffers, shares, scratch.values[:count])
-                square = ordered_square(scratch.values[:count])
+                square = chunk.kernel.square(scratch.values[:count])
         return square
 
     def _sum_numbers(

@@ -5,10 +5,12 @@ from collections.abc import Sequence
 import numpy as np
 import torch
 
-from torchtitan_diloco.outer.codec.codec import Kernel, Wire
+from torchtitan_diloco.outer.codec.codec import Kernel, Wire, sum_in_lanes
 from torchtitan_diloco.outer.codec.noise import STEP
 from torchtitan_diloco.outer.kernels.jit import Loop, want
-from torchtitan_diloco.outer.norms import GROUP, WIDTH, add_partial_sums
+
+WIDTH, GROUP = 32, 4096
+"""``numba_sums`` adds the squares of each ``GROUP`` values into ``WIDTH`` partial sums."""
 
 
 def compiled(kernel: Kernel, wire: str, block: int, stochastic: bool, device: torch.device) -> Kernel:
@@ -61,7 +63,10 @@ class CompiledKernel(Kernel):
         self, buffers: Sequence[torch.Tensor], starts: Sequence[int], shares: Sequence[float]
     ) -> float | None:
         is_done = self._run_fused(buffers, starts, shares, self._squares.ctypes.data, square=True)
-        return add_partial_sums(self._squares) if is_done else None
+        return float(self._squares.astype(np.float64).sum()) if is_done else None
+
+    def square(self, tile: torch.Tensor) -> float:
+        return sum_in_lanes(tile.square_().numpy(), GROUP // WIDTH, WIDTH)
 
     def _run_fused(
         self, buffers: Sequence[torch.Tensor], starts: Sequence[int], shares: Sequence[float], out: int, square: bool

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from torchtitan_diloco.outer.codec.codec import Codec, Kernel, Wire
+from torchtitan_diloco.outer.codec.codec import CACHED_VALUES, Codec, Kernel, Wire
 from torchtitan_diloco.outer.codec.elias_fano import EliasFano
 from torchtitan_diloco.outer.codec.topk import MAGNITUDE_BITS
 from torchtitan_diloco.outer.sparsity import CHUNK, DEFAULT_DENSITY, kept_per_chunk
@@ -46,6 +46,11 @@ class TopK2Bit(Codec):
     @property
     def k(self) -> int:
         return kept_per_chunk("topk_2bit", self.density)
+
+    @property
+    def cached_values(self) -> int:
+        """More than other codecs, because the kernel makes many short calls, each of which takes the GIL."""
+        return 4 * CACHED_VALUES
 
     @property
     def unit(self) -> int:

@@ -5,7 +5,7 @@ them. Torch is used until then, or if numba is unavailable.
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from importlib import import_module
@@ -16,6 +16,9 @@ logger = logging.getLogger(__name__)
 
 MOST_THREADS = 2
 """Kept for programs written against earlier versions. The kernels now serve any number of threads."""
+
+LARGE = 16_000_000
+"""Fragment size in elements (64 MB of float32) from which the outer step justifies numba's cost of a second and 100 MB."""
 
 Loop = Callable[..., Any]
 
@@ -28,6 +31,12 @@ def want(name: str) -> "Future[Loop | None]":
     if name not in _wanted:
         _wanted[name] = _maker.submit(_make, name)
     return _wanted[name]
+
+
+def want_outer_step(sizes: Iterable[int]) -> None:
+    """Start compiling the outer step if any of these fragment sizes is large."""
+    if max(sizes, default=0) >= LARGE:
+        want("step_sgd")
 
 
 def ready(name: str) -> Loop | None:

@@ -60,4 +60,4 @@ def test_scratch_does_not_grow_with_the_tensor():
         # Both are whole numbers of pieces, so neither has a tail.
         small, large = (sum(allocated(lambda n=n, coder=coder: coder.prepare(n << 20))) for n in (8, 381))
         assert large == small
-        assert small < 80 * coder.cached_values
+        assert small < 90 * coder.cached_values

@@ -92,7 +92,7 @@ def test_without_numba_torch_does_it_and_reports_it(wire, monkeypatch, caplog):
 def test_where_nothing_can_be_written_loops_are_compiled_for_the_process(monkeypatch):
     """As numba does it: it raises where it finds no folder for its files."""
     monkeypatch.setattr(numba.core.caching.CacheImpl, "_locator_classes", [])
-    assert jit.want("encode_int8").result() is not None
+    assert jit.want("encode_int8").result() is not None and jit.want("sum_int4").result() is not None
 
 
 def test_a_process_that_encodes_nothing_asks_for_no_loops(monkeypatch):

@@ -1,0 +1,107 @@
+"""A hub that falls behind names the cause."""
+
+import os
+import time
+
+import pytest
+
+from benchmarks.harness.hub_islands import RUN, HubIsland
+from tests.helpers.hub_requests import Clock, a_hub, a_run
+from tests.helpers.timeouts import until
+from torchtitan_diloco.hub import backlog, reports
+from torchtitan_diloco.hub.backlog import Backlog
+from torchtitan_diloco.hub.core.slot import MergeJob
+from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.net.reports import RemoteRun
+from torchtitan_diloco.observe.views.alerts import find_alerts
+
+SLOT_S = 20  # of training: two fragments and an interval of four steps
+STEP_S = SLOT_S / 2
+
+
+class Simulation:
+    """The real coordinator and one island on a virtual clock. Slots take the given seconds."""
+
+    def __init__(self, method, load=0.1, **settings):
+        self.clock, self.is_decoupled = Clock(), method == "decoupled"
+        self.hub = a_hub(self.clock, lease_s=1e6, hang_s=1e6)
+        (self.island,) = a_run(
+            self.hub, 1, **{"semi_sync.method": method, "semi_sync.num_islands": 1}, **settings
+        )
+        self.backlog = Backlog(self.hub, lambda: self.clock.t * load * len(os.sched_getaffinity(0)))
+        self.began = self.clock.t
+
+    def wait(self, seconds, disk=False):
+        for _ in range(seconds):
+            self.clock.t += 1
+            step = int((self.clock.t - self.began) / STEP_S) * self.is_decoupled
+            self.hub.beat(self.island.member, step, self.island.state.slot, 0.0, STEP_S)
+            self.hub.tick()
+            self.backlog.sample(disk)
+
+    def run(self, idle=0, link=1, disk=0, cpu=1):
+        until = self.clock.t + 2.2 * backlog.WINDOW_S
+        while self.clock.t < until:
+            self.wait(idle if self.is_decoupled else SLOT_S)
+            while self.is_decoupled and not self.hub.rounds.announced:
+                self.wait(1)
+            slot = self.hub.rounds.announced[0].slot if self.is_decoupled else self.island.state.slot
+            self.island.say(slot)
+            self.wait(link)
+            self.island.send(slot)
+            job = self.hub.take_job()
+            self.wait(disk, disk=True)
+            self.wait(cpu)
+            job.run()
+            self.hub.done(job)
+            self.island.take()
+        return self.backlog.alert
+
+
+@pytest.mark.parametrize(
+    ("method", "effect"), [("decoupled", "it skips syncs"), ("diloco", "islands wait for it")]
+)
+@pytest.mark.parametrize("cause", ["CPU", "disk", "link"])
+def test_the_alert_names_the_cause_and_ends_when_the_hub_keeps_up_again(cause, method, effect):
+    simulation = Simulation(method)
+    alert = simulation.run(**{cause.lower(): 3 * SLOT_S})
+    assert alert.startswith(f"its {cause} does not keep up with the run, so {effect}")
+    assert backlog.REMEDIES[cause] in alert
+    assert simulation.run() == ""
+
+
+@pytest.mark.parametrize("method", ["decoupled", "diloco"])
+def test_a_busy_hub_that_keeps_up_raises_no_alert(method):
+    assert Simulation(method).run(link=8, cpu=8) == ""
+
+
+def test_slots_that_wait_for_islands_are_not_the_hubs_fault():
+    assert Simulation("decoupled").run(idle=5 * SLOT_S) == ""
+
+
+def test_slow_uploads_on_saturated_cores_are_due_to_the_cpu():
+    assert Simulation("decoupled", load=0.95).run(link=3 * SLOT_S).startswith("its CPU does not keep up")
+
+
+def test_status_shows_the_alert_of_a_running_hub(monkeypatch):
+    monkeypatch.setattr(reports, "SAMPLE_S", 0.01)
+    monkeypatch.setattr(reports, "SAVE_S", 0.05)
+    monkeypatch.setattr(backlog, "WINDOW_S", 0.5)
+    monkeypatch.setattr(MergeJob, "run", lambda job, run=MergeJob.run: (time.sleep(0.3), run(job)))
+    server = HubServer("127.0.0.1", 0, RUN, Timeouts(lease_s=60))
+    thread, island = server.in_thread(), HubIsland(0, [server.url], islands=1)
+
+    def alerts():
+        island.run(island.state.slot + 1)
+        return [
+            alert.message for alert in find_alerts(RemoteRun(server.url).read()) if alert.kind == "hub_behind"
+        ]
+
+    try:
+        island.join()
+        until(lambda: any(text.startswith("the hub: its CPU does not keep up") for text in alerts()))
+    finally:
+        island.transport.leave("done")
+        server.stop()
+        thread.join()
