@@ -137,7 +137,7 @@ def _write_direct(descriptor: int, pieces: Iterable[bytes | memoryview]) -> list
     with suppress(OSError, AttributeError):  # the file system or the platform lacks O_DIRECT
         fcntl.fcntl(descriptor, fcntl.F_SETFL, usual | os.O_DIRECT)
     aligned, filled = memoryview(mmap.mmap(-1, DIRECT_BYTES, flags=mmap.MAP_PRIVATE)), 0
-    for piece in map(memoryview, pieces):
+    for piece in (memoryview(each) for each in pieces):
         while count := min(len(piece), DIRECT_BYTES - filled):
             aligned[filled : filled + count] = piece[:count]
             piece, filled = piece[count:], (filled + count) % DIRECT_BYTES

@@ -147,6 +147,6 @@ class ServerSocket:
         finally:
             with self._lock:
                 self._link.setblocking(False)
-                self._is_lent = False
-            if self._is_closed:
+                self._is_lent, is_closed = False, bool(self._is_closed)
+            if is_closed:
                 self.close()

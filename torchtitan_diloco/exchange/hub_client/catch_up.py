@@ -69,8 +69,7 @@ class LogReader:
             self._partial = {record.digest: result}
             self._get(entry["at"], result)
             self._partial = {}
-            merged = self._merge.decode(fragment, result.data, lazily=True)
-            advance = state.outer_step(fragment, record.slot)(merged)
+            advance = state.outer_step(fragment, record.slot)(self._merge.decode(fragment, result.data))
             if f"{advance.digest} {advance.merged}" != record.digest:
                 return None
         common = {field.name: getattr(record, field.name) for field in fields(SlotResult)}

@@ -238,10 +238,13 @@ class Plan:
             if not isinstance(values, torch.Tensor):
                 raise ValueError("computing the encoding error requires values to be a tensor")
         if isinstance(values, torch.Tensor):
-            lost = lambda here: None if error is None else error[here]
-            return self._each_tile(
-                lambda here: self.encode_tile(here, values[here], buffer, seed, lost(here), first)
-            )
+
+            def encode(here: slice) -> None:
+                self.encode_tile(
+                    here, values[here], buffer, seed, None if error is None else error[here], first
+                )
+
+            return self._each_tile(encode)
         for here in self.tiles():  # in order, since reading may add to sums
             read = partial(values.read, slice(first + here.start, first + here.stop))
             self.encode_tile(here, read, buffer, seed, first=first)
@@ -339,7 +342,8 @@ class Plan:
                 return
             if self.codec.is_plain and shares:
                 return self._sum_numbers(chunk, scratch, buffers, shares, out)
-            for number, (buffer, share) in enumerate(zip(buffers, shares or [None], strict=True)):
+            factors: Sequence[float | None] = shares if shares else [None]
+            for number, (buffer, share) in enumerate(zip(buffers, factors, strict=True)):
                 self._decode_chunk(chunk, scratch, buffer, out, share, add=number > 0)
 
     def square_tile(self, here: slice, buffers: Sequence[torch.Tensor], shares: Sequence[float]) -> float:

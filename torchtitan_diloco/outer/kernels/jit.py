@@ -75,11 +75,12 @@ def compile_loop(module: ModuleType, name: str, cached: bool = True) -> Loop:
     # Payload sections and external buffers may be unaligned.
     numbers, octets = (types.Array(kind, 1, "C", aligned=False) for kind in (types.float32, types.uint8))
     count, flag, real = types.int64, types.boolean, types.float64
+    pair = types.UniTuple(real, 2)  # type: ignore[no-untyped-call]
     signature = {
         "encode": types.void(numbers, octets, octets, count, flag, count, count),
         "decode": types.void(octets, octets, real, numbers, count, flag),
         "sum": types.void(types.uint64[::1], real[::1], count, count, count, flag),
-        "step": types.UniTuple(real, 2)(numbers, numbers, numbers, numbers, real, real, flag),
+        "step": pair(numbers, numbers, numbers, numbers, real, real, flag),
     }[name.partition("_")[0]]
     # By numpy's rules a division by zero raises nothing.
     make = partial(numba.njit, signature, nogil=True, error_model="numpy")

@@ -27,7 +27,7 @@ class VectorType(types.Type):
 @register_model(VectorType)
 class VectorModel(models.PrimitiveModel):
     def __init__(self, manager: Any, kind: VectorType) -> None:
-        super().__init__(manager, kind, FLOATS)
+        super().__init__(manager, kind, FLOATS)  # type: ignore[no-untyped-call]
 
 
 VECTOR, ADDRESS = VectorType("float32_vector"), types.uint64
@@ -35,14 +35,16 @@ VECTOR, ADDRESS = VectorType("float32_vector"), types.uint64
 
 def unary(result: Any, argument: Any) -> Callable[[Callable[..., Any]], Any]:
     """Decorator: turn ``emit(builder, value)`` into a function for compiled code."""
-    code = lambda emit: lambda context, builder, signature, values: emit(builder, *values)
-    return lambda emit: intrinsic(lambda typing, a: (result(argument), code(emit)))
+    return lambda emit: intrinsic(lambda typing, a: (result(argument), _generator(emit)))
 
 
 def binary(result: Any, *arguments: Any) -> Callable[[Callable[..., Any]], Any]:
     """Like ``unary``, for two values."""
-    code = lambda emit: lambda context, builder, signature, values: emit(builder, *values)
-    return lambda emit: intrinsic(lambda typing, a, b: (result(*arguments), code(emit)))
+    return lambda emit: intrinsic(lambda typing, a, b: (result(*arguments), _generator(emit)))
+
+
+def _generator(emit: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda context, builder, signature, values: emit(builder, *values)
 
 
 def _load(builder: ir.IRBuilder, address: ir.Value, kind: ir.Type) -> ir.Value:
@@ -139,7 +141,8 @@ def weighted_sum(
             store(uint64(out + 4 * WIDTH * (start // GROUP)), squares)
 
 
-Addresses, Shares = NDArray[uint64], NDArray[float64]
+Addresses = NDArray[uint64]
+Shares = NDArray[float64]
 
 
 def sum_int8(wires: Addresses, shares: Shares, block: int, count: int, out: int, square: bool) -> None:

@@ -13,7 +13,8 @@ import torch
 
 from torchtitan_diloco.outer.merge.cost import TILE_THREADS
 
-Item, Result = TypeVar("Item"), TypeVar("Result")
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 SMALL = 1 << 19
 """Number of values below which starting threads costs more than it saves."""

@@ -124,7 +124,7 @@ class ShardedMerger:
         weights = weights_of(ordered, self._weight)
         return self._decode(fragment, 0, [c.payload for c in ordered], weights, False), weights
 
-    def decode(self, fragment: int, payload: torch.Tensor, lazily: bool = False) -> Merged:
+    def decode(self, fragment: int, payload: torch.Tensor) -> Merged:
         slot, consensus = self._merger.read_headers(fragment, payload)
         merged = self._decode(fragment, slot, [payload], self._merger.weights_in(fragment, payload), True)
         return replace(merged, consensus=consensus)
