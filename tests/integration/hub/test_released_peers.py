@@ -245,6 +245,7 @@ def test_a_tape_of_release_0_3_with_rda_replays(package_of, corpus, tmp_path):
     settings = [
         "--transport.kind=hub", "--semi_sync.method=decoupled", "--semi_sync.fragments=2", "--semi_sync.merge.method=rda",
         "--semi_sync.codec.wire=int4", "--semi_sync.codec.result=fp32", "--model.n_layers=1", "--training.steps=20",
+        "--debug.pace_step_seconds=0.4",  # both islands must join before the first slot
     ]  # fmt: skip
     with (
         mock.patch.object(real_run, "REPO", package_of("0.3.0")),

@@ -33,6 +33,20 @@ def sums() -> None:
     assert torch.equal(total, expected)
 
 
+def fused_sums(wire: str) -> Callable[[], None]:
+    def check() -> None:
+        """Only whole blocks take the fused kernel."""
+        plan, shares, total = make_codec(wire).prepare(8192), (0.3, 0.7), torch.empty(8192)
+        buffers = [torch.empty(plan.nbytes, dtype=torch.uint8) for _ in shares]
+        for seed, buffer in enumerate(buffers):
+            plan.encode(heavy_tailed(8192, seed), buffer)
+        plan.weighted_sum(buffers, shares, total)
+        first, second = (decode(Wire(wire), b.numpy(), 8192, s) for b, s in zip(buffers, shares, strict=True))
+        assert torch.equal(total, torch.from_numpy(first + second))
+
+    return check
+
+
 def feedback() -> None:
     plan = make_codec("int4").prepare(NUMEL)
     residual = ErrorFeedback(plan)
@@ -90,6 +104,7 @@ CHECKS = {
     "topk": bytes_and_bits(Wire("topk")),
     "pieces": bytes_and_bits(Wire("fp4_e3m0", block=2 * 4095)),
     "sums": sums,
+    **{f"fused {wire}": fused_sums(wire) for wire in ("int8", "int4", "fp4_e3m0")},
     "outer step": outer_step,
     "feedback": feedback,
     "int8 with noise": fair_noise("int8"),
