@@ -1,7 +1,7 @@
 """Measure the hub of the 14B recipe on smaller models: CPU time by thread, wall time and memory, beside release 0.3.0.
 
     python -m benchmarks.hub_recipe                               # 8 minutes, 12 GB of memory and 20 GB of disk
-    python -m benchmarks.hub_recipe --sizes 1.3B --without-release --merge-pairs 0    # 4 minutes, 17 GB and 35 GB
+    python -m benchmarks.hub_recipe --sizes 1.3B --without-release --merge-pairs 0    # 4 minutes and twice the space
 
 `syncer` runs with train_configs/14b_decoupled.toml: int4, RDA with the mean for embeddings, 20 fragments, TLS, tokens, the
 result log and timed saves. Only these differ: the model's shape, a write backlog that is scaled with the model, and no

@@ -20,7 +20,7 @@ from torchtitan_diloco.outer.merge.registry import merge_rule, merge_tensor
 from torchtitan_diloco.outer.merge.rules import MergeContext
 from torchtitan_diloco.outer.registry import MERGE, SHIPPED
 
-RULES = [rule for rule in SHIPPED[MERGE] if rule != "mean"]  # the mean is part of decoding
+RULES = [rule for rule in SHIPPED[MERGE] if rule not in ("mean", "rda")]  # hub_recipe times these two
 
 
 def cpu_seconds(rule: str, deltas: Sequence[torch.Tensor], block: int) -> float:
