@@ -39,13 +39,13 @@ class Backlog:
         self._began, self._cpu_before, self._slot = self._hub.now(), self._cpu_s(), state.slot if state else 0
         self._samples, self._backlogged, self._causes = 0, 0, Counter[str]()
 
-    def sample(self, is_waiting_for_disk: bool) -> None:
+    def sample(self, is_waiting_for_disk: bool, is_sending: bool) -> None:
         """Call every ``SAMPLE_S``, from the event loop."""
         hub, state = self._hub, self._hub.run.state
         if state is None or not hub.membership.members:
             self.alert = ""
             return self._start()
-        cause = "disk" if is_waiting_for_disk else "CPU" if hub.run.is_merging else self._link()
+        cause = "disk" if is_waiting_for_disk else "CPU" if hub.run.is_merging else self._link(is_sending)
         self._samples += 1
         self._causes[cause] += bool(cause)
         if hub.rounds is None:
@@ -57,11 +57,13 @@ class Backlog:
             self.alert = self._judge(elapsed_s)
             self._start()
 
-    def _link(self) -> str:
-        """Return "link" if the next merge lacks bytes of a delta that is under way."""
+    def _link(self, is_sending: bool) -> str:
+        """Return "link" if the next merge lacks bytes of a delta that is under way, or islands wait for a result."""
         if (rounds := self._hub.rounds) is None:
             slots = self._hub.run.open.values()
-            is_waiting = any(slot.participants is not None and slot.uploading() for slot in slots)
+            is_waiting = is_sending or any(
+                slot.participants is not None and slot.uploading() for slot in slots
+            )
         else:
             waiting = rounds.submissions(rounds.announced[0].slot).values() if rounds.announced else ()
             is_waiting = not all(each.complete for each in waiting)
@@ -70,17 +72,19 @@ class Backlog:
     def _judge(self, elapsed_s: float) -> str:
         run, limit = self._hub.run, BACKLOGGED
         assert run.spec is not None and run.state is not None
+        (cause, count), backlogged = self._causes.most_common(1)[0], self._backlogged
         if self._hub.rounds is None:
             hidden = run.spec.overlap * run.clock.fragments / run.clock.every(run.state.slot)
             limit = min(MOST_BUSY, hidden + WAITING)
-        cause, count = self._causes.most_common(1)[0]
-        if self._backlogged < limit * self._samples or count < CAUSE * self._samples:
+            if hidden > 1:  # slots overlap each other, so only the slowest stage can hold them up
+                backlogged = count
+        if backlogged < limit * self._samples or count < CAUSE * self._samples:
             return ""
-        activity = {"CPU": "merging", "disk": "waiting for writes", "link": "waiting for uploads"}[cause]
+        activity = {"CPU": "merging", "disk": "waiting for writes", "link": "waiting for transfers"}[cause]
         load = (self._cpu_s() - self._cpu_before) / elapsed_s / len(os.sched_getaffinity(0))
         if cause == "link" and load >= SATURATED:
-            cause, activity = "CPU", f"receiving uploads, with its cores {load:.0%} busy"
-        effect = "islands wait for it" if self._hub.rounds is None else "it skips syncs"
+            cause, activity = "CPU", f"on transfers, with its cores {load:.0%} busy"
+        effect = "islands wait for it" if self._hub.rounds is None else "syncs are late or skipped"
         return (
             f"its {cause} does not keep up with the run, so {effect} ({count / self._samples:.0%} of the time is spent "
             f"{activity}); {REMEDIES[cause]}, or raise semi_sync.sync_every"

@@ -190,7 +190,7 @@ class Reports:
     async def _sample_backlog(self) -> None:
         while True:
             await asyncio.sleep(SAMPLE_S)
-            self._backlog.sample(self._service.is_waiting_for_disk)
+            self._backlog.sample(self._service.is_waiting_for_disk, self._service.downloads > 0)
 
     async def _keep_saving(self) -> None:
         while True:

@@ -40,8 +40,7 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console) -> None:
         "Run": f"{duration(plan.wall_s)}, {plan.node_hours:,.1f} node-hours",
         "Token budget": plan.tokens and f"{plan.tokens:.3g} tokens merged in {plan.steps:,} steps",
         "Hub CPU": plan.hub_core_s
-        and f"{duration(plan.hub_core_s)} per sync interval, {plan.hub_core_s / plan.hub_cores / plan.interval_s:.0%} "
-        f"of {plan.hub_cores} core(s) (--merge-threads)",
+        and f"{duration(plan.hub_core_s)} per sync interval, which keeps {plan.hub_core_s / plan.interval_s:,.1f} cores busy",
         "Hub memory": _itemized(plan.hub_memory),
         "Hub disk": _itemized(plan.hub_disk),
     }.items():

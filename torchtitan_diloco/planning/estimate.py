@@ -11,7 +11,7 @@ from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY, capacity, gpu
 from torchtitan_diloco.planning.merging import merge_cost, merge_warnings
 from torchtitan_diloco.planning.model_size import known_shape
 from torchtitan_diloco.planning.resources import Bytes
-from torchtitan_diloco.planning.scenario import Island, Scenario
+from torchtitan_diloco.planning.scenario import LEAST_STEP_S, Island, Scenario
 from torchtitan_diloco.planning.timing import Timing, predict, rejoin_s
 from torchtitan_diloco.planning.traffic import merge_rules, traffic
 from torchtitan_diloco.sites.network import kind_at
@@ -68,7 +68,6 @@ class Estimate:
     """Time between two syncs of a fragment. It exceeds ``interval_s`` if exchanges cannot keep up."""
     hub_core_s: float = 0.0
     """The hub's CPU time per sync interval, on all threads together."""
-    hub_cores: int = 1
 
 
 def estimate(scenario: Scenario) -> Estimate:
@@ -125,7 +124,6 @@ def estimate(scenario: Scenario) -> Estimate:
         merge_wall_s=merging.wall_s,
         sync_period_s=timing.sync_period_s,
         hub_core_s=timing.hub_core_s,
-        hub_cores=scenario.merge_threads,
     )
 
 
@@ -176,7 +174,7 @@ def _shortages(scenario: Scenario, timing: Timing) -> Iterator[str]:
 def _caveats(scenario: Scenario) -> Iterator[str]:
     """Name the settings that the model only approximates."""
     sync = scenario.config.semi_sync
-    if any(island.pace.step_s < 0.005 for island in scenario.islands):
+    if any(island.pace.step_s < LEAST_STEP_S for island in scenario.islands):
         yield "a step under 5 ms is unlikely, since small models cannot fill a GPU; use --calibrate or --step-s"
     if known_shape(scenario.config) is None:
         yield "GPU memory counts only the sharded state, since this model's activations are not modelled"

@@ -24,7 +24,7 @@ FRAGMENTS = (4, 10, 20)
 OVERLAPS = (1, 2, 4, 9)
 STREAMS = (8, 16, 32, 64)
 FACTORS = range(1, 11)
-ENOUGH_CORES = 8
+HUB_CORES = (2, 4, 8, 16, 32)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +65,8 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
     notes = [] if best_score >= GOOD_UTILIZATION else [_shortfall(chosen), *_own_intervals(chosen)]
     if slow_rule:
         notes.append("The merge rule is the limit: choose a cheaper one, or see --merge-threads.")
-    if current_score < GOOD_UTILIZATION and _is_short_of_hub_cores(scenario):
-        notes.append(
-            f"A hub with {ENOUGH_CORES} cores would keep up with the current settings (--merge-threads)."
-        )
+    if current_score < GOOD_UTILIZATION and (cores := _enough_hub_cores(scenario)):
+        notes.append(f"A hub with {cores} cores would keep up with the current settings (--merge-threads).")
     if best and current_score < 0 <= best_score:
         notes.insert(0, "The current settings do not fit the nodes' host memory.")
     if any(fits_gpu(island, scenario.parameters) is False for island in chosen.islands):
@@ -76,9 +74,10 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
     return Recommendation(settings, _flags(scenario, best), timing.utilization, timing.bottleneck, notes)
 
 
-def _is_short_of_hub_cores(scenario: Scenario) -> bool:
-    more = replace(scenario, merge_threads=ENOUGH_CORES)
-    return HUB_CPU in predict(scenario).exchange_s and _score(more) >= GOOD_UTILIZATION
+def _enough_hub_cores(scenario: Scenario) -> int | None:
+    """Return the fewest of ``HUB_CORES`` with which the scenario reaches the target, if any."""
+    counts = HUB_CORES if HUB_CPU in predict(scenario).exchange_s else ()
+    return next((n for n in counts if _score(replace(scenario, merge_threads=n)) >= GOOD_UTILIZATION), None)
 
 
 def _shortfall(scenario: Scenario) -> str:

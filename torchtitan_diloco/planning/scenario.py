@@ -19,6 +19,8 @@ T = TypeVar("T")
 
 DEFAULT_SITE = "cloud"
 DEFAULT_MFU = 0.4
+LEAST_STEP_S = 0.005
+"""An estimated step below this is unlikely, since small models cannot fill a GPU."""
 PEAK_FLOPS = {"A100": 312e12, "H100": 989e12, "H200": 989e12, "MI250X": 191.5e12, "MI300X": 1300e12}
 """Dense bfloat16 peak of one rank's GPU, keyed by a part of the profile's `gpu`."""
 

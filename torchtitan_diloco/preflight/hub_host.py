@@ -14,7 +14,7 @@ from torchtitan_diloco.outer.merge.cost import merge_s
 from torchtitan_diloco.planning import resources
 from torchtitan_diloco.planning.hub_load import LOG_S, hub_load
 from torchtitan_diloco.planning.merging import merge_cost
-from torchtitan_diloco.planning.scenario import Scenario
+from torchtitan_diloco.planning.scenario import LEAST_STEP_S, Scenario
 from torchtitan_diloco.planning.traffic import merge_rules
 from torchtitan_diloco.preflight.rows import Outcome, Row
 from torchtitan_diloco.units import duration, size
@@ -46,6 +46,7 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
             host,
             f"{size(1 / byte_s)}/s per core, {'with' if config.syncer.cert else 'without'} TLS",
         ),
+        *_certificate(config),
     ]
     try:
         written = speed.time_writes(folder, min(speed.WRITE_BYTES, shutil.disk_usage(folder).free // 4 + 1))
@@ -58,12 +59,19 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
             "unknown, as the file does not describe the run; the figures above are for the default settings"
         )
         return [*rows, _row("hub keeps up", host, seen, "warn", "name the islands' file with --run FILE")]
+    step_s, source = min((island.pace.step_s, island.source) for island in scenario.islands)
+    if step_s < LEAST_STEP_S and source != "--step-s":
+        seen = f"unknown, as the estimate of {duration(step_s)} per step is not credible for so small a model"
+        unknown = _row("hub keeps up", host, seen, "warn", "give the measured time with --step-s SECONDS")
+        return [*rows, unknown, *_capacity(scenario, host, folder)]
+    rows.append(_row("step time", host, f"{duration(step_s)} on the fastest island ({source})"))
     others_s = load.control_s + load.transferred * byte_s + load.logged * LOG_S + load.saved * written.cpu_s
     cpu_remedy = (
         "use a host with more or faster cores, a smaller semi_sync.codec.wire or a cheaper merge rule"
     )
     disk_remedy = (
-        "move syncer.dir to a faster disk, or raise syncer.save_interval_s and syncer.result_log_size"
+        f"move syncer.dir to a faster disk, or raise syncer.save_interval_s (now {config.syncer.save_interval_s:g}) "
+        "and syncer.result_log_size in the hub's file"
     )
     return [
         *rows,
@@ -72,9 +80,9 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
         _row(
             "link",
             host,
-            f"not measured; it must carry {8e-9 * load.transferred / interval_s:.2g} Gbit/s in and out together",
+            f"not measured; it must carry {8e-6 * load.transferred / interval_s:,.0f} Mbit/s in and out together",
         ),
-        *_capacity(config, parameters, host, folder),
+        *_capacity(scenario, host, folder),
     ]
 
 
@@ -108,11 +116,25 @@ def _keeps_up(what: str, place: str, busy_s: float, interval_s: float, remedy: s
     return _row(f"{what} keeps up", place, seen, outcome, f"{remedy}; or raise semi_sync.sync_every")
 
 
-def _capacity(config: RunConfig, parameters: int, host: str, folder: Path) -> list[Row]:
+def _certificate(config: RunConfig) -> list[Row]:
+    """Warn if the hub could not start with its certificate. The transfers are timed with a temporary one."""
+    from torchtitan_diloco.net.tls import check_certificate
+
+    try:
+        check_certificate(config.syncer.cert, config.syncer.key)
+    except UserError as error:
+        seen, _, remedy = str(error).rpartition("; ")
+        return [_row("certificate", config.syncer.cert, seen, "warn", remedy)]
+    return []
+
+
+def _capacity(scenario: Scenario, host: str, folder: Path) -> list[Row]:
     """Check memory and disk space, unless workers on other hosts hold the state."""
+    config, parameters = scenario.config, scenario.parameters
     if config.syncer.worker_urls:
         return []
-    memory, total = sum(resources.hub_memory(config, parameters).values()), psutil.virtual_memory().total
+    memory = sum(resources.hub_memory(config, parameters).values()) + merge_cost(scenario).nbytes
+    total = psutil.virtual_memory().total
     disk, free = sum(resources.hub_disk(config, parameters).values()), shutil.disk_usage(folder).free
     is_begun = (folder_of(config) / STATE).exists()  # it then uses a part of the space already
     return [

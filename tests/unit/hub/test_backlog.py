@@ -32,15 +32,15 @@ class Simulation:
         self.backlog = Backlog(self.hub, lambda: self.clock.t * load * len(os.sched_getaffinity(0)))
         self.began = self.clock.t
 
-    def wait(self, seconds, disk=False):
+    def wait(self, seconds, disk=False, sending=False):
         for _ in range(seconds):
             self.clock.t += 1
             step = int((self.clock.t - self.began) / STEP_S) * self.is_decoupled
             self.hub.beat(self.island.member, step, self.island.state.slot, 0.0, STEP_S)
             self.hub.tick()
-            self.backlog.sample(disk)
+            self.backlog.sample(disk, sending)
 
-    def run(self, idle=0, link=1, disk=0, cpu=1):
+    def run(self, idle=0, link=1, disk=0, cpu=1, download=0):
         until = self.clock.t + 2.2 * backlog.WINDOW_S
         while self.clock.t < until:
             self.wait(idle if self.is_decoupled else SLOT_S)
@@ -55,12 +55,13 @@ class Simulation:
             self.wait(cpu)
             job.run()
             self.hub.done(job)
+            self.wait(download, sending=True)
             self.island.take()
         return self.backlog.alert
 
 
 @pytest.mark.parametrize(
-    ("method", "effect"), [("decoupled", "it skips syncs"), ("diloco", "islands wait for it")]
+    ("method", "effect"), [("decoupled", "syncs are late or skipped"), ("diloco", "islands wait for it")]
 )
 @pytest.mark.parametrize("cause", ["CPU", "disk", "link"])
 def test_the_alert_names_the_cause_and_ends_when_the_hub_keeps_up_again(cause, method, effect):
@@ -74,6 +75,10 @@ def test_the_alert_names_the_cause_and_ends_when_the_hub_keeps_up_again(cause, m
 @pytest.mark.parametrize("method", ["decoupled", "diloco"])
 def test_a_busy_hub_that_keeps_up_raises_no_alert(method):
     assert Simulation(method).run(link=8, cpu=8) == ""
+
+
+def test_downloads_count_where_islands_wait_for_them():
+    assert Simulation("diloco").run(link=SLOT_S, download=SLOT_S).startswith("its link does not keep up")
 
 
 def test_slots_that_wait_for_islands_are_not_the_hubs_fault():

@@ -104,7 +104,7 @@ def test_a_hub_with_too_few_cores_is_the_bottleneck_although_each_stage_alone_ke
         10 * max(one["exchange_s"].values()) < one["interval_s"] < one["hub_core_s"] == one["sync_period_s"]
     )
     assert (one["bottleneck"], many["bottleneck"]) == ("hub CPU", "compute")
-    assert any("8 cores would keep up" in note for note in one["recommendation"]["notes"])
+    assert any("2 cores would keep up" in note for note in one["recommendation"]["notes"])
 
 
 def test_only_matched_tensors_count_and_islands_share_them_over_gloo(plan):

@@ -20,6 +20,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
+from starlette.types import Receive, Scope, Send
 
 from torchtitan_diloco.errors import Resumable, UserError
 from torchtitan_diloco.hub.core.coordinator import Hub
@@ -78,6 +79,8 @@ class Service:
         self._visible: object = None  # what the long polls were last woken for
         self._warned: deque[str] = deque(maxlen=64)
         self._is_write_backlog_full = False
+        self.downloads = 0
+        """Chunks of slots' results that are being sent."""
         self.beside: list[Callable[[], Coroutine[Any, Any, None]]] = []
         """Background tasks that run in the event loop for the service's lifetime."""
         self.ending: Callable[[], bool] = lambda: False
@@ -390,7 +393,8 @@ class Service:
         return await self._slot_response(request, slot, reply)
 
     async def _result(self, request: Request) -> Response:
-        return await serve_chunk(request, here(self.hub.payload(member_of(request), number_of(request))))
+        chunk = await serve_chunk(request, here(self.hub.payload(member_of(request), number_of(request))))
+        return _CountedDownload(chunk, self)
 
     async def _withdraw(self, request: Request) -> Response:
         member, slot = member_of(request), number_of(request)
@@ -418,6 +422,21 @@ class Service:
         if self.hub.run.backend.remote and reply["status"] == "committed" and slot in self.hub.run.payloads:
             reply["at"] = place_of(self.hub.run.payloads[slot])
         return shared_json(request, reply)
+
+
+class _CountedDownload(Response):
+    """A response that counts in ``Service.downloads`` while it is sent."""
+
+    def __init__(self, response: Response, service: Service) -> None:
+        self._response, self._service = response, service
+        self.status_code, self.raw_headers = response.status_code, response.raw_headers
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        self._service.downloads += 1
+        try:
+            await self._response(scope, receive, send)
+        finally:
+            self._service.downloads -= 1
 
 
 async def serve_chunk(request: Request, data: torch.Tensor) -> Response:
