@@ -14,6 +14,7 @@ from torchtitan_diloco.outer.kernels.jit import Loop
 
 LOOPS = (
     "step_sgd",
+    "sum_fp32",
     *(f"{job}_{wire}" for job in ("encode", "decode", "sum") for wire in ("int8", "int4", "fp4")),
 )
 

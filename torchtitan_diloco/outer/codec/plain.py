@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import torch
 
 from torchtitan_diloco.outer.codec.codec import Codec, Kernel, Wire
+from torchtitan_diloco.outer.codec.compiled import FusedSums
 from torchtitan_diloco.outer.codec.constants import float32, int32
 from torchtitan_diloco.outer.codec.noise import Noise
 
@@ -26,7 +27,7 @@ class Float32(Codec):
         return (4 * numel,)
 
     def kernel(self, size: int, device: torch.device) -> Kernel:
-        return CastKernel(torch.float32, size, device)
+        return Float32Kernel(size, device)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +67,14 @@ class CastKernel(Kernel):
         out.copy_(self._numbers)
         if share is not None:
             out.mul_(share)
+
+
+class Float32Kernel(CastKernel, FusedSums):
+    """Sums in one pass if a large fragment has asked for the kernel; see ``jit.want_outer_step``."""
+
+    def __init__(self, size: int, device: torch.device) -> None:
+        super().__init__(torch.float32, size, device)
+        self._set_up("fp32", block=size)
 
 
 class StochasticCastKernel(CastKernel):

@@ -34,9 +34,10 @@ def want(name: str) -> "Future[Loop | None]":
 
 
 def want_outer_step(sizes: Iterable[int]) -> None:
-    """Start compiling the outer step if any of these fragment sizes is large."""
+    """Start compiling the outer step and the sum of float32 deltas if any of these fragment sizes is large."""
     if max(sizes, default=0) >= LARGE:
         want("step_sgd")
+        want("sum_fp32")
 
 
 def ready(name: str) -> Loop | None:

@@ -59,6 +59,11 @@ def _nibbles(builder: ir.IRBuilder, address: ir.Value) -> ir.Value:
 
 
 @unary(VECTOR, ADDRESS)
+def levels_fp32(builder: ir.IRBuilder, address: ir.Value) -> ir.Value:
+    return _load(builder, address, FLOATS)
+
+
+@unary(VECTOR, ADDRESS)
 def levels_int8(builder: ir.IRBuilder, address: ir.Value) -> ir.Value:
     return builder.sitofp(_load(builder, address, ir.VectorType(I8, WIDTH)), FLOATS)
 
@@ -99,6 +104,11 @@ def store(builder: ir.IRBuilder, address: ir.Value, vector: ir.Value) -> None:
 
 add = binary(VECTOR, VECTOR, VECTOR)(ir.IRBuilder.fadd)
 multiply = binary(VECTOR, VECTOR, VECTOR)(ir.IRBuilder.fmul)
+
+
+@njit
+def scale_one(scales: uint64, row: int) -> float32:
+    return float32(1)
 
 
 @njit
@@ -143,6 +153,10 @@ def weighted_sum(
 
 Addresses = NDArray[uint64]
 Shares = NDArray[float64]
+
+
+def sum_fp32(wires: Addresses, shares: Shares, block: int, count: int, out: int, square: bool) -> None:
+    weighted_sum(scale_one, levels_fp32, 32, wires, shares, block, count, out, square)
 
 
 def sum_int8(wires: Addresses, shares: Shares, block: int, count: int, out: int, square: bool) -> None:

@@ -39,6 +39,22 @@ def test_what_is_not_finite_is_marked_by_the_same_bytes(wire, rounding, monkeypa
     assert through(wire, values, rounding) == expected
 
 
+@pytest.mark.parametrize("wire", [*WIRES, "fp32"])
+@pytest.mark.parametrize("numel", [64, 4096, 3 * 4096 + 64])
+def test_the_norms_of_rda_have_the_same_bits(wire, numel, monkeypatch):
+    def square():
+        plan = make_codec(wire).prepare(numel)
+        buffers = [torch.empty(plan.nbytes, dtype=torch.uint8) for _ in range(2)]
+        for seed, buffer in enumerate(buffers):
+            plan.encode(gaussian(numel, seed), buffer)
+        return plan.square_tile(slice(0, numel), buffers, [0.3, 0.7])
+
+    by_torch(monkeypatch)
+    expected = square()
+    by_loops(monkeypatch)
+    assert square() == expected > 0
+
+
 @pytest.mark.parametrize("wire", WIRES)
 def test_numbers_may_lie_at_any_byte(wire, monkeypatch):
     by_loops(monkeypatch)
