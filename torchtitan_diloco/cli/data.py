@@ -14,7 +14,7 @@ import tyro
 from torchtitan_diloco import units
 from torchtitan_diloco.cli.overrides import merge_repeated
 from torchtitan_diloco.data.auditing.run_audit import audit_run, describe
-from torchtitan_diloco.data.megatron import is_megatron, read_index
+from torchtitan_diloco.data.megatron import is_megatron, megatron_paths, read_index
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.prepare import Manifest, Progress, Settings, load_manifest, prepare
 from torchtitan_diloco.data.stamp import open_corpus, verify_megatron, verify_once
@@ -76,7 +76,7 @@ class Push:
     """Copy corpora, tokenizers or checkpoints to a cluster with rsync. Rerun the command to resume."""
 
     paths: tyro.conf.Positional[tuple[Path, ...]]
-    """Folders or files. For a Megatron corpus, give the .bin file."""
+    """Folders or files. For a Megatron corpus, give its prefix or the .bin file."""
     site: str
     """Profile of the cluster."""
     to: str
@@ -118,7 +118,7 @@ class Verify:
     """
 
     path: tyro.conf.Positional[Path]
-    """Corpus folder, or the .bin of a Megatron corpus; with --site any folder or file."""
+    """Corpus folder, or the prefix or .bin of a Megatron corpus; with --site any folder or file."""
     site: str | None = None
     """Profile of a cluster that holds a copy."""
     to: str = ""
@@ -138,7 +138,7 @@ class Verify:
             return
         if is_megatron(self.path):
             largest = verify_megatron(self.path, setting="DIR", force=True)["largest"]
-            index = read_index(self.path.with_suffix(".idx"), setting="DIR")
+            index = read_index(megatron_paths(self.path)[0], setting="DIR")
             print(
                 f"{self.path}: {len(index.lengths)} sequences, {index.tokens} tokens, index and tokens agree; "
                 f"largest id {largest}"
@@ -158,12 +158,12 @@ class Inspect:
     """Show a corpus's size, tokenizer and digest."""
 
     path: tyro.conf.Positional[Path]
-    """Corpus folder, or the .bin of a Megatron corpus."""
+    """Corpus folder, or the prefix or .bin of a Megatron corpus."""
 
     def run(self) -> None:
         """Reads the manifest, or the head of a Megatron index, only."""
         if is_megatron(self.path):
-            index = read_index(self.path.with_suffix(".idx"), setting="DIR")
+            index = read_index(megatron_paths(self.path)[0], setting="DIR")
             print(
                 f"{self.path}: Megatron corpus, {len(index.documents) - 1} documents in {len(index.lengths)} sequences, "
                 f"{index.tokens} tokens ({index.dtype.name})"

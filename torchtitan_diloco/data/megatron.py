@@ -12,6 +12,7 @@ of the next.
 """
 
 import hashlib
+import os
 import struct
 from bisect import bisect_left
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.data.corpus import Sequences
+from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.mapping import map_file, prefetch
 from torchtitan_diloco.errors import Absent, UserError
 
@@ -29,13 +31,22 @@ HEADER = struct.Struct("<9sQBQQ")
 DTYPES: dict[int, type[np.generic]] = {
     1: np.uint8, 2: np.int8, 3: np.int16, 4: np.int32, 5: np.int64, 6: np.float64, 7: np.float32, 8: np.uint16,
 }  # fmt: skip
+_SUFFIXES = (".bin", ".idx")
 _PIECE = 1 << 24  # bytes read at once
 _SCANNED = 1 << 22  # tokens or sequences scanned at once
 
 
 def is_megatron(path: str | Path) -> bool:
-    """Whether a source's path means a Megatron corpus: its .bin or .idx."""
-    return Path(path).suffix in (".bin", ".idx")
+    """Whether a source's path means a Megatron corpus: its .bin, its .idx, or their prefix unless that is a corpus too."""
+    if Path(path).suffix in _SUFFIXES:
+        return True
+    return any(os.path.isfile(f"{path}{end}") for end in _SUFFIXES) and not os.path.isfile(Path(path, FILE_NAME))
+
+
+def megatron_paths(path: Path) -> tuple[Path, Path]:
+    """Return the .idx and the .bin that a path names. A prefix may contain dots."""
+    prefix = path.with_suffix("") if path.suffix in _SUFFIXES else path
+    return Path(f"{prefix}.idx"), Path(f"{prefix}.bin")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +116,7 @@ def check_index(index: Index, path: Path, bin_bytes: int, *, setting: str = "dat
 
 def megatron_files(path: Path, setting: str) -> tuple[Path, Path]:
     """Return a corpus's .idx and .bin. Raises UserError naming ``setting`` if one is missing."""
-    idx, tokens = path.with_suffix(".idx"), path.with_suffix(".bin")
+    idx, tokens = megatron_paths(path)
     for file in (idx, tokens):
         if not file.is_file():
             raise Absent(

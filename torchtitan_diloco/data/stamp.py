@@ -210,4 +210,4 @@ def identify_megatron(
 
 def _megatron_stamp(path: Path, setting: str) -> Stamp:
     idx, tokens = megatron_files(path, setting)
-    return Stamp(path.with_suffix(""), [idx, tokens], _beside(tokens, "verified"))
+    return Stamp(idx.with_suffix(""), [idx, tokens], _beside(tokens, "verified"))

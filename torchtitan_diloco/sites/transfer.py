@@ -17,7 +17,7 @@ import psutil
 
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.data.manifest import FILE_NAME
-from torchtitan_diloco.data.megatron import is_megatron
+from torchtitan_diloco.data.megatron import is_megatron, megatron_paths
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.sites.load import Profile
 
@@ -69,7 +69,7 @@ class Files:
             return cls(
                 path, f"/{path.resolve().name}", {str(f.relative_to(path)): f.stat().st_size for f in found}
             )
-        files = [path.with_suffix(end) for end in (".bin", ".idx")] if is_megatron(path) else [path]
+        files = sorted(megatron_paths(path)) if is_megatron(path) else [path]
         for file in files:
             if not file.is_file():
                 raise UserError(f"{file}: there is no such file or folder")

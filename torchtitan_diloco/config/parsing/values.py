@@ -3,6 +3,7 @@
 import json
 import math
 import re
+from decimal import Decimal
 from typing import Any
 
 from torchtitan_diloco.config.parsing.suggestions import nearest_choice
@@ -11,6 +12,7 @@ from torchtitan_diloco.config.validation.errors import without_secrets
 
 _INTEGER = re.compile(r"[+-]?[0-9][0-9_]*")
 _EXPONENT = re.compile(r"[+-]?[0-9]+(\.[0-9]+)?[eE][+]?[0-9]+")
+_SUFFIXED = re.compile(r"([0-9]{1,20}(?:\.[0-9]{1,20})?) ?([KMBT])", re.IGNORECASE | re.ASCII)
 _MUST_BE = {
     "bool": "true or false",
     "int": "an integer",
@@ -64,6 +66,9 @@ def check_value(kind: Kind, value: Any) -> Any:
                 raise WrongValue(f"must be a finite number, got {value}")
             return value
     elif kind.base == "int":
+        if kind.exponent and isinstance(value, str) and (found := _SUFFIXED.fullmatch(value)):
+            count = Decimal(found[1]) * 1000 ** ("KMBT".index(found[2].upper()) + 1)
+            value = int(count) if count == int(count) else float(count)
         if kind.exponent and isinstance(value, float) and value.is_integer():
             value = int(value)
         if isinstance(value, int) and not isinstance(value, bool):
@@ -91,7 +96,11 @@ def check_value(kind: Kind, value: Any) -> Any:
             hint = f"; did you mean {json.dumps(near)}?" if near else ""
             raise WrongValue(f"must be {_one_of(kind.choices)}, got {_quoted(value)}{hint}")
         return value
-    raise WrongValue(f"must be {_MUST_BE[kind.base]}, got {describe(value)}{_without_quotes(kind, value)}")
+    raise WrongValue(f"must be {_expected(kind)}, got {describe(value)}{_without_quotes(kind, value)}")
+
+
+def _expected(kind: Kind) -> str:
+    return _MUST_BE[kind.base] + ', such as 2.5e12 or "250B" (K, M, B or T)' * kind.exponent
 
 
 def _check_items(kind: Kind, value: list[Any]) -> list[Any]:
@@ -145,9 +154,11 @@ def parse_text(kind: Kind, text: str) -> Any:
         return text.lower() == "true"
     if kind.exponent and _EXPONENT.fullmatch(text):
         return check_value(kind, float(text))
+    if kind.exponent and _SUFFIXED.fullmatch(text):
+        return check_value(kind, text)
     if kind.base == "int" and (not kind.choices or _INTEGER.fullmatch(text)):
         if not _INTEGER.fullmatch(text) or len(text) > 40:
-            raise WrongValue(f"must be an integer, got {_quoted(text)}")
+            raise WrongValue(f"must be {_expected(kind)}, got {_quoted(text)}")
         return check_value(kind, int(text.replace("_", "")))
     if kind.base == "float":
         try:

@@ -21,7 +21,7 @@ class Kind:
     item: "Kind | None" = None
     table: type | None = None
     exponent: bool = False
-    """Whether an integer may be written as a float, such as 2.5e12."""
+    """Whether an integer may be written as a float or with a suffix, such as 2.5e12 or "2.5T"."""
 
 
 def kind_of(annotation: Any) -> Kind:

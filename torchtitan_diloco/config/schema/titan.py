@@ -98,7 +98,7 @@ class LoaderConfig:
 
 
 Count = NewType("Count", int)
-"""An integer that may be written with an exponent, which makes it a float in TOML."""
+"""An integer that may be written with an exponent, which makes it a float in TOML, or as a string such as "250B"."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -120,7 +120,7 @@ class TrainingConfig:
     steps: int = 10000
     """Inner steps of the run (run progress). With tokens, only the length of the learning-rate schedule."""
     tokens: Count | None = None
-    """End the run when this many tokens are merged, such as 2.5e12; the learning rates follow them. Absent = use steps."""
+    """End the run when this many tokens are merged, such as 2.5e12 or "2.5T"; the learning rates follow them. Absent = use steps."""
     enable_cpu_offload: bool = False
     """Keep FSDP's parameters, gradients and optimizer state in host memory."""
     disable_cuda_graphs: bool = True

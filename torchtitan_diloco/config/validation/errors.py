@@ -72,8 +72,11 @@ class Problems:
         line = int(at[1]) if at and at[1] else text.count("\n") + 1 if at else None
         column = f" (column {at[2]})" if at and at[2] else ""
         what = str(error)[: at.start()] if at else str(error)
-        found = text.split("\n")[int(at[1]) - 1][int(at[2]) - 1 :][:1] if at and at[1] else ""
-        self.add(line, "", f"is not valid TOML: {what}{column}{_character_hint(found)}")
+        written = text.split("\n")[int(at[1]) - 1] if at and at[1] else ""
+        hint = _character_hint(written[int(at[2]) - 1 :][:1]) if at and at[1] else ""
+        if count := re.search(r"tokens\s*=\s*([0-9.]+ ?[KMBT])\b", written, re.IGNORECASE):
+            hint = f'; write "{count[1]}" in quotes'
+        self.add(line, "", f"is not valid TOML: {what}{column}{hint}")
 
     def raise_if_any(self) -> None:
         """Raise `ConfigError` with the problems in the order of the file's lines, then those of the command line."""

@@ -31,12 +31,12 @@ def _present_beyond_the_shards(config: RunConfig) -> Iterator[Broken]:
 
 
 def _place(path: str) -> str:
-    """Canonicalize a path: resolve links, and map a Megatron .idx file to its .bin."""
+    """Canonicalize a path: resolve links, and map the files of a Megatron corpus to their prefix."""
     try:
         place = os.path.realpath(path) if path else ""
     except (OSError, ValueError):
         return path
-    return f"{place.removesuffix('.idx')}.bin" if place.endswith(".idx") else place
+    return place.removesuffix(".bin").removesuffix(".idx")
 
 
 def _twice(

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.data.manifest import load_manifest
-from torchtitan_diloco.data.megatron import is_megatron, read_index
+from torchtitan_diloco.data.megatron import is_megatron, megatron_paths, read_index
 from torchtitan_diloco.data.reading.streams import shard_size
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.data_assignment import split, stream
@@ -36,7 +36,7 @@ def text_identity(path: str) -> str:
     """Identify a corpus's tokens, whatever sequence length they are cut to; "" if it is unreadable. Reads only headers."""
     with suppress(UserError):
         if is_megatron(path):
-            index = read_index(Path(path).with_suffix(".idx"), read_ahead=False)
+            index = read_index(megatron_paths(Path(path))[0], read_ahead=False)
             return f"megatron {len(index.documents) - 1} {index.tokens}"
         manifest = load_manifest(path)
         counts = manifest.counts
