@@ -21,10 +21,14 @@ def trainer_config(resolved: Resolved) -> Any:
     require_allocated_gpus()
     require_supported(resolved.config)
     cpu.install()
+    from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+    from torchtitan_diloco.checkpoint.model_record import recorded_settings
     from torchtitan_diloco.config.tokenizer import tokenizer_folder
     from torchtitan_diloco.config.validation.consistency import agreement, inner_settings, lockstep_agreement
+    from torchtitan_diloco.data.reading.chat import chat_encoding, chat_file
     from torchtitan_diloco.data.reading.held_out import HeldOutSet
     from torchtitan_diloco.data.reading.samples import source_digest
+    from torchtitan_diloco.outer.identity import CHAT_ENCODING
     from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
     from torchtitan_diloco.titan.dataloader import CorpusDataLoader
     from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
@@ -34,8 +38,12 @@ def trainer_config(resolved: Resolved) -> Any:
     from torchtitan_diloco.titan.validation import IslandValidator
     from torchtitan_diloco.trainer import DiLoCoTrainer
 
-    config = resolved.config
+    config = with_cooldown(resolved.config)
+    config.training.chat_encoding = chat_encoding(config)
+    is_chat = not config.data.sources and chat_file(config.training) is not None
     shared = agreement(config)
+    if is_chat and config.training.chat_encoding != "torchtitan":
+        shared[CHAT_ENCODING] = config.training.chat_encoding
     if config.semi_sync.traits.per_step:
         shared |= lockstep_agreement(config)
         if V04:  # the versions lay out their gradients differently
@@ -84,6 +92,8 @@ def trainer_config(resolved: Resolved) -> Any:
         agreement=shared,
         inner_settings=inner_settings(config),
         written=resolved.written,
+        recorded_settings=recorded_settings(config),
+        chat_encoding=config.training.chat_encoding if is_chat else "",
         **sections,
         **replaced,
     )

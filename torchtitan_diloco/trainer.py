@@ -29,6 +29,7 @@ from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.island.muon import choose_products
 from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.observe.logs import without_message
+from torchtitan_diloco.outer.identity import as_settings
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.titan import cpu
@@ -36,10 +37,12 @@ from torchtitan_diloco.titan.api import Trainer, backward_passes, local_batch_si
 from torchtitan_diloco.titan.branch import BranchRecord, start_branch
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
+from torchtitan_diloco.titan.identity import architecture
 from torchtitan_diloco.titan.load_step import LoadStepCheck
 from torchtitan_diloco.titan.lr_schedule import apply_schedule, hold_at_end, move_schedule
 from torchtitan_diloco.titan.method_setup import build_setup, restore_method
 from torchtitan_diloco.titan.metrics import IslandMetrics
+from torchtitan_diloco.titan.model_check import record_model
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
 from torchtitan_diloco.titan.pipeline import last_stage_loss
 from torchtitan_diloco.titan.train_timeout import TrainTimeout
@@ -76,6 +79,7 @@ class DiLoCoTrainer(Trainer):
         self.drained = self.finished = False
         require_allocated_gpus()
         cpu.adapt_config(config, config.written)
+        identity = architecture(config.model_spec)  # before TorchTitan adapts the config to the job
         with without_message("Pipeline Parallel loss is not visible"):
             super().__init__(config)
         cpu.adapt_model(self.model_parts)
@@ -87,12 +91,15 @@ class DiLoCoTrainer(Trainer):
         self.group = IslandGroup(GROUP_TIMEOUT_S)
         self.incarnation = self.group.broadcast(os.environ.get(INCARNATION) or uuid.uuid4().hex[:12])
         self.trace = self._open_trace(folder := Path(config.dump_folder))
+        self.record = record_model(config, identity, self.tokenizer, with_files=self.group.rank == 0)
+        config.agreement = config.agreement | as_settings(self.record.identity)
         self.trial = StepInjector(config.pace_step_seconds, folder if config.inject_faults else None)
         dims, training = self.parallel_dims, config.training
         sequences = local_batch_size(self) * dims.dp_replicate * dims.dp_shard
         self.tokens_per_step = self.gradient_accumulation_steps * sequences * training.seq_len
         self._setup = setup = build_setup(self, self.group, self.trace, self.drain, self.started)
         self._exchanged, setup.on_rollback = setup.parameters, self._roll_back
+        setup.pack_record = self.record.pack
         self.method = semi_sync.make_method(setup)
         # The LR schedule was built for the run's steps. From here on, the loop counts the island's steps.
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
@@ -122,6 +129,7 @@ class DiLoCoTrainer(Trainer):
         deadline = lambda: self.walltime.end if self.walltime else None
         self.metrics_processor.follow(self.trace, self.group, self.config.semi_sync.num_islands, deadline)
         if isinstance(self.checkpointer, IslandCheckpointManager):
+            self.checkpointer.record = self.record
             record = BranchRecord(self.method, setup)
             outer_state = lambda: record.added_to(
                 frozen.marked(self.method.state(), setup.parameters), self.step

@@ -15,6 +15,7 @@ from torchtitan_diloco.checkpoint.milestones import (
     link_or_copy,
     write_description,
 )
+from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, TOKENIZER
 from torchtitan_diloco.checkpoint.outer import parts_by_tensor
 from torchtitan_diloco.errors import unwritable
 from torchtitan_diloco.observe.events import Trace
@@ -68,6 +69,9 @@ def _link(checkpoint: Path, marker: CommitMarker, folder: Path) -> Content:
     files = {
         file: marker.files[file] for name in global_tensors(outer) for file in parts.get(name, {}).values()
     }
-    for file in files:
+    record = {
+        n: entry for n, entry in marker.files.items() if n.partition("/")[0] in (RECORD_FILE, TOKENIZER)
+    }
+    for file in (*files, *record):
         link_or_copy(checkpoint / file, folder / file)
-    return write_description(folder, description, files), outer, None
+    return {**write_description(folder, description, files), **record}, outer, None

@@ -29,6 +29,7 @@ from torchtitan_diloco.checkpoint.commit_marker import (
     write_marker,
 )
 from torchtitan_diloco.checkpoint.island_milestones import IslandMilestones
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.outer import OuterParts, State
 from torchtitan_diloco.checkpoint.rollbacks import DISCARDED, discarded_checkpoints
 from torchtitan_diloco.errors import NO_ROOM, refused_by_disk, unwritable
@@ -74,6 +75,7 @@ class Save:
     Attributes:
         state: The outer state, on the rank that holds it.
         last: Whether this is the run's final save.
+        record: The model record, on rank 0.
     """
 
     step: int
@@ -83,6 +85,7 @@ class Save:
     readers: int
     asked: Mapping[str, Any]
     last: bool
+    record: ModelRecord | None = None
     began: float = field(default_factory=time.monotonic)
     over: threading.Event = field(default_factory=threading.Event)
 
@@ -143,6 +146,8 @@ class Saving:
         try:
             if save.state[0]:
                 files |= self._parts.write(save.folder, save.state)
+            if save.record is not None:
+                files |= save.record.write(save.folder)
             written.result()
             files |= {name: hashed(save.folder / name) for name in self._own(save.folder) - files.keys()}
         except (Exception, CheckpointException) as error:  # noqa: BLE001 - raised below, once all ranks know

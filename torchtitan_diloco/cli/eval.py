@@ -8,7 +8,7 @@ from typing import Annotated
 
 import tyro
 
-from torchtitan_diloco.cli.export import run_config
+from torchtitan_diloco.cli.export import select
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.validation.held_out import overlap_warnings
@@ -38,7 +38,7 @@ class Eval:
     hub: tyro.conf.FlagCreatePairsOff[bool] = False
     """Read a milestone of the hub, even if an island has a checkpoint."""
     config: Path | None = None
-    """TOML file that the run was started with (default: RUN/config.toml)."""
+    """TOML file that the run was started with (default: RUN/config.toml, or the settings in the checkpoint)."""
     json: tyro.conf.FlagCreatePairsOff[bool] = False
     """Print one JSON object."""
 
@@ -49,15 +49,14 @@ def main(argv: list[str]) -> int:
     for flag, count in (("--sequences", options.sequences), ("--batch-size", options.batch_size)):
         if count is not None and count < 1:
             raise UserError(f"{flag}: must be at least 1, not {count}")
-    config = run_config(options.run, options.config)
+    chosen, config = select(options.run, options.config, options.island, options.step, options.hub)
     from torchtitan_diloco.data.reading.held_out import HeldOutSet
-    from torchtitan_diloco.export.checkpoints import newest
 
-    chosen = newest(options.run, config, options.island, options.step, options.hub)
     first = config.islands[0].id if config.islands else 0
     config = for_island(config, first if chosen.island is None else chosen.island)
     source = "validation.dataset_path" if config.validation.dataset_path else "data.sources"
-    require_expanded(config, ["model.hf_assets_path", *([] if options.data else [source])])
+    own_tokenizer = [] if chosen.record(tokenizer=False) else ["model.hf_assets_path"]
+    require_expanded(config, [*own_tokenizer, *([] if options.data else [source])])
     data = HeldOutSet(corpus=str(options.data), setting="--data") if options.data else HeldOutSet.of(config)
     if data is None:
         raise UserError(

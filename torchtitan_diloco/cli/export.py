@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import tyro
 
@@ -12,6 +12,9 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
 from torchtitan_diloco.units import size
+
+if TYPE_CHECKING:
+    from torchtitan_diloco.export.checkpoints import Checkpoint
 
 FORMATS = {
     "dcp": 'load it in TorchTitan with: checkpoint.initial_load_path = "{}"',
@@ -45,36 +48,55 @@ class Export:
     hub: tyro.conf.FlagCreatePairsOff[bool] = False
     """Read a milestone of the hub, even if an island has a checkpoint."""
     config: Path | None = None
-    """TOML file that the run was started with; by default config.toml in its folder, which `run` writes."""
+    """TOML file that the run was started with (default: RUN/config.toml). Only checkpoints from before 0.4.0 need one."""
 
 
 def run_config(run: Path, file: Path | None) -> RunConfig:
     """Load a run's configuration from ``file``, by default the one in its folder. Raises UserError."""
+    return load_config(_config_file(run, file, required=True)).with_model().config
+
+
+def _config_file(run: Path, file: Path | None, required: bool) -> Path:
     inner = is_milestone(run) or (run / FOLDER).is_dir()  # a milestone or the hub's folder, below the run's
     places = [place / "config.toml" for place in (run, *(run.resolve().parents[:4] if inner else ()))]
     file = file or next(filter(Path.is_file, places), places[0])
     if not run.is_dir():
         raise UserError(f"RUN: there is no folder {run}")
-    if not file.is_file():
+    if required and not file.is_file():
         raise UserError(
             f"--config: there is no {file}; give the TOML file that the islands were started with"
         )
-    return load_config(file).with_model().config
+    return file
+
+
+def select(
+    run: Path, file: Path | None, island: int | None, step: int | None, hub: bool
+) -> tuple["Checkpoint", RunConfig]:
+    """Select a checkpoint. Without a TOML file, return the configuration in its record. Raises UserError."""
+    has_file = _config_file(run, file, required=file is not None).is_file()
+    config = run_config(run, file) if has_file else RunConfig()
+    from torchtitan_diloco.export.checkpoints import newest
+
+    chosen = newest(run, config, island, step, hub)
+    if not has_file:
+        record = chosen.record(tokenizer=False)
+        config = record.config(chosen.folder) if record and record.settings else run_config(run, file)
+        if config.semi_sync.traits.standalone:  # --island must choose among several
+            chosen = newest(run, config, island, step, hub)
+    return chosen, config
 
 
 def main(argv: list[str]) -> int:
     """Returns 0. Raises UserError."""
     options = tyro.cli(Export, prog="torchtitan-diloco export", args=argv)
     run, to = options.run, options.to
-    config = run_config(run, options.config)
     if to.exists():
         raise UserError(f"--to: {to} exists; name a new folder")
     if not to.absolute().parent.is_dir():
         raise UserError(f"--to: there is no folder {to.absolute().parent}; make it, or name another")
+    chosen, config = select(run, options.config, options.island, options.step, options.hub)
     from torchtitan_diloco.export import export
-    from torchtitan_diloco.export.checkpoints import newest
 
-    chosen = newest(run, config, options.island, options.step, options.hub)
     print(f"reading {chosen.describe()}", flush=True)
     with interruptible():
         done = export(chosen, config, to, options.format, options.dtype)

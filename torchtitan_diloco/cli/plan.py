@@ -11,6 +11,7 @@ from typing import Annotated
 import tyro
 from rich.console import Console
 
+from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.cli.overrides import merge_repeated, split_overrides
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.validation.gateways import broken_gateways
@@ -106,7 +107,7 @@ def main(argv: Sequence[str]) -> int:
 
 def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
     _check(options, overrides)
-    config = load_config(options.file, overrides).with_model().config
+    config = with_cooldown(load_config(options.file, overrides).with_model().config)
     if options.hub_wan is not None and not has_hub(config):
         raise UserError('--hub-wan: this run has no hub; leave it out, or set transport.kind = "hub"')
     measured = {run: measured_paces(run) for run in options.calibrate}

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import tyro
 
+from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.cli.preflight import island_of
 from torchtitan_diloco.cli.run import require_ranks
@@ -193,7 +194,7 @@ def start(job: Job, script: str, options: Submit) -> None:
     state, steps = read_state(folder), job.config.training.steps
     goes_back = options.rejoin or job.config.checkpoint.load_step >= 0 or has_pending_request(folder)
     is_done = state and state.state == "done" and not goes_back
-    if is_done and (tokens := job.config.training.tokens):
+    if is_done and (tokens := with_cooldown(job.config).training.tokens):
         spent, _ = read_island(folder).budget or (0, 0)
         if spent >= tokens:
             raise UserError(

@@ -21,6 +21,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.corpus import Sequences
 from torchtitan_diloco.data.manifest import FILE_NAME
 from torchtitan_diloco.data.mapping import map_file, prefetch
@@ -40,7 +41,14 @@ def is_megatron(path: str | Path) -> bool:
     """Whether a source's path means a Megatron corpus: its .bin, its .idx, or their prefix unless that is a corpus too."""
     if Path(path).suffix in _SUFFIXES:
         return True
-    return any(os.path.isfile(f"{path}{end}") for end in _SUFFIXES) and not os.path.isfile(Path(path, FILE_NAME))
+    return any(os.path.isfile(f"{path}{end}") for end in _SUFFIXES) and not os.path.isfile(
+        Path(path, FILE_NAME)
+    )
+
+
+def only_megatron(config: RunConfig) -> bool:
+    """Whether all training data is in Megatron corpora, whose tokens are read unchanged."""
+    return bool(config.data.sources) and all(is_megatron(source.path) for source in config.data.sources)
 
 
 def megatron_paths(path: Path) -> tuple[Path, Path]:

@@ -152,6 +152,7 @@ class Hello:
         found: How many islands may bootstrap after the timeout; see ``outer.quorum``.
         clock: The run's slot clock.
         was_member: The island has left a running run to roll it back, so it does not wait for a bootstrap.
+        pack_record: Returns the packed model record, which a hub adds to its milestones.
     """
 
     island: int
@@ -165,6 +166,7 @@ class Hello:
     found: str = "wait_all"
     clock: SlotClock | None = None
     was_member: bool = False
+    pack_record: Callable[[], bytes] = bytes
 
     @property
     def member(self) -> Member:

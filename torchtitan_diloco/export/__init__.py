@@ -9,7 +9,8 @@ import torch
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.atomic import appearing_folder
-from torchtitan_diloco.data.megatron import is_megatron
+from torchtitan_diloco.data.megatron import only_megatron
+from torchtitan_diloco.data.reading.chat import EARLIER, chat_file
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
 from torchtitan_diloco.titan import cpu
@@ -34,18 +35,28 @@ class Exported:
 def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dtype: Dtype) -> Exported:
     """Write the global parameters in ``checkpoint`` atomically to the new folder ``to``.
 
+    The model and the tokenizer are those of the checkpoint's record. Without one, they come from ``config``.
+
     Raises:
         UserError: The checkpoint is damaged or does not match ``config``, or the write fails.
     """
     cpu.install()
     from torchtitan_diloco.export import formats
     from torchtitan_diloco.export.hf_assets import write_assets
-    from torchtitan_diloco.export.model import BlankModel
+    from torchtitan_diloco.export.trained import TrainedModel
     from torchtitan_diloco.titan.shape import shape_of
     from torchtitan_diloco.titan.warm_start import some
 
-    model, kind = BlankModel(config), getattr(torch, dtype)
-    done = Exported(0)
+    trained, kind = TrainedModel.of(checkpoint, config), getattr(torch, dtype)
+    done = Exported(0, notes=trained.notes(config))
+    model, config, chat = trained.model, trained.config, trained.identity.get("training.chat_encoding")
+    if form == "hf" and (
+        chat == EARLIER or (not trained.identity and not config.data.sources and chat_file(config.training))
+    ):
+        done.warnings.append(
+            "this model was trained on conversations as releases before 0.4.0 encode them: after a BOS token, and "
+            "without the chat template's special tokens. apply_chat_template may give it other ids"
+        )
     if form == "hf":
         parameters, buffers = model.without_hf_name()
         if parameters:
@@ -61,15 +72,22 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
         with appearing_folder(to, clean=False) as folder, reading(checkpoint):
             if form == "dcp":
                 formats.write_dcp(folder, map(model.stored, parts), model.stored(model.blank), kind)
+                if trained.record is not None:
+                    trained.record.write(folder)
             elif form == "safetensors":
                 formats.write_safetensors(folder, map(model.stored, parts))
             else:
                 formats.write_safetensors(folder, map(model.adapter().to_hf, parts))
                 source = resolve(config.model.hf_assets_path)
-                sources = config.data.sources
-                pretokenized = bool(sources) and all(is_megatron(each.path) for each in sources)
+                recorded = trained.record.settings if trained.record else {}
+                pretokenized = recorded.get("pretokenized", only_megatron(config))
                 done.notes += write_assets(
-                    source, folder, shape_of(model.spec.model), dtype, not pretokenized
+                    source,
+                    folder,
+                    shape_of(model.spec.model),
+                    dtype,
+                    not pretokenized,
+                    chat == "transformers",
                 )
                 done.for_transformers = (folder / "config.json").is_file()
             done.bytes = sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())

@@ -22,12 +22,14 @@ from torchtitan_diloco.checkpoint.milestones import (
     milestones,
     read_milestone,
 )
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.outer import parts_by_tensor
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.island import frozen
+from torchtitan_diloco.observe.reading import EventTail
 from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.outer.digest import Checksum
 from torchtitan_diloco.outer.fragments import Fragment, Piece
@@ -59,6 +61,10 @@ class Checkpoint:
         if self.milestone is None:
             return f"step {self.step} of island {self.island}"
         return f"the milestone of step {self.step} in {self.folder.parent}"
+
+    def record(self, tokenizer: bool = True) -> ModelRecord | None:
+        """Read the model record; None for earlier releases. Raises UserError."""
+        return ModelRecord.read(self.folder, self.files, "RUN", tokenizer)
 
     def with_model(self) -> "Checkpoint":
         """Return the checkpoint that supplies the constant tensors which the anchors omit. Raises UserError."""
@@ -111,10 +117,12 @@ def newest(
     for number, folder in _island_folders(run, config, island, required=not at_hub).items():
         own = for_island(config, number) if config.islands else config
         require_expanded(own, ["checkpoint.folder"])
-        for one in commit_marker.checkpoints(folder / own.checkpoint.folder):
+        place = folder / own.checkpoint.folder
+        place = place if place.is_dir() else _saved_in(folder) or place
+        for one in commit_marker.checkpoints(place):
             if one.seal:
                 found.append(Checkpoint(number, one.seal.step, one.path, one.seal.files, _outer(one.path)))
-        kept += [_of_milestone(number, one) for one in milestones(folder / own.checkpoint.folder / FOLDER)]
+        kept += [_of_milestone(number, one) for one in milestones(place / FOLDER)]
     # An island that has yet to follow a rollback still has the discarded history in place.
     states = [one.outer["outer"] for one in (*found, *kept) if one.anchors]
     rollbacks = [*requested_rollbacks(run), *(each for state in states for each in rollbacks_of(state))]
@@ -150,6 +158,17 @@ def _island_folders(run: Path, config: RunConfig, island: int | None, required: 
             f"{_listed(folders)}"
         )
     return folders if island is None else {island: folders[island]}
+
+
+def _saved_in(island: Path) -> Path | None:
+    """Return the folder of the last checkpoint in an island's event log, for a run whose configuration is not at hand."""
+    paths = [e.get("path") for e in EventTail(island / "events.jsonl").read() if e["event"] == "checkpoint"]
+    if not (paths and paths[-1]):
+        return None
+    folder = Path(paths[-1]).parent
+    # The run may have been moved, or started in another working directory.
+    below = (island / folder.relative_to(parent) for parent in folder.parents if parent.name == island.name)
+    return next(filter(Path.is_dir, below), folder if folder.is_absolute() else None)
 
 
 def _hub_milestones(run: Path, config: RunConfig) -> list[Checkpoint]:

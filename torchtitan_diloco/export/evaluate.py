@@ -1,6 +1,7 @@
 """Evaluate the global parameters of a checkpoint on held-out data."""
 
 import json
+import logging
 from pathlib import Path
 
 import torch.distributed.checkpoint as dcp
@@ -12,11 +13,13 @@ from torchtitan_diloco.data.reading.samples import open_samples
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
-from torchtitan_diloco.export.model import BlankModel
+from torchtitan_diloco.export.trained import TrainedModel
 from torchtitan_diloco.observe.scores import Score, combined
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.scoring import Scorer
+
+logger = logging.getLogger(__name__)
 
 POSITIONS = "dataloader.positions"
 
@@ -37,7 +40,11 @@ def evaluate_sources(
 ) -> dict[str, Score]:
     """Like `evaluate`, for each source in the sample."""
     cpu.install()
-    model, tokenizer = BlankModel(config), tokenizer_folder(config.model.hf_assets_path)
+    trained = TrainedModel.of(checkpoint, config)
+    for note in trained.notes(config):
+        logger.warning("note: %s", note)
+    model, config = trained.model, trained.config
+    tokenizer = tokenizer_folder(config.model.hf_assets_path)
     parts = data.open(tokenizer, config.training.seq_len, model.spec.model.vocab_size)
     with reading(checkpoint):
         if data.share:

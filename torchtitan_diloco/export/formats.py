@@ -16,16 +16,11 @@ from torch.distributed.checkpoint.planner import SavePlan, SavePlanner, WriteIte
 from torch.distributed.checkpoint.storage import WriteResult
 from torch.futures import Future
 
+from torchtitan_diloco.data.preparing.tokenizer_files import ASSETS, MORE_TEMPLATES
 from torchtitan_diloco.export.model import Part
 
 SHARD_BYTES = 1 << 30
 """Shard size. A shard is held in memory while it is written, twice for safetensors."""
-
-ASSETS = (
-    "tokenizer.json", "tokenizer_config.json", "tokenizer.model", "special_tokens_map.json", "added_tokens.json",
-    "vocab.json", "vocab.txt", "merges.txt", "chat_template.jinja", "generation_config.json",
-)  # fmt: skip
-"""Files of a Hugging Face model besides the weights and config.json."""
 
 
 def cast(parts: Iterable[Part], dtype: torch.dtype) -> Iterator[Part]:
@@ -121,6 +116,9 @@ def copy_assets(source: Path, folder: Path, dim: int, layers: int, vocabulary: i
     for name in ASSETS:
         if (source / name).is_file():
             shutil.copyfile(source / name, folder / name)
+    for file in (source / MORE_TEMPLATES).glob("*.jinja"):
+        (folder / MORE_TEMPLATES).mkdir(exist_ok=True)
+        shutil.copyfile(file, folder / MORE_TEMPLATES / file.name)
     try:
         described = dict(json.loads((source / "config.json").read_bytes()))
     except (OSError, ValueError, TypeError):

@@ -1,13 +1,15 @@
 """Write the tokenizer and configs that ``transformers`` needs beside exported weights."""
 
 import json
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config import hf_config
 from torchtitan_diloco.config.schema.shape import Shape
-from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, load_tokenizer
+from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer, load_tokenizer, open_tokenizer
 from torchtitan_diloco.data.preparing.tokenizer_files import read_config
+from torchtitan_diloco.data.reading.chat_template import ChatTemplate
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.formats import copy_assets
 from torchtitan_diloco.export.tokenizer import SETTING, token_ids, write_tokenizer
@@ -15,10 +17,13 @@ from torchtitan_diloco.export.tokenizer import SETTING, token_ids, write_tokeniz
 _SPECIAL = ("bos_token", "eos_token", "pad_token")
 
 
-def write_assets(source: Path, folder: Path, shape: Shape, dtype: str, add_bos: bool = True) -> list[str]:
+def write_assets(
+    source: Path, folder: Path, shape: Shape, dtype: str, add_bos: bool = True, chat: bool = False
+) -> list[str]:
     """Write the tokenizer and the configs. Outside Llama and Qwen, config.json must come from ``source``. Return notes.
 
-    ``add_bos``: training started each document with the tokenizer's BOS token, if it has one.
+    ``add_bos``: training started each document with the tokenizer's BOS token, if it has one. ``chat``: it was on
+    conversations, so generation also stops at the token that ends their answers.
     """
     lacking = copy_assets(source, folder, shape.dim, shape.n_layers, shape.vocab_size)
     original, target = source / hf_config.FILE, folder / hf_config.FILE
@@ -43,8 +48,15 @@ def write_assets(source: Path, folder: Path, shape: Shape, dtype: str, add_bos: 
     inherited = _token_ids(source, fields)
     for file in (folder / "generation_config.json", *([target] if target.is_file() else [])):
         declared = inherited | read_config(file, SETTING)
-        file.write_text(json.dumps(declared | token_ids(trained, declared), indent=2) + "\n")
+        ids = token_ids(trained, declared, _end_of_turn(source) if chat else None)
+        file.write_text(json.dumps(declared | ids, indent=2) + "\n")
     return notes
+
+
+def _end_of_turn(source: Path) -> int | None:
+    with suppress(ValueError):  # the template may reject the example
+        return ChatTemplate(open_tokenizer(source)).end_of_turn()
+    return None
 
 
 def _optional(file: Path) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from torchtitan_diloco.data.preparing.tokenizer import (
     EXPORTED_HASH,
     TRAINING_COPY,
     CorpusTokenizer,
+    load_tokenizer,
     tokenizer_sha256,
 )
 from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, read_config
@@ -25,8 +26,11 @@ def write_tokenizer(trained: CorpusTokenizer, folder: Path, add_bos: bool) -> No
     before, after = special_ids_around(tokenizer)
     prefix = [*trained.prefix, *before] if add_bos else before
     # After a prompt that ends with EOS, the model would start another document.
-    if prefix != before or after or not (folder / "tokenizer.json").is_file():
-        _start_with(tokenizer, prefix).save(str(folder / "tokenizer.json"))
+    file = folder / "tokenizer.json"
+    saved = load_tokenizer(file, SETTING) if file.is_file() else None
+    # transformers could number the tokens that only the settings declare differently.
+    if prefix != before or after or saved is None or saved.get_vocab_size() != tokenizer.get_vocab_size():
+        _start_with(tokenizer, prefix).save(str(file))
     settings = read_config(folder / "tokenizer_config.json", SETTING)
     for key in ("add_bos_token", "add_eos_token", "add_prefix_space", "auto_map"):
         settings.pop(key, None)  # training ignored them
@@ -45,11 +49,13 @@ def write_tokenizer(trained: CorpusTokenizer, folder: Path, add_bos: bool) -> No
         (copy / EXPORTED_HASH).write_text(exported)
 
 
-def token_ids(trained: CorpusTokenizer, declared: dict[str, Any]) -> dict[str, Any]:
+def token_ids(
+    trained: CorpusTokenizer, declared: dict[str, Any], end_of_turn: int | None = None
+) -> dict[str, Any]:
     """Return the BOS and EOS fields of a config. Stop tokens in ``declared`` remain, such as a chat's end of turn."""
     stops = declared.get("eos_token_id")
     stops = stops if isinstance(stops, list) else [] if stops is None else [stops]
-    stops = list(dict.fromkeys([*stops, trained.eos_id]))
+    stops = list(dict.fromkeys([*stops, trained.eos_id, *([] if end_of_turn is None else [end_of_turn])]))
     return {
         "bos_token_id": declared.get("bos_token_id") if trained.bos_id is None else trained.bos_id,
         "eos_token_id": stops if len(stops) > 1 else stops[0],

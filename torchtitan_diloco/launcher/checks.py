@@ -2,17 +2,21 @@
 
 import errno
 import importlib.util
+import logging
 import socket
 from collections.abc import Iterable
 
+from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
-from torchtitan_diloco.data.reading.chat import Conversations, chat_file
+from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
+from torchtitan_diloco.data.reading.chat import EARLIER, Conversations, chat_encoding, chat_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.auth_tokens import require_files
 from torchtitan_diloco.net.reachability import needs_hub
-from torchtitan_diloco.titan.utils import tokenizer_class
+
+logger = logging.getLogger(__name__)
 
 
 def require_free_port(config: RunConfig, host: str = "127.0.0.1") -> None:
@@ -76,7 +80,12 @@ def require_torchft() -> None:
 
 def require_chat_files(config: RunConfig) -> None:
     """Check an island's files of conversations, and warn about those that are too long. Raises UserError."""
-    used = [config.training] * (not config.data.sources) + [config.validation] * config.validation.enable
-    for file in filter(None, map(chat_file, used)):
-        tokenizer = tokenizer_class()(tokenizer_path=str(tokenizer_folder(config.model.hf_assets_path)))
+    if chat_encoding(config) == EARLIER:  # the islands check, since --fresh may replace the run that has it
+        logger.warning(
+            "the run in %s encodes conversations as before 0.4.0, and keeps doing so if it is continued",
+            run_folder(config),
+        )
+        return
+    for file in chat_files(config):
+        tokenizer = open_tokenizer(tokenizer_folder(config.model.hf_assets_path))
         Conversations(file, tokenizer, config.training.seq_len)

@@ -317,7 +317,7 @@ def _island(config: RunConfig, number: int, ranks: int, folder: Path) -> Island:
 
 def _last_steps(config: RunConfig, ranks: Mapping[int, int]) -> dict[int, int]:
     """Return each island's total number of inner steps, which a token budget leaves open."""
-    if config.training.tokens:
+    if config.training.tokens or config.training.cooldown_tokens:
         return {}
     steps, every = config.training.steps, config.semi_sync.sync_every
     if config.semi_sync.traits.standalone:

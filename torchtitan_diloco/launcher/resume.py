@@ -61,6 +61,8 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
     requested = any(has_pending_request(folder.path / f"island-{i}") for i in range(islands))
     goes_back = config.checkpoint.load_step >= 0 or requested
     spent, tokens = earlier.budget or before.training.tokens, config.training.tokens
+    if spent and (cooldown := config.training.cooldown_tokens) and before.training.cooldown_tokens:
+        tokens = spent + cooldown - before.training.cooldown_tokens
     goes_on = (
         (tokens or 0) > (spent or 0) if tokens or spent else config.training.steps > before.training.steps
     )

@@ -25,6 +25,7 @@ from torchtitan_diloco.outer.amendments import TOKENS, differences
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.features import FEATURES, Requirement, newest_version, require, required_by
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
+from torchtitan_diloco.outer.identity import CHAT_ENCODING, changed, identity_in, with_identities
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Weight
@@ -320,7 +321,7 @@ class RunSpec:
         """Explain why the other spec is incompatible, ignoring the settings in ``but``. Return "" if it is compatible."""
         if other.run_id != self.run_id:
             return f"{OTHER_RUN} {self.run_id}, not {other.run_id}"
-        mine, theirs = self._compared, other._compared
+        mine, theirs = with_identities(self._compared, other._compared)
         shown = [
             f"{k}: {theirs.get(k)!r} here, {mine.get(k)!r} in the run" for k in self.differences(other, but)
         ]
@@ -342,6 +343,7 @@ class Hello:
         amend: Resume a stopped run under this spec.
         follows_rollbacks: False for versions that cannot read a rolled-back state.
         rejoins: The island was admitted before, and continues with its own state.
+        record_bytes: Size of the packed model record that the island can upload; 0 if it has none.
     """
 
     member: Member
@@ -352,6 +354,7 @@ class Hello:
     amend: bool = False
     follows_rollbacks: bool = True
     rejoins: bool = False
+    record_bytes: int = 0
 
     @classmethod
     def from_json(cls, member: Member, run_id: str, data: Mapping[str, Any]) -> "Hello":
@@ -360,7 +363,8 @@ class Hello:
         spec = RunSpec.from_json(join.spec | {"run_id": run_id})
         state = described(join.state, len(spec.sizes))
         flags = join.overdue, join.amend, join.follows_rollbacks, join.rejoins
-        return cls(member, spec, join.step, state, *(flag is True for flag in flags))
+        hello = cls(member, spec, join.step, state, *(flag is True for flag in flags))
+        return replace(hello, record_bytes=join.record_bytes)
 
     def taken_over(self, old: RunSpec, state: OuterState, returning: Collection[int], why: str) -> OuterState:
         """Return a stopped run's state under this island's spec.
@@ -372,6 +376,12 @@ class Hello:
             returning: Islands that may still be in the run.
             why: How the specs differ.
         """
+        if changed(identity_in(old.settings), identity_in(self.spec.settings)) or (
+            CHAT_ENCODING in self.spec.differences(old)
+        ):
+            raise RequestError(
+                "refused", f"{why}; a run cannot change its model, so restore these or start a branch"
+            )
         if not self.spec.prolong(old):
             if others := sorted({*returning} - {self.member.island}):
                 why = f"{why}; only a stopped run can be changed, and islands {others} were in it when the hub went down"

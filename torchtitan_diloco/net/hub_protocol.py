@@ -20,6 +20,9 @@ Flag = Any
 Unchecked = Any
 """A value that the hub only compares or displays."""
 
+MODEL_RECORD = "model_record"
+"""The name under which `SendState` asks for the island's packed model record."""
+
 
 class Body(msgspec.Struct, frozen=True, omit_defaults=True):
     """A JSON object."""
@@ -55,6 +58,7 @@ class Join(Body, frozen=True, omit_defaults=False):
     amend: Flag = False
     follows_rollbacks: Flag = False
     rejoins: Flag = False
+    record_bytes: Natural = 0
 
 
 class Admit(Body, frozen=True):

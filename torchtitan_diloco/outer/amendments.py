@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, get_args
 
+from torchtitan_diloco.outer.identity import with_identities
 from torchtitan_diloco.outer.registry import Shape
 
 SYNC_EVERY = "semi_sync.sync_every"
@@ -114,5 +115,6 @@ def differences(mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collect
 
     Both need a token budget, or neither. Its value may differ, since the run adopts the higher one.
     """
+    mine, theirs = with_identities(mine, theirs)
     exempt = {*but, TOKENS} if TOKENS in mine and TOKENS in theirs else {*but} - {TOKENS}
     return sorted(k for k in (mine.keys() | theirs.keys()) - exempt if mine.get(k) != theirs.get(k))

@@ -49,6 +49,7 @@ class Setup:
         rollback_rewarm_steps: The same after a rollback, when all islands lose it.
         on_rollback: Called on all ranks when the island follows a rollback, with the run's rollbacks and the last of the
             island's steps that survives.
+        pack_record: Returns the packed model record, which a hub adds to its milestones.
     """
 
     config: SemiSyncConfig
@@ -79,6 +80,7 @@ class Setup:
     step_tokens: int = 0
     rollback_rewarm_steps: int = 0
     on_rollback: Callable[[Sequence[Rollback], int], None] = lambda rollbacks, step: None
+    pack_record: Callable[[], bytes] = bytes
 
 
 class Discarded(Exception):

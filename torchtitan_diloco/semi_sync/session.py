@@ -100,6 +100,7 @@ class Session:
             found=setup.config.found,
             clock=clock,
             was_member=was_member,
+            pack_record=setup.pack_record,
         )
         joined = self.transport.join(hello, self.state)
         self.guard.check_support(joined.guarded)

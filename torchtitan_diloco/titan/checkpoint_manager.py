@@ -1,7 +1,7 @@
 """TorchTitan's checkpoint manager, extended with atomic commits, verification and outer state.
 
 ``step-N/`` holds TorchTitan's DCP files (model, inner optimizer, schedule and data position; read only by this island), the
-outer state (``outer.json`` and safetensors; identical on every island) and the commit marker.
+outer state (``outer.json`` and safetensors; identical on every island), the model record and the commit marker.
 """
 
 import logging
@@ -39,6 +39,7 @@ from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.rollback_requests import run_folder_of
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.titan.checkpoint_group import checkpoint_group
+from torchtitan_diloco.titan.model_check import check_resume
 from torchtitan_diloco.titan.warm_start import WarmStart, names_in
 
 logger = logging.getLogger(__name__)
@@ -180,6 +181,7 @@ class IslandCheckpointManager(WarmStart):
             readers=self._readers(),
             asked=self._asked,
             last=self._last,
+            record=self.record if self._ranks.rank == 0 else None,
         )
         self._saving.begin(save)
         if async_mode != AsyncMode.DISABLED:
@@ -275,6 +277,8 @@ class IslandCheckpointManager(WarmStart):
         self.asked_step = step, choice.is_asked
         if choice.seal is None and self._config.load == "auto" and self.trace is not None:
             require_none_before(folder, self.trace.folder, self._ranks)
+        if (seal := choice.seal) is not None and (record := self.record) is not None:
+            self._on_rank_zero(lambda _: check_resume(record, folder / f"step-{seal.step}", seal.files))
         self.exclude_from_loading = list(self._config.exclude_from_loading) if choice.excludes else []
         if choice.seal is not None and choice.seal.step > 0:
             self.exclude_from_loading += self._missing_states(choice.seal.step, choice.seal.states)

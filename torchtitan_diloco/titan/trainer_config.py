@@ -56,5 +56,9 @@ class IslandTrainerConfig(Trainer.Config):
     """Settings that must be equal on all islands."""
     inner_settings: Annotated[dict[str, str], tyro.conf.Suppress] = field(default_factory=dict)
     """Settings of the inner optimizer, which monitoring compares between islands."""
+    recorded_settings: Annotated[dict[str, Any], tyro.conf.Suppress] = field(default_factory=dict)
+    """Settings that each checkpoint stores, so that `export` needs no TOML file."""
+    chat_encoding: Annotated[str, tyro.conf.Suppress] = ""
+    """How the training data is encoded, if it is a file of conversations."""
     written: Annotated[frozenset[str], tyro.conf.Suppress] = frozenset()
     """Dotted keys that the user wrote, as opposed to defaults."""

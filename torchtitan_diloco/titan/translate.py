@@ -47,8 +47,10 @@ def trainer_config(
     """
     require_supported(config)
     from torchtitan.components.loss import ChunkedLossWrapper, CrossEntropyLoss
+    from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
     from torchtitan_diloco.titan.loss import with_z_loss
+    from torchtitan_diloco.titan.tokenizer import Tokenizer
 
     if V04:
         from torchtitan_diloco.titan.v04.translate import fill_fields
@@ -65,6 +67,8 @@ def trainer_config(
 
     for name in ("tokenizer", "override") if base else ():
         given.setdefault(name, getattr(base, name))
+    if "tokenizer" not in replace and (not base or type(base.tokenizer) is HuggingFaceTokenizer.Config):
+        given["tokenizer"] = Tokenizer.Config()
     given.setdefault("dump_folder", str(island_folder(config)))
     if "loss" not in given:
         vocabulary = given["model_spec"].model.vocab_size

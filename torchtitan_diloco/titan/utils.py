@@ -23,8 +23,8 @@ def init_optim_state(optimizer: "torch.optim.Optimizer") -> None:
 
 
 def tokenizer_class() -> Any:
-    """Return TorchTitan's wrapper of Hugging Face tokenizers."""
+    """Return our subclass of TorchTitan's wrapper of Hugging Face tokenizers."""
     require_supported_pair()
-    from torchtitan.components.tokenizer import HuggingFaceTokenizer
+    from torchtitan_diloco.titan.tokenizer import Tokenizer
 
-    return HuggingFaceTokenizer
+    return Tokenizer

@@ -21,12 +21,14 @@ from torchtitan_diloco.checkpoint.branch_point import BranchPoint, Stored
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, broken
 from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
 from torchtitan_diloco.checkpoint.milestones import FOLDER, is_milestone
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.config.hf_config import require_same_architecture
 from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.titan.api import CheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
+from torchtitan_diloco.titan.model_check import check_branch
 from torchtitan_diloco.titan.shape import shape_of
 
 logger = logging.getLogger(__name__)
@@ -42,15 +44,20 @@ class WarmStart(CheckpointManager):
         chosen_rope: list[str] = field(default_factory=list)
         """RoPE keys of [model] that the user has set, and that may therefore differ from the initial weights'."""
 
+        allow_changes: list[str] = field(default_factory=list)
+        """Other parts of the model's identity that may differ from the initial checkpoint's."""
+
     _ranks: Ranks
     _config: Config
 
+    record: ModelRecord | None = None
+    """The record of the trainer's model, which is saved and compared. The trainer sets it."""
     began_with: str | None = None
     """The initial checkpoint that this incarnation loaded; None after a resume or random initialization."""
     branch_point: BranchPoint | None = None
     """Its run's state, if it is a local folder other than Hugging Face weights."""
     warnings: tuple[str, ...] = ()
-    """The states that it could not restore."""
+    """The states that it could not restore, and the changes to its model."""
 
     def _load(self, step: int = -1) -> bool:
         path = self.initial_load_path or (self.sd_adapter.hf_assets_path if self.initial_load_in_hf else None)
@@ -80,6 +87,12 @@ class WarmStart(CheckpointManager):
         if isinstance(point, UserError):
             raise point
         require_undamaged(folder, self._ranks)
+        if self.record is not None and (
+            warning := check_branch(
+                self.record.identity, point, self._config.chosen_rope, self._config.allow_changes
+            )
+        ):
+            self.warnings += (warning,)
         for peer in point.peers:
             require_undamaged(peer.folder, self._ranks, anchors_only=True)
         return point

@@ -16,7 +16,7 @@ class DataSource:
     """One [[data.sources]] table."""
 
     path: str
-    """Folder of a prepared corpus (`torchtitan-diloco data prepare`), or the prefix, `.bin` or `.idx` of a Megatron corpus."""
+    """Folder of a prepared corpus (`torchtitan-diloco data prepare`), or a Megatron corpus's prefix, `.bin` or `.idx`."""
     weight: float = 1.0
     """Share of the samples, relative to the other sources."""
     prepare_from: str = ""

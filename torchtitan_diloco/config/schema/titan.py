@@ -109,6 +109,9 @@ class TrainingConfig:
     """Data set of TorchTitan's own loader, used without [[data.sources]]; "chat" = the conversations in dataset_path."""
     dataset_path: str | None = None
     """Local path of the data set."""
+    chat_encoding: Literal["auto", "transformers", "torchtitan"] = "auto"
+    """How conversations become tokens: as in `apply_chat_template`, or as releases before 0.4.0 did. "auto" = as in the
+    island's checkpoint, and "transformers" without one."""
     local_batch_size: int = 8
     """Sequences per data-parallel rank and micro-step."""
     global_batch_size: int = -1
@@ -120,7 +123,11 @@ class TrainingConfig:
     steps: int = 10000
     """Inner steps of the run (run progress). With tokens, only the length of the learning-rate schedule."""
     tokens: Count | None = None
-    """End the run when this many tokens are merged, such as 2.5e12 or "2.5T"; the learning rates follow them. Absent = use steps."""
+    """End the run when this many tokens are merged, such as 2.5e12 or "2.5T"; the learning rates follow them.
+    Absent = use steps."""
+    cooldown_tokens: Count | None = None
+    """Length of a branch that decays the learning rate, such as "20B". Sets `tokens` and `lr_scheduler.decay_ratio` from
+    the tokens that `checkpoint.initial_load_path` has merged."""
     enable_cpu_offload: bool = False
     """Keep FSDP's parameters, gradients and optimizer state in host memory."""
     disable_cuda_graphs: bool = True
@@ -254,6 +261,8 @@ class CheckpointConfig:
     """Checkpoint or milestone to begin from when the island has none of its own."""
     initial_load_model_only: bool = True
     """Load only the model from the initial checkpoint."""
+    allow_changes: list[str] = field(default_factory=list)
+    """Parts of the model's identity that may differ from the initial checkpoint's, such as "tokenizer.eos_token"."""
     initial_load_in_hf: bool = False
     """The initial checkpoint is in Hugging Face safetensors."""
     initial_load_in_hf_quantized: bool = False

@@ -48,9 +48,9 @@ def shape_problems(config: RunConfig, shape: Shape) -> Iterator[str]:
 
 def _only_megatron(config: RunConfig) -> bool:
     """Megatron corpora need only the ids that occur in them, which the island checks at startup."""
-    from torchtitan_diloco.data.megatron import is_megatron
+    from torchtitan_diloco.data.megatron import only_megatron
 
-    return bool(config.data.sources) and all(is_megatron(source.path) for source in config.data.sources)
+    return only_megatron(config)
 
 
 def _tokenizer_size(path: str) -> int:

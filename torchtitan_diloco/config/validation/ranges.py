@@ -133,7 +133,9 @@ RANGES: dict[str, Range] = {
     "training.global_batch_size": _least(1, -1),
     "training.seq_len": AT_LEAST_1,
     "training.steps": AT_LEAST_1,
-    "training.tokens": Range(lambda v: 1 <= v <= 10**15, "from 1 to 1e15"),
+    **dict.fromkeys(
+        ("training.tokens", "training.cooldown_tokens"), Range(lambda v: 1 <= v <= 10**15, "from 1 to 1e15")
+    ),
     "training.max_norm": POSITIVE,
     "training.gc_freq": AT_LEAST_1,
     "training.dataloader.num_workers": AT_LEAST_0,

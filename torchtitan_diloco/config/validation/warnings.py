@@ -143,7 +143,8 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
                 'island.own_sync_every: has no effect with semi_sync.method = "sync", which averages in every step'
             )
     elif (
-        not (c.semi_sync.traits.standalone or c.training.tokens) and c.semi_sync.sync_every > c.training.steps
+        not (c.semi_sync.traits.standalone or c.training.tokens or c.training.cooldown_tokens)
+        and c.semi_sync.sync_every > c.training.steps
     ):
         found.append(
             f"semi_sync.sync_every ({c.semi_sync.sync_every}) is more than training.steps ({c.training.steps}): "

@@ -40,6 +40,7 @@ class Recipe:
     text_key: str
     setting: str
     input_format: Format = "auto"
+    splits_special_tokens: bool = False
 
 
 def identity(recipe: Recipe, chunks: Sequence[Chunk], sources: Sequence[str]) -> str:
@@ -47,6 +48,7 @@ def identity(recipe: Recipe, chunks: Sequence[Chunk], sources: Sequence[str]) ->
     record = [
         recipe.tokenizer, recipe.prefix, recipe.suffix, recipe.dtype, recipe.text_key,
         [(chunk.path.name, chunk.part) for chunk in chunks], list(sources), recipe.input_format, _LAYOUT_VERSION,
+        *["split_special_tokens"] * recipe.splits_special_tokens,
     ]  # fmt: skip
     return hashlib.sha256(json.dumps(record).encode()).hexdigest()
 
@@ -151,6 +153,7 @@ def _start_worker(recipe: Recipe) -> None:
     tokenizer = Tokenizer.from_str(recipe.tokenizer)
     tokenizer.no_padding()
     tokenizer.no_truncation()
+    tokenizer.encode_special_tokens = recipe.splits_special_tokens
     _worker = recipe, Encoder(tokenizer, recipe.prefix, recipe.suffix, recipe.dtype)
     threading.Thread(target=_end_with_parent, daemon=True).start()
 

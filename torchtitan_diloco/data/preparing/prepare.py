@@ -261,6 +261,7 @@ def _documents(
         return
     recipe = Recipe(
         tokenizer=tokenizer.to_json(),
+        splits_special_tokens=tokenizer.splits_special_tokens,
         prefix=tokenizer.prefix,
         suffix=tokenizer.suffix,
         dtype=str(tokenizer.dtype),

@@ -5,20 +5,25 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
 from torchtitan_diloco.data.preparing.encoding import Encoder
-from torchtitan_diloco.data.preparing.tokenizer_files import VOCABULARY_FILES, infer_eos_id, read_config
+from torchtitan_diloco.data.preparing.tokenizer_files import (
+    ASSETS,
+    MORE_TEMPLATES,
+    SPECIAL_KEYS,
+    VOCABULARY_FILES,
+    read_config,
+)
 from torchtitan_diloco.errors import Absent, UserError
 from torchtitan_diloco.titan.utils import tokenizer_class
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
-SPECIAL_KEYS = tuple(f"{name}_token" for name in ("bos", "eos", "pad", "unk", "sep", "cls", "mask"))
 TRAINING_COPY = "training_tokenizer"
 """Subfolder of an export that holds the tokenizer as it was in training, so that the run's corpora still fit."""
 EXPORTED_HASH = "exported.sha256"
@@ -30,10 +35,11 @@ def tokenizer_sha256(folder: Path, *, setting: str = "model.hf_assets_path") -> 
 
     Raises UserError naming `setting` when the folder holds no tokenizer.
     """
-    return _hash_files(_training_folder(folder, setting), setting)
+    return _hash_files(training_folder(folder, setting), setting)
 
 
-def _training_folder(folder: Path, setting: str) -> Path:
+def training_folder(folder: Path, setting: str) -> Path:
+    """Return the folder itself, or an export's copy of the tokenizer as it was in training."""
     with suppress(OSError):
         if (folder / TRAINING_COPY / EXPORTED_HASH).read_bytes() == _hash_files(folder, setting).encode():
             return folder / TRAINING_COPY
@@ -73,6 +79,25 @@ def load_tokenizer(file: Path, setting: str) -> "Tokenizer":
     return tokenizer
 
 
+def open_tokenizer(folder: Path, setting: str = "model.hf_assets_path") -> Any:
+    """Load a ``titan.tokenizer.Tokenizer``, which imports torch. Raises UserError naming ``setting``."""
+    try:
+        return tokenizer_class()(tokenizer_path=str(folder))
+    except Exception as error:  # the tokenizers library raises plain Exception for a damaged file
+        reason = str(error).removeprefix("model.hf_assets_path: ")
+        raise UserError(f"{setting}: the tokenizer in {folder} cannot be loaded: {reason}") from error
+
+
+def read_tokenizer_files(folder: Path) -> dict[str, bytes]:
+    """Return the files that training and an export take from a tokenizer's folder. Raises UserError."""
+    patterns = (*ASSETS, "config.json", f"{MORE_TEMPLATES}/*.jinja", f"{TRAINING_COPY}/*")
+    try:
+        files = [file for pattern in patterns for file in sorted(folder.glob(pattern)) if file.is_file()]
+        return {str(f.relative_to(folder)): f.read_bytes() for f in files if not f.name.startswith(".")}
+    except OSError as error:
+        raise UserError(f"model.hf_assets_path: cannot read {error.filename}: {error.strerror}") from error
+
+
 class CorpusTokenizer:
     """Encodes documents as TorchTitan's text loader does, with BOS and EOS, but in batches and on all cores.
 
@@ -81,26 +106,17 @@ class CorpusTokenizer:
     """
 
     def __init__(self, folder: Path, *, setting: str = "model.hf_assets_path") -> None:
-        self.folder = folder = _training_folder(folder, setting)
+        self.folder = folder = training_folder(folder, setting)
         self.sha256 = tokenizer_sha256(folder, setting=setting)
-        # Not at the top of the file: this imports torch (2 s), which inspecting a corpus does not need.
-
-        try:
-            self._wrapper = tokenizer_class()(tokenizer_path=str(folder))
-        except Exception as error:  # the tokenizers library raises plain Exception for a damaged file
-            raise UserError(f"{setting}: the tokenizer in {folder} cannot be loaded: {error}") from error
-        eos_id = self._wrapper.eos_id
-        if eos_id is None:
-            eos_id = infer_eos_id(folder, self._wrapper.tokenizer, setting)
-        if eos_id is None:
+        self._wrapper = open_tokenizer(folder, setting)
+        if (eos_id := self._wrapper.end_id) is None:
             raise UserError(
                 f"{setting}: the tokenizer in {folder} has no end-of-text token; "
                 'set "eos_token" in its tokenizer_config.json'
             )
         self._tokenizer = self._wrapper.tokenizer
-        # A batch would otherwise be padded to its longest document.
-        self._tokenizer.no_padding()
-        self._tokenizer.no_truncation()
+        self.splits_special_tokens: bool = self._tokenizer.encode_special_tokens
+        """Whether a special token's text in a document is encoded as ordinary text. `to_json` omits this."""
         self.bos_id: int | None = self._wrapper.bos_id
         self.eos_id: int = eos_id
         self.vocab_size: int = max(self._tokenizer.get_vocab().values()) + 1

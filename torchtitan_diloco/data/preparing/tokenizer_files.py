@@ -1,4 +1,4 @@
-"""Find a tokenizer by folder, file or Hugging Face Hub name, and its end-of-text token if it declares none."""
+"""Find a tokenizer by folder, file or Hugging Face Hub name, and read its special tokens and chat templates."""
 
 import json
 import os
@@ -16,6 +16,16 @@ if TYPE_CHECKING:
 VOCABULARY_FILES = ("tokenizer.json", "vocab.json", "vocab.txt", "merges.txt")
 _CONFIG_FILES = ("tokenizer_config.json", "special_tokens_map.json", "config.json")
 TOKENIZER_FILES = (*VOCABULARY_FILES, *_CONFIG_FILES)
+ASSETS = (
+    "tokenizer.json", "tokenizer_config.json", "tokenizer.model", "special_tokens_map.json", "added_tokens.json",
+    "vocab.json", "vocab.txt", "merges.txt", "chat_template.jinja", "generation_config.json",
+)  # fmt: skip
+"""Files of a Hugging Face model besides the weights and config.json."""
+MORE_TEMPLATES = "additional_chat_templates"
+"""Subfolder in which transformers saves the named chat templates."""
+SPECIAL_KEYS = tuple(f"{name}_token" for name in ("bos", "eos", "pad", "unk", "sep", "cls", "mask"))
+GENERATION_MARK = "\ufdd0generation\ufdd1"
+"""Stands for a generation tag in a rendered chat template. Unicode reserves these characters for internal use."""
 _USUAL_EOS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]")
 
 
@@ -34,7 +44,7 @@ def locate_tokenizer(given: str | Path, setting: str) -> str:
     from huggingface_hub import snapshot_download
 
     try:
-        return str(snapshot_download(str(given), allow_patterns=list(TOKENIZER_FILES)))
+        return str(snapshot_download(str(given), allow_patterns=[*TOKENIZER_FILES, "added_tokens.json"]))
     except Exception as error:  # the exception classes depend on the hub client's HTTP library
         reason = str(error).strip().partition("\n")[0]
         raise Absent(
@@ -55,6 +65,39 @@ def read_config(file: Path, setting: str) -> dict[str, Any]:
     if not isinstance(config, dict):
         raise UserError(f"{setting}: {file} is not a JSON object")
     return config
+
+
+def declared_tokens(folder: Path, setting: str) -> tuple[dict[str, str], dict[str, bool]]:
+    """Return the named special tokens, and the other added tokens with whether they are special, as transformers does."""
+    config = read_config(folder / "tokenizer_config.json", setting)
+    unnamed: dict[str, bool] = {}
+    if "added_tokens_decoder" not in config:  # transformers reads the older files only then
+        config |= read_config(folder / "special_tokens_map.json", setting)
+        ids = read_config(folder / "added_tokens.json", setting)
+        unnamed = dict.fromkeys(sorted(ids, key=ids.__getitem__), False)
+    extra = config.get("extra_special_tokens") or config.get("additional_special_tokens") or []
+    if isinstance(extra, dict):
+        config, extra = config | extra, config.get("additional_special_tokens") or []
+    content = lambda token: token.get("content") if isinstance(token, dict) else token
+    named = {key: content(token) for key, token in config.items() if key.endswith("_token")}
+    return (
+        {key: token for key, token in named.items() if token and isinstance(token, str)},
+        unnamed | dict.fromkeys(map(content, extra), True),
+    )
+
+
+def chat_templates(folder: Path, setting: str) -> dict[str, str]:
+    """Return the chat templates by name. As in transformers, files replace those of tokenizer_config.json."""
+    files = {file.stem: file for file in sorted((folder / MORE_TEMPLATES).glob("*.jinja"))}
+    if (folder / "chat_template.jinja").is_file():
+        files.setdefault("default", folder / "chat_template.jinja")
+    if files:
+        return {name: file.read_text(encoding="utf-8") for name, file in files.items()}
+    inline = read_config(folder / "tokenizer_config.json", setting).get("chat_template") or {}
+    if isinstance(inline, list):
+        inline = {one.get("name"): one.get("template") for one in inline if isinstance(one, dict)}
+    named = inline if isinstance(inline, dict) else {"default": inline}
+    return {str(name): source for name, source in named.items() if isinstance(source, str)}
 
 
 def infer_eos_id(folder: Path, tokenizer: "Tokenizer", setting: str) -> int | None:

@@ -1,52 +1,109 @@
-"""Read single-turn conversations from a JSON Lines file, for TorchTitan's chat loader."""
+"""Read conversations from a JSON Lines file, check them, and encode them for TorchTitan's chat loaders."""
 
 import codecs
 import json
 import logging
+import os
 from array import array
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Any, BinaryIO
 
+import numpy as np
+import xxhash
+
+from torchtitan_diloco import __version__
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.config.schema.run import TrainingConfig, ValidationConfig
+from torchtitan_diloco.checkpoint.model_record import resumed_record
+from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.run import RunConfig, TrainingConfig, ValidationConfig
 from torchtitan_diloco.config.schema.titan_names import CHAT
-from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folder
+from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
+from torchtitan_diloco.data.reading.chat_template import (
+    ChatTemplate,
+    Conversation,
+    Encoded,
+    encode_as_torchtitan,
+)
+from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.errors import Absent, UserError, unwritable
+from torchtitan_diloco.titan.utils import tokenizer_class
 
 logger = logging.getLogger(__name__)
 
 Messages = list[dict[str, Any]]
 
+EARLIER = "torchtitan"
+"""The value of ``training.chat_encoding`` that releases before 0.4.0 implement."""
+COPIES = "chat"
+"""Subfolder of an island's folder."""
+
 _PAIRS = (("question", "answer"), ("prompt", "completion"))
+_ROLES = ("system", "user", "assistant", "tool")
+_REASONING = ("reasoning_content", "thinking", "reasoning")
 _SAMPLE = 1000
-"""About this many conversations are tokenized at startup."""
+"""The earlier encoding measures about this many conversations at startup."""
+_BATCH = 512  # conversations
 
 
 @dataclass(frozen=True, slots=True)
 class ChatFile:
-    """A file of conversations, and the setting that names it."""
+    """A file of conversations, and the setting that names it.
+
+    Attributes:
+        encoding: ``training.chat_encoding``.
+        copy: The island's copy, which is read in place of ``path``.
+    """
 
     path: str
     setting: str
+    encoding: str = "transformers"
+    copy: str = ""
 
-    def offsets(self) -> "array[int]":
-        """Check every line and return the byte offset of each conversation. Raises UserError."""
-        found, offset = array("Q"), 0
+    @contextmanager
+    def open(self) -> Iterator[BinaryIO]:
+        """Raises UserError."""
         try:
-            with open(resolve(self.path), "rb") as file:
-                for number, line in enumerate(file, 1):
-                    if line.removeprefix(codecs.BOM_UTF8).strip():
-                        try:
-                            _messages(line)
-                        except ValueError as error:
-                            raise UserError(f"{self.setting}: {self.path}, line {number}: {error}") from None
-                        found.append(offset)
-                    offset += len(line)
+            file = open(self.copy or resolve(self.path), "rb")  # noqa: SIM115 - the caller's errors are not caught here
         except OSError as error:
             raise Absent(
-                f"{self.setting}: cannot read {self.path} ({error.strerror}); give a JSON Lines file"
+                f"{self.setting}: cannot read {self.copy or self.path} ({error.strerror}); give a JSON Lines file"
             ) from None
-        if not found:
+        with file:
+            yield file
+
+    def lines(self) -> Iterator[tuple[int, int, bytes]]:
+        """Yield the number, the byte offset and the content of each line that is not blank. Raises UserError."""
+        offset, is_empty = 0, True
+        with self.open() as file:
+            for number, line in enumerate(file, 1):
+                if line.removeprefix(codecs.BOM_UTF8).strip():
+                    is_empty = False
+                    yield number, offset, line
+                offset += len(line)
+        if is_empty:
             raise UserError(f"{self.setting}: {self.path} is empty; write one conversation per line")
+
+    @contextmanager
+    def at_line(self, number: int) -> Iterator[None]:
+        """Turn a ValueError into a UserError that names the line."""
+        try:
+            yield
+        except ValueError as error:
+            raise UserError(f"{self.setting}: {self.path}, line {number}: {error}") from None
+
+    def offsets(self) -> "array[int]":
+        """Parse every line and return the byte offset of each conversation. Raises UserError."""
+        found = array("Q")
+        for number, offset, line in self.lines():
+            with self.at_line(number):
+                _conversation(line, self.encoding == EARLIER)
+            found.append(offset)
         return found
 
 
@@ -60,42 +117,189 @@ def chat_file(section: TrainingConfig | ValidationConfig) -> ChatFile | None:
     )
 
 
+def chat_files(config: RunConfig) -> list[ChatFile]:
+    """List the files of conversations that an island reads."""
+    used = [config.training] * (not config.data.sources) + [config.validation] * config.validation.enable
+    return list(filter(None, map(chat_file, used)))
+
+
+def chat_encoding(config: RunConfig) -> Any:
+    """Resolve an island's ``training.chat_encoding``."""
+    if config.training.chat_encoding != "auto" or not chat_files(config):
+        return config.training.chat_encoding
+    if (record := resumed_record(config)) is None:
+        return "transformers"
+    saved = record.settings.get("training", {}).get("chat_encoding", EARLIER)
+    return "transformers" if saved == "auto" else saved
+
+
+def open_conversations(file: ChatFile, config: RunConfig) -> "Conversations":
+    """Copy a file to the island's folder, so that the user may edit it during the job, and check it. Raises UserError."""
+    from torchtitan_diloco.data.stamp import Stamp  # slow: imports Arrow
+
+    file = replace(file, encoding=chat_encoding(config))
+    if (source := resolve(file.path)) == Path(file.path):  # not a bundled file
+        with file.open() as original:
+            status = os.fstat(original.fileno())
+            section, key = file.setting.partition(".")[0], f"{source} {status.st_size} {status.st_ctime_ns}"
+            target = (
+                island_folder(config)
+                / COPIES
+                / f"{section}-{xxhash.xxh3_64_hexdigest(os.fsencode(key))}.jsonl"
+            )
+
+            def copy() -> dict[str, Any]:
+                if not target.exists():
+                    write_whole(target, iter(partial(original.read, 1 << 22), b""))
+                return {}
+
+            try:
+                target.parent.mkdir(parents=True, exist_ok=True)
+                if not target.exists():
+                    Stamp(target, []).get(copy, force=True)  # one rank copies, and the others wait
+                if os.environ.get("RANK", "0") == "0":  # which holds the island's lease
+                    for stale in {*target.parent.glob(f"{section}-*")} - {target}:
+                        stale.unlink(missing_ok=True)
+            except OSError as error:
+                raise unwritable(target.parent, error) from None
+        file = replace(file, copy=str(target))
+    tokenizer = open_tokenizer(tokenizer_folder(config.model.hf_assets_path))
+    return Conversations(file, tokenizer, config.training.seq_len)
+
+
 class Conversations:
     """Random access to a file's conversations. Only their offsets stay in memory."""
 
     def __init__(self, file: ChatFile, tokenizer: Any, seq_len: int) -> None:
-        """Raises UserError for a malformed line, an unusable chat template, or if no conversation fits."""
-        self._path, self._offsets = resolve(file.path), file.offsets()
-        sample = range(0, len(self), max(1, len(self) // _SAMPLE))
-        lengths = {row: _length(self[row], tokenizer) for row in sample}
-        long = [row for row in sample if lengths[row] > seq_len]
-        if len(long) == len(sample):
-            raise UserError(
-                f"training.seq_len: the conversations in {file.path} need {min(lengths.values())} to "
-                f"{max(lengths.values())} tokens, so none fits in {seq_len}; raise it"
-            )
-        if long:
-            logger.warning(
-                "%s: %d of %d checked conversations exceed training.seq_len = %d; such conversations are skipped",
-                file.setting,
-                len(long),
-                len(sample),
-                seq_len,
-            )
+        """Raises UserError for a bad line, an unusable chat template, or if no conversation can be trained on."""
+        self.file, self._seq_len = file, seq_len
+        if not isinstance(tokenizer, tokenizer_class()):  # TorchTitan's own
+            tokenizer = open_tokenizer(Path(tokenizer.tokenizer_path))
+        self.eos_id: int = tokenizer.end_id
+        self._template = None if file.encoding == EARLIER else ChatTemplate(tokenizer)
+        if self._template is None:
+            self._plain, self._offsets = tokenizer.plain(), file.offsets()
+            skipped = self._check_sample()
+        else:
+            self._offsets, content = array("Q"), xxhash.xxh3_128()
+            for number, offset, line in file.lines():
+                self._offsets.append(offset)
+                content.update(b"%d %b" % (number, line))
+            skipped = self._check_all(self._template, tokenizer, content.hexdigest())
         # A rank that got only these from a small file would never fill a batch.
-        for row in reversed(long):
-            del self._offsets[row]
+        self._offsets = array("Q", np.delete(np.asarray(self._offsets), skipped).tobytes())
+
+    def to_dict(self) -> dict[str, Any]:
+        """Describe this object when TorchTitan logs a config that holds it."""
+        return {"conversations": len(self)}
 
     def __len__(self) -> int:
         return len(self._offsets)
 
     def __getitem__(self, row: int) -> Messages:
-        with open(self._path, "rb") as file:
+        messages: Messages = self._read(row)["messages"]
+        return messages
+
+    def encode(self, row: int) -> Encoded | None:
+        """Return a conversation's tokens, or None if they do not fit in a sequence."""
+        conversation = self._read(row)
+        if self._template is None:
+            encoded = encode_as_torchtitan(conversation["messages"], self._plain)
+        else:
+            (encoded,) = self._template.encode([self._template.render(conversation)])
+        return encoded if len(encoded.ids) - 1 <= self._seq_len else None
+
+    def _read(self, row: int) -> Conversation:
+        with self.file.open() as file:
             file.seek(self._offsets[row])
-            return _messages(file.readline())
+            return _conversation(file.readline(), self._template is None)
+
+    def _check_all(self, template: ChatTemplate, tokenizer: Any, content: str) -> list[int]:
+        """Return the rows to skip. One process encodes the file, and later ones find the result in the user's cache."""
+        from torchtitan_diloco.data.stamp import once  # slow: imports Arrow
+
+        vocabulary = tokenizer_digest(tokenizer.tokenizer_path)
+        key = [
+            content,
+            vocabulary,
+            tokenizer.identity(chat=True),
+            tokenizer.special_tokens,
+            self._seq_len,
+            __version__,
+        ]
+        name = Path("/", xxhash.xxh3_128_hexdigest(json.dumps(key).encode()))
+        found = once(name, [], partial(self._measure, template))
+        file = self.file
+        long, unlabelled = found["long"], found["unlabelled"]
+        if len(unlabelled) == len(self):
+            raise UserError(
+                f"{file.setting}: no conversation in {file.path} has a token to learn; check the answers, and the "
+                "generation tags of the chat template"
+            )
+        if len(long) + len(unlabelled) == len(self):
+            raise self._none_fits([length for *_, length in long])
+        for rows, why in (
+            (long, f"exceed training.seq_len = {self._seq_len}"),
+            (unlabelled, "have no token of the assistant"),
+        ):
+            if rows:
+                logger.warning(
+                    "%s: %d of %d checked conversations %s and are skipped, the first in %s, line %d",
+                    file.setting, len(rows), len(self), why, file.path, rows[0][1],
+                )  # fmt: skip
+        if not found["stops"]:
+            logger.warning(
+                "model.hf_assets_path: the chat template's generation blocks hold no special token, so the model does "
+                "not learn to end its answers; put the token that ends a turn inside them"
+            )
+        return [row for row, *_ in (*long, *unlabelled)]
+
+    def _measure(self, template: ChatTemplate) -> dict[str, Any]:
+        """Encode every conversation. List the row, the line and the length of those that cannot be trained on."""
+        logger.info("checking all %d conversations of %s", len(self), self.file.path)
+        found: dict[str, Any] = {"long": [], "unlabelled": [], "stops": False}
+        lines = enumerate(self.file.lines())
+        while batch := list(islice(lines, _BATCH)):
+            rendered = []
+            for _, (number, _, line) in batch:
+                with self.file.at_line(number):
+                    rendered.append(template.render(_conversation(line)))
+            found["stops"] = found["stops"] or any(template.end_of_turn(one) is not None for one in rendered)
+            for (row, (number, *_)), (ids, mask) in zip(batch, template.encode(rendered), strict=True):
+                if not mask[1:].any():
+                    found["unlabelled"].append([row, number, len(ids) - 1])
+                elif len(ids) - 1 > self._seq_len:
+                    found["long"].append([row, number, len(ids) - 1])
+        return found
+
+    def _check_sample(self) -> list[int]:
+        """Return the rows that earlier releases skip. They determine the order of the others."""
+        logger.warning(
+            '%s: this run has training.chat_encoding = "torchtitan", as before 0.4.0, which adds a BOS token and gives '
+            "the chat template no special tokens. A new run gets the tokens of apply_chat_template",
+            self.file.setting,
+        )
+        sample = range(0, len(self), max(1, len(self) // _SAMPLE))
+        lengths = {row: len(encode_as_torchtitan(self[row], self._plain).ids) - 1 for row in sample}
+        long = [row for row in sample if lengths[row] > self._seq_len]
+        if len(long) == len(sample):
+            raise self._none_fits(list(lengths.values()))
+        if long:
+            logger.warning(
+                "%s: %d of %d checked conversations exceed training.seq_len = %d; such conversations are skipped",
+                self.file.setting, len(long), len(sample), self._seq_len,
+            )  # fmt: skip
+        return long
+
+    def _none_fits(self, lengths: list[int]) -> UserError:
+        return UserError(
+            f"training.seq_len: the conversations in {self.file.path} need {min(lengths)} to {max(lengths)} tokens, "
+            f"so none fits in {self._seq_len}; raise it"
+        )
 
 
-def _messages(line: bytes) -> Messages:
+def _conversation(line: bytes, is_single_turn: bool = False) -> Conversation:
+    """Parse a line. Raises ValueError."""
     try:
         row = json.loads(line.decode("utf-8-sig"))
     except UnicodeError:
@@ -122,28 +326,39 @@ def _messages(line: bytes) -> Messages:
         raise ValueError(
             'needs a list of "messages", or "question" and "answer", or "prompt" and "completion"'
         )
-    if (roles := [message.get("role") for message in messages]) != ["user", "assistant"]:
+    if row.get("system") and not is_single_turn and not any(m.get("role") == "system" for m in messages):
+        messages.insert(0, {"role": "system", "content": row["system"]})
+    roles = [message.get("role") for message in messages]
+    if is_single_turn and roles != ["user", "assistant"]:
         raise ValueError(
-            f"has the roles {roles}; TorchTitan's chat loader takes one user and then one assistant message"
+            f'has the roles {roles}; training.chat_encoding = "{EARLIER}", which this run has, takes one user and then '
+            "one assistant message"
         )
+    if unknown := [role for role in roles if role not in _ROLES]:
+        raise ValueError(f"has the role {json.dumps(unknown[0])}; use {', '.join(_ROLES)}")
+    if roles[-1:] != ["assistant"] or roles[0] == "assistant":
+        raise ValueError(f"has the roles {roles}; begin with a prompt, and end with the assistant's answer")
     for message in messages:
-        if not isinstance(message.get("content"), str):
+        content = message.get("content")
+        if not (isinstance(content, str) or (content is None and message.get("tool_calls"))):
             raise ValueError(f"the {message['role']}'s content must be a string")
-        message["content"].encode()  # raises for a lone surrogate, as the tokenizer would during training
-    return messages
+    if b"\\ud" in line.lower():  # raise for a lone surrogate, as the tokenizer would
+        json.dumps([messages, row.get("tools"), row.get("documents")], ensure_ascii=False).encode()
+    if is_single_turn:
+        return {"messages": messages}
+    if any(message.get("weight") not in (None, 1) for message in messages):
+        raise ValueError('has a message with a "weight", but all answers count equally; remove it')
+    given = {name: row[name] for name in ("tools", "documents") if row.get(name) is not None}
+    for name, value in given.items():
+        if not (isinstance(value, list) and all(isinstance(item, dict) for item in value)):
+            raise ValueError(f'"{name}" must be a list of objects')
+    return {"messages": list(map(_normalized, messages)), **given}
 
 
-def _length(messages: Messages, tokenizer: Any) -> int:
-    """Return the number of positions that a conversation takes in a sequence."""
-    try:
-        text = tokenizer.apply_chat_template(messages).rstrip("\n")
-    except Exception as error:  # a template can raise anything
-        raise UserError(
-            f"model.hf_assets_path: the tokenizer has no usable chat template ({error}); add chat_template.jinja there"
-        ) from error
-    if tokenizer.eos_id is None:
-        raise UserError(
-            "model.hf_assets_path: chat data needs an eos_token; add one to tokenizer_config.json"
-        )
-    tokens = tokenizer.encode(text, add_bos=True, add_eos=False)
-    return len(tokens) - (tokens[-1:] == [tokenizer.eos_id])
+def _normalized(message: dict[str, Any]) -> dict[str, Any]:
+    """Give a template the keys that transformers does: no nulls, and the reasoning under both of its usual names."""
+    message = {key: value for key, value in message.items() if value is not None}
+    for key in _REASONING:
+        if key in message:
+            return {"thinking": message[key], **message, "reasoning_content": message[key]}
+    return message

@@ -32,6 +32,7 @@ from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.outer.amendments import amended, differences
 from torchtitan_diloco.outer.bootstrap import absent_leader, awaited, may_bootstrap
+from torchtitan_diloco.outer.identity import with_identities
 from torchtitan_diloco.outer.lineage import several_ends
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState
@@ -504,7 +505,7 @@ class Rendezvous:
 
     def _check_settings(self, peer: Peer, state: OuterState) -> None:
         theirs, changed = self._settings_of(peer)
-        mine = self._hello.settings
+        mine, theirs = with_identities(self._hello.settings, theirs)
         if keys := differences(mine, theirs, {*changed, *amended(state.amendments)}):
             shown = "; ".join(f"{k}: {mine.get(k)!r} here, {theirs.get(k)!r} there" for k in keys)
             raise UserError(f"island {self._hello.island} and island {peer.island} must agree on {shown}")

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+import numpy as np
 import torch
 
 from torchtitan_diloco.errors import Resumable, UserError
@@ -22,6 +23,7 @@ from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import UNVERSIONED_REFUSAL, RunSpec
 from torchtitan_diloco.net.hub_protocol import (
+    MODEL_RECORD,
     Admit,
     Admitted,
     Alive,
@@ -78,6 +80,7 @@ class Session:
             k: value for k, value in hello.settings.items() if not k.startswith(("transport.", MARKER))
         }
         self._spec = RunSpec.of(hello.run_id, settings, state.fragments, state.hand_over)
+        self._record = torch.from_numpy(np.frombuffer(hello.pack_record(), np.uint8).copy())
         deadline = self._connection.deadline()
         threading.Thread(target=self._send_heartbeats, daemon=True, name="hub-beat").start()
         self.retry(lambda: self._enter(state, deadline), deadline)
@@ -149,13 +152,13 @@ class Session:
         while True:
             request = Join(
                 self._spec.to_json(), self._step, state.describe(), self._overdue, self._amend,
-                follows_rollbacks=True, rejoins=self.admitted,
+                follows_rollbacks=True, rejoins=self.admitted, record_bytes=len(self._record),
             )  # fmt: skip
             reply = self._join(request)
             if isinstance(reply, TakeState):
                 return
             if isinstance(reply, SendState):
-                tensors = state.tensors()
+                tensors = {**state.tensors(), MODEL_RECORD: self._record}
                 for name, ranges in reply.missing.items():
                     path = reply.at.get(name) or f"/state/{name}"
                     self._connection.put(path, tensors[name].view(torch.uint8), ranges)

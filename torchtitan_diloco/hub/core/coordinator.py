@@ -25,7 +25,7 @@ from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
 from torchtitan_diloco.hub.storage.store import NoStore, Store
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
-from torchtitan_diloco.net.hub_protocol import Alive, TakeState, Wait
+from torchtitan_diloco.net.hub_protocol import MODEL_RECORD, Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import key_of_state
 from torchtitan_diloco.outer.amendments import amended
@@ -123,9 +123,12 @@ class Hub:
             run.amend(spec, state)
             self.policy = policy
         run.offer_budget(spec)
+        run.offer_identity(spec)
 
     def bring(self, member: Member, name: str) -> Upload:
         """Return the buffer for a state tensor that ``join`` requested. Raises RequestError."""
+        if name == MODEL_RECORD and (record := self.handshake.records.of(member)) is not None:
+            return record
         return self.handshake.uploads.of(self.membership[member].member, name)
 
     def offer_state(self, member: Member) -> dict[str, Any]:

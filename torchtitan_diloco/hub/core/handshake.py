@@ -2,6 +2,7 @@
 
 from torchtitan_diloco.hub.core.membership import MemberEntry, Phase
 from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy
+from torchtitan_diloco.hub.core.record_upload import RecordUploads
 from torchtitan_diloco.hub.core.recovery import later
 from torchtitan_diloco.hub.core.state_transfer import PinnedSnapshots, StateUploads
 from torchtitan_diloco.net.errors import RequestError
@@ -18,6 +19,7 @@ class Handshake:
     def __init__(self, hub: HubContext, gathering: bool) -> None:
         self._hub, self._run, self._membership = hub, hub.run, hub.membership
         self.snapshots, self.uploads = PinnedSnapshots(hub.now), StateUploads(hub.run.backend)
+        self.records = RecordUploads(hub.run.store)
         self._gathering = gathering
         self._start_step = 0  # run progress at which the initial members begin
 
@@ -37,7 +39,7 @@ class Handshake:
         entry.limit, entry.overdue = 0 if ran_ahead else None, entry.overdue or hello.overdue
         if not policy.release(hello.member):
             return Wait("the merge of a delta that this island sent before it restarted")
-        if owed := self.uploads.owed(hello.member, hello.spec.sizes):
+        if owed := self.uploads.owed(hello.member, hello.spec.sizes) or self.records.missing(hello):
             return SendState(owed)
         generation = self._generation
         if mine is None:

@@ -19,6 +19,7 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.amendments import TOKENS
+from torchtitan_diloco.outer.identity import as_settings, identity_in
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.outcome import NOT_FINITE
 from torchtitan_diloco.outer.quorum import Header
@@ -104,6 +105,7 @@ class HubRun:
         with suppress(ValueError):  # residuals of a different codec are discarded
             self._merger.restore(residuals)
         self.state = state
+        self.store.keep_record(None)  # it has the earlier settings
         self.log.clear()  # its results may have another codec
         self.save(at_once=True)
 
@@ -112,6 +114,12 @@ class HubRun:
         assert self.spec is not None
         if spec.budget and self.state and spec.budget.request(self.state.amendments):
             self.spec = replace(self.spec, settings={**self.spec.settings, TOKENS: spec.budget.tokens})
+
+    def offer_identity(self, spec: RunSpec) -> None:
+        """Take the model's identity from a joining island if the run has none, as after an upgrade."""
+        assert self.spec is not None
+        if (identity := identity_in(spec.settings)) and not identity_in(self.spec.settings):
+            self.spec = replace(self.spec, settings={**self.spec.settings, **as_settings(identity)})
 
     def adopt(self, state: OuterState) -> None:
         """Continue from an uploaded or rolled-back state. Requests for the open slots then return "behind"."""

@@ -22,11 +22,14 @@ from torchtitan_diloco.checkpoint.milestones import (
     Milestone,
     MilestoneWriter,
     link_or_copy,
+    milestones,
     read_milestone,
     write_description,
 )
-from torchtitan_diloco.errors import unwritable
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
+from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.hub.storage.tensor_files import PINNED, TensorFiles
+from torchtitan_diloco.outer.identity import Identity, changed, identity_in
 
 logger = logging.getLogger(__name__)
 
@@ -39,12 +42,22 @@ class HubMilestones:
 
     Attributes:
         failure: Why the milestone that is due is not saved; "" if none is outstanding.
+        record: The model record that an island has sent, or that the newest milestone has.
     """
 
     def __init__(self, root: Path, parts: TensorFiles, interval: int, keep: int) -> None:
         self.folder, self.failure = root / FOLDER, ""
         self._root, self._parts, self._writer = root, parts, MilestoneWriter(self.folder, interval, keep)
         self._step = 0
+        self.record: ModelRecord | None = None
+        for newest in milestones(self.folder)[-1:] if interval else ():
+            with suppress(UserError):  # an island sends it again
+                self.record = ModelRecord.read(newest.path, newest.files, "syncer.dir")
+
+    def needs_record(self, identity: Identity) -> bool:
+        return bool(self._writer.interval) and (
+            self.record is None or bool(changed(self.record.identity, identity))
+        )
 
     def crosses(self, step: int) -> bool:
         """Note the run's progress, and return whether it has entered another interval or gone back. Does no I/O."""
@@ -76,8 +89,8 @@ class HubMilestones:
         remote = ""
         if not all(source.exists() for source in sources.values()):
             # The name is unique, because a rollback can bring the run to the same step again.
-            files = "".join(entry["file"] for entry in entries.values())
-            remote = f"{PINNED}/step-{step}-{xxhash.xxh3_64_hexdigest(files.encode())}"
+            names = "".join(entry["file"] for entry in entries.values())
+            remote = f"{PINNED}/step-{step}-{xxhash.xxh3_64_hexdigest(names.encode())}"
         tensors = {}
         for name, source in sources.items():
             file = f"{name}.safetensors"
@@ -88,7 +101,9 @@ class HubMilestones:
                 tensors[file] = hashed(folder / file)
         description = {"outer": state, "own": {"layout": spec["settings"].get(LAYOUT, "")}}
         hub = {"spec": spec, "entries": entries, "remote": remote}
-        return write_description(folder, description, tensors), state, hub
+        files = write_description(folder, description, tensors)
+        record = self.record if identity_in(spec["settings"]) else None
+        return {**files, **(record.write(folder) if record else {})}, state, hub
 
     def tensors(self, milestone: Milestone) -> dict[str, torch.Tensor]:
         """Read a milestone's tensors, on the workers if there are any. Raises OSError or ValueError.

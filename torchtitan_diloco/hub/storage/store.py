@@ -35,6 +35,7 @@ import torch
 import xxhash
 
 from torchtitan_diloco.checkpoint.milestones import Milestone, milestones
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.hub.remote_tensor import digest_of
@@ -46,6 +47,7 @@ from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.outer.features import MissingFeature
+from torchtitan_diloco.outer.identity import Identity
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.state import OuterState
 
@@ -105,6 +107,13 @@ class Store(ABC):
     def needs_save(self, step: int) -> bool:
         """Note the run's progress, and return whether the milestones need a save regardless of the save interval."""
         return False
+
+    def needs_record(self, identity: Identity) -> bool:
+        """Whether the milestones lack the model record of this identity."""
+        return False
+
+    def keep_record(self, record: ModelRecord | None) -> None:  # noqa: B027 - optional
+        """Set the model record of the next milestones."""
 
     def milestones(self) -> list[Milestone]:
         """List the hub's milestones, oldest first."""
@@ -263,6 +272,12 @@ class FileStore(Store):
             if record.slot >= state.slot or record.slot in records:
                 records[record.slot] = record
         return StoredState(spec, state, sorted(records.values(), key=lambda r: r.slot), residuals, members)
+
+    def needs_record(self, identity: Identity) -> bool:
+        return self._milestones.needs_record(identity)
+
+    def keep_record(self, record: ModelRecord | None) -> None:
+        self._milestones.record = record
 
     def milestones(self) -> list[Milestone]:
         return milestones(self._milestones.folder)

@@ -1,16 +1,31 @@
 """TorchTitan 0.3's chat dataset over a local JSON Lines file."""
 
 from dataclasses import dataclass, fields
+from types import SimpleNamespace
 from typing import Annotated, Any
 
 import numpy as np
 import tyro
 from datasets import Dataset
 from torchtitan.components.dataloader import ParallelAwareDataloader
+from torchtitan.components.loss import IGNORE_INDEX
 from torchtitan.hf_datasets.text_datasets import ChatDataset
 
 from torchtitan_diloco.config.schema.titan import LoaderConfig
 from torchtitan_diloco.data.reading.chat import ChatFile, Conversations
+
+
+class _PackedConversations(ChatDataset):
+    """TorchTitan's shuffling, packing and checkpoint state, with our encoding."""
+
+    def __init__(self, conversations: Conversations, seq_len: int, **options: Any) -> None:
+        rows = Dataset.from_dict({"row": np.arange(len(conversations))})
+        padding = SimpleNamespace(eos_id=conversations.eos_id)
+        super().__init__(rows, padding, conversations.encode, seq_len, **options)
+
+    def _tokenize_sample(self, sample: dict[str, Any]) -> tuple[list[int], list[int]] | None:
+        encoded = self._sample_processor(sample["row"])
+        return encoded and (encoded.ids[:-1].tolist(), encoded.labels(IGNORE_INDEX).tolist())
 
 
 class ChatLoader(ParallelAwareDataloader):
@@ -20,6 +35,8 @@ class ChatLoader(ParallelAwareDataloader):
     class Config(ParallelAwareDataloader.Config):
         file: Annotated[ChatFile, tyro.conf.Suppress]
         infinite: bool = True
+        opened: Annotated[Conversations | None, tyro.conf.Suppress] = None
+        """The conversations of ``file``, if they have been checked already."""
 
     def __init__(
         self,
@@ -32,16 +49,8 @@ class ChatLoader(ParallelAwareDataloader):
         local_batch_size: int,
         **options: Any,
     ) -> None:
-        conversations = Conversations(config.file, tokenizer, seq_len)
-        rows = Dataset.from_dict({"row": np.arange(len(conversations))})
+        conversations = config.opened or Conversations(config.file, tokenizer, seq_len)
         ranks = {"dp_rank": dp_rank, "dp_world_size": dp_world_size}
-        dataset = ChatDataset(
-            rows,
-            tokenizer,
-            lambda sample: conversations[sample["row"]],
-            seq_len,
-            infinite=config.infinite,
-            **ranks,
-        )
+        dataset = _PackedConversations(conversations, seq_len, infinite=config.infinite, **ranks)
         options |= {f.name: getattr(config, f.name) for f in fields(LoaderConfig)}
         super().__init__(dataset, batch_size=local_batch_size, **ranks, **options)

@@ -19,7 +19,7 @@ from torchtitan.tools.profiler import Profiler
 
 from torchtitan_diloco.config.schema import run
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.data.reading.chat import chat_file
+from torchtitan_diloco.data.reading.chat import chat_file, chat_files, open_conversations
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.generate_catalog import optimizer_values
 from torchtitan_diloco.titan.muon import MuonOptimizers
@@ -71,8 +71,8 @@ def fill_fields(cls: type, c: RunConfig, base: Any, classes: dict[str, Any], giv
     fill("lr_scheduler", classes["lr_scheduler"] or LRSchedulersContainer, c.lr_scheduler)
     t, v = c.training, c.validation
     if "dataloader" not in given:
-        given["dataloader"] = _loader(t, base.dataloader if base else None, infinite=True)
-    validation_loader = _loader(v, base.validator.dataloader if base else None, infinite=False)
+        given["dataloader"] = _loader(c, t, base.dataloader if base else None, infinite=True)
+    validation_loader = _loader(c, v, base.validator.dataloader if base else None, infinite=False)
     fill("validator", classes["validator"] or Validator, v, dataloader=validation_loader)
     if "activation_checkpoint" not in given:
         given["activation_checkpoint"] = _activation_checkpoint(c, base)
@@ -100,10 +100,15 @@ def _activation_checkpoint(config: RunConfig, base: Any) -> Any:
     return from_section(target, section, start if isinstance(start, target) else None, **fqns)
 
 
-def _loader(section: run.TrainingConfig | run.ValidationConfig, start: Any, *, infinite: bool) -> Any:
+def _loader(
+    config: RunConfig, section: run.TrainingConfig | run.ValidationConfig, start: Any, *, infinite: bool
+) -> Any:
     """Configure TorchTitan's text loader. A custom loader of job.base is kept unless a dataset is named."""
     if file := chat_file(section):
-        return from_section(ChatLoader.Config, section.dataloader, file=file, infinite=infinite)
+        opened = open_conversations(file, config) if file in chat_files(config) else None
+        return from_section(
+            ChatLoader.Config, section.dataloader, file=file, infinite=infinite, opened=opened
+        )
     target, named = HuggingFaceTextDataLoader.Config, section.dataset not in ("", type(section)().dataset)
     if start is not None and type(start) is not target and not named:
         return from_section(type(start), section.dataloader, start, dataset_path=section.dataset_path)

@@ -12,6 +12,7 @@ from torchtitan_diloco.exchange.transport import Heal
 from torchtitan_diloco.net.inbox import Status
 from torchtitan_diloco.outer.amendments import differences
 from torchtitan_diloco.outer.bootstrap import absent_leader, may_bootstrap
+from torchtitan_diloco.outer.identity import with_identities
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.gossip.state import GossipState
 from torchtitan_diloco.semi_sync.methods.gossip.turns import STAGES, round_of, turn_of
@@ -132,15 +133,12 @@ class GossipMembership:
                     raise Resumable(f"the run did not start within lighthouse.patience_s: {self.obstacle}")
         finally:
             self.obstacle = ""
-        candidates, mine = (
-            self._members() or [mailbox.status, *mailbox.peers().values()],
-            mailbox.status.settings,
-        )
+        candidates = self._members() or [mailbox.status, *mailbox.peers().values()]
         for peer in candidates:
-            if keys := differences(mine, peer.settings, ()):
+            mine, theirs = with_identities(mailbox.status.settings, peer.settings)
+            if keys := differences(mine, theirs, ()):
                 shown = (
-                    f"{k}: {mine.get(k, 'default')} here, {peer.settings.get(k, 'default')} there"
-                    for k in keys
+                    f"{k}: {mine.get(k, 'default')} here, {theirs.get(k, 'default')} there" for k in keys
                 )
                 raise UserError(f"this island and island {peer.island} must agree on {'; '.join(shown)}")
         return max(candidates, key=_precedence)

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any
 
+from torchtitan_diloco.outer.identity import with_identities
 from torchtitan_diloco.outer.lineage import begins_with_others
 from torchtitan_diloco.semi_sync.methods.sync.progress import ProgressState
 
@@ -93,7 +94,7 @@ def _misfit(record: Record, reference: Record, records: Sequence[Record]) -> str
         return f"island.id: another process says that it is island {record.island} as well; give each island its own id"
     if record.account.began_apart(reference.account):
         return begins_with_others(record.account.origin, reference.account.origin)
-    mine, theirs = record.settings, reference.settings
+    mine, theirs = with_identities(record.settings, reference.settings)
     keys = sorted(k for k in mine.keys() | theirs.keys() if mine.get(k) != theirs.get(k))
     if not keys:
         return None

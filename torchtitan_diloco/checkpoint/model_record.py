@@ -1,0 +1,156 @@
+"""The model record, which says what model a checkpoint, milestone or export holds.
+
+``model_record.json`` has the identity and the settings that rebuild the model, and ``tokenizer/`` has the tokenizer's files.
+Commands use this module, so it does not import torch.
+"""
+
+import json
+import re
+import zlib
+from collections.abc import Iterable
+from copy import deepcopy
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import xxhash
+
+from torchtitan_diloco.checkpoint.commit_marker import Files, checkpoints
+from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.identity import Identity
+
+RECORD_FILE = "model_record.json"
+TOKENIZER = "tokenizer"
+FORMAT = 1
+MAX_PACKED_BYTES = 1 << 28
+"""Limit of a record that an island sends to the hub, before and after compression."""
+
+_FILE_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*")
+
+
+@dataclass(frozen=True, slots=True)
+class ModelRecord:
+    """What a model was trained as.
+
+    Attributes:
+        identity: The values that are compared; see ``outer.identity``.
+        settings: See `recorded_settings`; empty if the trainer was not configured from a TOML file.
+        tokenizer: The content of the tokenizer's files, by name.
+    """
+
+    identity: dict[str, Any]
+    settings: dict[str, Any] = field(default_factory=dict)
+    tokenizer: dict[str, bytes] = field(default_factory=dict, repr=False)
+
+    def write(self, folder: Path) -> Files:
+        """Write the record durably, and return its files. Raises OSError."""
+        content = {
+            "format": FORMAT,
+            "identity": self.identity,
+            "settings": self.settings,
+            "tokenizer": {name: xxhash.xxh3_128_hexdigest(data) for name, data in self.tokenizer.items()},
+        }
+        files = {f"{TOKENIZER}/{name}": data for name, data in self.tokenizer.items()}
+        files[RECORD_FILE] = json.dumps(content | {"checksum": _checksum(content)}, indent=1).encode()
+        for name, data in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            write_whole(folder / name, [data])
+        return {name: (len(data), xxhash.xxh3_128_hexdigest(data)) for name, data in files.items()}
+
+    @classmethod
+    def read(cls, folder: Path, files: Files, setting: str, tokenizer: bool = True) -> "ModelRecord | None":
+        """Read and verify the record in a folder with these ``files``; None if it has none.
+
+        Raises UserError, which names ``setting``, if the record is damaged or of a later format.
+        """
+        if RECORD_FILE not in files and not (folder / RECORD_FILE).exists():
+            return None
+        try:
+            content = json.loads((folder / RECORD_FILE).read_bytes())
+            if content["format"] != FORMAT:
+                raise UserError(
+                    f"{setting}: {folder / RECORD_FILE} has format {content['format']!r}; upgrade torchtitan-diloco"
+                )
+            if content.pop("checksum") != _checksum(content):
+                raise ValueError(f"{RECORD_FILE} does not match its checksum")
+            record = cls(content["identity"], content["settings"])
+            for name, digest in content["tokenizer"].items() if tokenizer else ():
+                record.tokenizer[name] = (folder / TOKENIZER / name).read_bytes()
+                if xxhash.xxh3_128_hexdigest(record.tokenizer[name]) != digest:
+                    raise ValueError(f"{TOKENIZER}/{name} does not match its hash")
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            raise UserError(
+                f"{setting}: the model record in {folder} is damaged ({error}); copy it again, or use another step"
+            ) from error
+        return record
+
+    def pack(self) -> bytes:
+        """Serialize the record for the hub."""
+        return zlib.compress(msgspec.msgpack.encode(self), level=1)
+
+    @classmethod
+    def unpack(cls, data: bytes) -> "ModelRecord":
+        """The inverse of `pack`. Raises ValueError."""
+        try:
+            record = msgspec.msgpack.decode(zlib.decompressobj().decompress(data, MAX_PACKED_BYTES), type=cls)
+            json.dumps([record.identity, record.settings])
+        except (zlib.error, msgspec.MsgspecError, TypeError, RecursionError) as error:
+            raise ValueError(str(error)) from error
+        if wrong := [name for name in record.tokenizer if not _FILE_NAME.fullmatch(name)]:
+            raise ValueError(f"{wrong[0]!r} is not the name of a tokenizer's file")
+        return record
+
+    def config(self, folder: Path, given: RunConfig | None = None) -> RunConfig:
+        """Return the configuration of the model in ``folder``. The data and its validation may be ``given``."""
+        if not self.settings:
+            return given or RunConfig()
+        trained = msgspec.convert(self.settings, RunConfig)
+        trained.model.hf_assets_path = str(folder / TOKENIZER)
+        if given is None:
+            return trained
+        config = replace(deepcopy(given), model=trained.model, semi_sync=trained.semi_sync)
+        config.job.base = trained.job.base
+        config.parallelism.expert_parallel_comm_backend = trained.parallelism.expert_parallel_comm_backend
+        return config
+
+
+def recorded_settings(config: RunConfig) -> dict[str, Any]:
+    """Return the sections from which ``export`` and ``eval`` rebuild the model, its fragments and its held-out data."""
+    from torchtitan_diloco.data.megatron import only_megatron
+
+    sections = ("model", "training", "data", "validation", "semi_sync")
+    return {
+        "pretokenized": only_megatron(config),
+        "job": {"base": config.job.base},
+        "parallelism": {"expert_parallel_comm_backend": config.parallelism.expert_parallel_comm_backend},
+        **{name: asdict(getattr(config, name)) for name in sections},
+    }
+
+
+def resumed_record(config: RunConfig) -> ModelRecord | None:
+    """Return the record of the island's newest checkpoint, without the tokenizer. None means that it has no checkpoint.
+
+    The record of a checkpoint of an earlier release is empty.
+    """
+    found = checkpoints(island_folder(config) / config.checkpoint.folder) if config.checkpoint.enable else []
+    for one in found:
+        if one.seal:
+            try:
+                record = ModelRecord.read(one.path, one.seal.files, "checkpoint.folder", tokenizer=False)
+            except UserError:  # the island will report this checkpoint, and resume from an earlier one
+                continue
+            return record or ModelRecord({})
+    return None
+
+
+def describe_changes(names: Iterable[str], trained: Identity, now: Identity) -> str:
+    return "; ".join(f"{name} was {shown(trained[name])} and is {shown(now[name])}" for name in names)
+
+
+def _checksum(content: dict[str, Any]) -> str:
+    return xxhash.xxh3_64_hexdigest(json.dumps(content, sort_keys=True).encode())

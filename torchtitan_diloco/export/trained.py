@@ -1,0 +1,69 @@
+"""Take the model and the tokenizer of ``export`` and ``eval`` from the checkpoint's record, not from today's files."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+
+from torchtitan_diloco.checkpoint.model_record import ModelRecord, describe_changes
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.tokenizer import tokenizer_folder
+from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.export.checkpoints import Checkpoint
+from torchtitan_diloco.export.model import BlankModel
+from torchtitan_diloco.outer.identity import Identity, changed, identity_in
+from torchtitan_diloco.titan.identity import architecture, tokenizer_identity
+
+
+@dataclass(frozen=True, slots=True)
+class TrainedModel:
+    """The model in a checkpoint.
+
+    Attributes:
+        record: None for earlier releases, whose model comes from the given configuration.
+        identity: Empty if it is unknown. The milestones of an earlier hub can have one without a record.
+    """
+
+    config: RunConfig
+    model: BlankModel
+    record: ModelRecord | None
+    identity: Identity
+
+    @classmethod
+    def of(cls, checkpoint: Checkpoint, given: RunConfig) -> "TrainedModel":
+        """Build the model. Raises UserError if that differs from the trained one, as after a change of its code."""
+        record, hub = checkpoint.record(), checkpoint.milestone and checkpoint.milestone.hub
+        identity = record.identity if record else identity_in(hub["spec"]["settings"]) if hub else {}
+        config = record.config(checkpoint.folder, given) if record else given
+        model = BlankModel(config)
+        if identity and (names := changed(identity, now := architecture(model.spec) | _tokenizer_of(config))):
+            remedy = (
+                f'restore the code of the model (job.base = "{config.job.base}") and the TorchTitan version that trained it'
+                if record and record.settings
+                else "give the settings and the tokenizer that the run was trained with (--config)"
+            )
+            raise UserError(
+                f"RUN: {checkpoint.folder} holds another model: {describe_changes(names, identity, now)}; {remedy}"
+            )
+        return cls(config, model, record, identity)
+
+    def notes(self, given: RunConfig) -> list[str]:
+        """Say where a configuration that the user has given describes another model."""
+        if not (self.record and self.record.settings) or given.model == self.config.model:
+            return []
+        now = dict(_tokenizer_of(given))
+        with suppress(UserError):
+            now |= architecture(BlankModel(given).spec)
+        if not (names := changed(self.identity, now)):
+            return []
+        return [
+            f"the trained model is used, not the configuration's: {describe_changes(names, self.identity, now)}"
+        ]
+
+
+def _tokenizer_of(config: RunConfig) -> Identity:
+    """Return the tokenizer's identity; empty if this machine lacks it."""
+    try:
+        folder = tokenizer_folder(config.model.hf_assets_path)
+        return tokenizer_identity(str(folder), open_tokenizer(folder), chat=True)
+    except UserError:
+        return {}
