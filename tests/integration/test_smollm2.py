@@ -1,5 +1,6 @@
 """A published model warm-starts, trains on two islands, and exports with the same loss as in transformers."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.events import events
-from tests.helpers import round_trip
+from tests.helpers import chats, round_trip
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 DOWNLOAD = f"""
@@ -40,3 +41,16 @@ def test_round_trip(tmp_path: Path, model: Path) -> None:
     assert [event["participants"] for event in events(tmp_path / "run/island-0", "round")] == [[0, 1]] * 2
     round_trip.check_losses(file, model)
     shutil.rmtree(tmp_path)  # several GB
+
+
+def test_conversations_are_encoded_as_in_transformers(tmp_path: Path, model: Path) -> None:
+    """The published template has no generation tags, so transformers gets the mask from a copy with tags."""
+    folder = shutil.copytree(model, tmp_path / "tokenizer", ignore=shutil.ignore_patterns("*.safetensors"))
+    published = json.loads((folder / "tokenizer_config.json").read_text())["chat_template"]
+    turn = "message['content'] + '<|im_end|>'"
+    split = f"'' }}}}{{% if message.role == 'assistant' %}}«{{{{ {turn} }}}}»{{% else %}}{{{{ {turn} }}}}{{% endif %}}{{{{ ''"
+    template = published.replace(turn, split)
+    ours = chats.as_trained(folder, chats.write_chats(tmp_path / "a.jsonl"))
+    chats.check_export_loss(tmp_path, folder, template, 49152)
+    assert ours == chats.in_transformers(tmp_path / "hf", template)
+    assert ours == chats.in_transformers(folder, template)

@@ -3,7 +3,6 @@
 from copy import deepcopy
 from pathlib import Path
 
-from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.checkpoint.model_record import resumed_record
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
@@ -39,6 +38,8 @@ def with_cooldown(config: RunConfig) -> RunConfig:
 
 def _merged_before(config: RunConfig) -> int:
     """Return the tokens at the branch point. The island's checkpoints record them, since the origin may be pruned."""
+    from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint  # slow: imports torch
+
     if (record := resumed_record(config)) is not None:
         saved = record.settings.get("training", {})
         if not saved.get("cooldown_tokens"):

@@ -46,11 +46,12 @@ def architecture(spec: Any) -> dict[str, Any]:
                 value = type(value).__qualname__.removesuffix(".Config").lower()
             if isinstance(value, int | float | str | None):
                 values[name][value] = None
-    for name, distinct in values.items():
-        if len(distinct) > 1:
-            found[f"{name}_by_layer"] = list(distinct)
-        elif _IN_SHAPE.get(name, name) not in found:
-            (found[name],) = distinct
+    for name, distinct in sorted(values.items()):
+        key = _IN_SHAPE[name] if _IN_SHAPE.get(name) in found else name
+        if len(distinct) > 1:  # the layers differ
+            found[key] = list(distinct)
+        else:
+            found.setdefault(key, *distinct)
     return {f"model.{key}": value for key, value in found.items()}
 
 

@@ -3,6 +3,7 @@
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from benchmarks.harness.events import events
 from tests.helpers.checkpointed_island import EVERY, steps_trained, train
 from tests.helpers.tiny import SyntheticDataLoader
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.checkpoint.outer import read_outer
 from torchtitan_diloco.checkpoint.rollbacks import request_for_load_step
 from torchtitan_diloco.errors import UserError
@@ -212,7 +214,12 @@ def test_what_is_not_to_be_loaded_is_left_out_once(tmp_path: Path) -> None:
 
 
 def test_a_checkpoint_of_another_model_is_distinguished_from_a_damaged_one(stopped: Path) -> None:
-    with pytest.raises(UserError, match=r"step-6 does not fit this model, optimizer and data \(rank 0: "):
+    with pytest.raises(UserError, match=r"step-6 holds another model: model\.n_layers was 1 and is 2"):
+        train(stopped, STEPS, layers=2)
+    with (
+        mock.patch.object(ModelRecord, "read", return_value=None),  # as for an earlier release
+        pytest.raises(UserError, match=r"step-6 does not fit this model, optimizer and data \(rank 0: "),
+    ):
         train(stopped, STEPS, layers=2)
     assert events(stopped, "error") == []
 

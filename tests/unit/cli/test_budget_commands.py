@@ -52,7 +52,19 @@ def test_the_budget_may_have_an_exponent(file, text):
         assert repr(agreement(config)["training.tokens"]) == "2500000000000"
 
 
-@pytest.mark.parametrize("text", ["0", "-1e3", "2.5", "1.25e1", "1e16", "1e99", "inf", "nan", "true", '"2T"'])
+@pytest.mark.parametrize("text, tokens", [("250B", 250 * 10**9), ("2.5T", 25 * 10**11), ("4.1m", 4_100_000)])
+def test_the_budget_may_have_a_suffix(file, text, tokens):
+    assert load_config(file, ["--training.tokens", text]).config.training.tokens == tokens
+    file.write_text(f'{SMALL_FAST_ISLAND}tokens = "{text}"')
+    assert load_config(file).config.training.tokens == tokens
+    file.write_text(f"{SMALL_FAST_ISLAND}tokens = {text}")
+    with pytest.raises(UserError, match=f'write "{text}" in quotes'):
+        load_config(file)
+
+
+@pytest.mark.parametrize(
+    "text", ['"1.0001K"', "0", "-1e3", "2.5", "1.25e1", "1e16", "1e99", "inf", "nan", "true", '"2X"']
+)
 def test_a_bad_budget_is_refused(file, text):
     with pytest.raises(UserError, match=r"training\.tokens: must "):
         load_config(file, [f"--training.tokens={text}"])

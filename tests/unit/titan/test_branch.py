@@ -180,3 +180,27 @@ def test_a_damaged_anchor_is_refused(start, trunk, tmp_path):
 def test_a_milestone_of_another_model_is_refused(trunk, tmp_path):
     with pytest.raises(UserError, match=r"^checkpoint\.initial_load_path: .*(lacks layers.1|fit neither)"):
         train(write_run(tmp_path / "run", layers=2), *options(trunk / MILESTONE))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("semi_sync", [NONE, LOCAL_SGD])
+def test_a_cooldown_in_tokens_decays_from_the_branch_point(semi_sync, trunk, tmp_path):
+    origin, run = (write_run(tmp_path / name, semi_sync=semi_sync) for name in ("origin", "run"))
+    schedule = "--training.steps=1000", "--optimizer.lr=1e-3", "--model.dim=32", "--validation.enable=false"
+    train(origin, *schedule, "--training.tokens=256", "--lr_scheduler.decay_ratio=0")
+    start = origin / "island-0/checkpoint/step-8"  # of 32 tokens each
+    flags = *schedule, "--checkpoint.initial_load_model_only=false", "--training.cooldown_tokens=0.256K"
+    for wrong, message in (
+        ([], "every island needs the checkpoint"),
+        ([f"--checkpoint.initial_load_path={trunk / CHECKPOINT}"], "of a run with a token budget"),
+        ([f"--checkpoint.initial_load_path={start}", "--training.steps=4"], "raise it to at least 20"),
+        (["--training.tokens=1M"], "follows from training.cooldown_tokens"),
+    ):
+        with pytest.raises(UserError, match=message):
+            train(run, *flags, *wrong)
+    train(run, *flags, f"--checkpoint.initial_load_path={start}")
+    rates = {event["step"]: event["lr"] for event in events(run / "island-0", "inner")}
+    assert rates == pytest.approx({9 + i: 1e-3 * (1 - i / 8) for i in range(8)}, abs=1e-5)
+    shutil.rmtree(origin)
+    train(run, *flags, f"--checkpoint.initial_load_path={start}", "--training.cooldown_tokens=384")
+    assert events(run / "island-0", "budget")[-1]["tokens"] == 256 + 384

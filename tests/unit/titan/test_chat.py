@@ -1,6 +1,7 @@
 """Conversations from a JSON Lines file reach the model once per run, with labels on the answers only."""
 
 import json
+import os
 import re
 import shutil
 from pathlib import Path
@@ -12,8 +13,11 @@ import pytest
 
 from benchmarks.harness.real_run import REPO
 from tests.helpers import held_out_run, tiny
+from tests.helpers.chats import save_tokenizer
 from torchtitan_diloco.assets import resolve
-from torchtitan_diloco.data.reading.chat import ChatFile, Conversations
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.data.reading.chat import ChatFile, Conversations, chat_file, open_conversations
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.utils import tokenizer_class
 from torchtitan_diloco.titan.version import V04
@@ -88,7 +92,10 @@ def test_a_file_saved_on_windows_reads_the_same(tmp_path: Path) -> None:
         (PAIR.decode().encode("utf-16"), "not UTF-8"),
         (b'{"text": "He."}', '"messages"'),
         (b'{"question": "How many?", "answer": 3}', "must be a string"),
-        (json.dumps({"messages": MESSAGES * 2}).encode(), "one user and then one assistant"),
+        (json.dumps({"messages": MESSAGES[:1]}).encode(), "end with the assistant"),
+        (json.dumps({"messages": MESSAGES}).encode().replace(b"user", b"human"), 'the role "human"'),
+        (json.dumps({"messages": [MESSAGES[0], MESSAGES[1] | {"weight": 0}]}).encode(), '"weight"'),
+        (PAIR.replace(b"He.", rb"\ud800"), "surrogates not allowed"),
     ],
 )
 def test_a_bad_line_is_named(line: bytes, message: str, tmp_path: Path) -> None:
@@ -111,3 +118,52 @@ def test_a_tokenizer_without_a_chat_template_is_refused(tmp_path: Path) -> None:
     )
     with pytest.raises(UserError, match=r"add chat_template\.jinja"):
         opened(tmp_path, PAIR, tokenizer=tokenizer_class()(tokenizer_path=str(folder)))
+
+
+def test_a_pair_may_have_a_system_prompt(tmp_path: Path) -> None:
+    (messages,) = opened(tmp_path, PAIR.replace(b"{", b'{"system": "Be brief.", '))
+    assert messages == [{"role": "system", "content": "Be brief."}, *MESSAGES]
+
+
+def test_a_job_keeps_its_rows_when_the_file_is_edited(tmp_path: Path) -> None:
+    (file := tmp_path / "chat.jsonl").write_bytes(PAIR)
+    flags = [f"--job.dump_folder={tmp_path}", f"--training.dataset_path={file}"]
+    config = load_config(REPO / "train_configs/chat.toml", flags).config
+    rows = open_conversations(chat_file(config.training), config)
+    file.write_bytes(PAIR.replace(b"He.", b"She.") + b"\n" + PAIR)
+    assert list(rows) == [MESSAGES]
+    with mock.patch.dict(os.environ, RANK="0"):  # the next job
+        assert len(open_conversations(chat_file(config.training), config)) == 2
+    assert len(list(tmp_path.glob("chat/island-0/chat/*.jsonl"))) == 1
+
+
+@pytest.mark.slow
+def test_a_stored_run_keeps_its_encoding_and_its_template(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with mock.patch.object(ModelRecord, "write", return_value={}):  # as before 0.4.0
+        answers(tmp_path, "training.chat_encoding=torchtitan")
+    for steps in (9, 12):  # the second job has a record
+        caplog.clear()
+        answers(tmp_path, f"training.steps={steps}")
+        assert 'this run has training.chat_encoding = "torchtitan"' in caplog.text
+    with pytest.raises(UserError, match='chat_encoding was "torchtitan" and is "transformers"'):
+        answers(tmp_path, "training.steps=15", "training.chat_encoding=transformers")
+    other = save_tokenizer(tmp_path / "other", "{{ messages | map(attribute='content') | join }}")
+    with pytest.raises(
+        UserError, match=r"tokenizer\.chat_template was .* from the copy in .*step-12/tokenizer"
+    ):
+        answers(tmp_path, "training.steps=15", f"model.hf_assets_path={other}")
+
+
+@pytest.mark.titan03
+def test_the_earlier_encoding_is_that_of_torchtitans_chat_dataset(tmp_path: Path) -> None:
+    from datasets import Dataset
+    from torchtitan.hf_datasets.text_datasets import ChatDataset
+
+    (file := tmp_path / "chat.jsonl").write_bytes(PAIR + b"\n" + PAIR.replace(b"He.", b""))
+    rows = Conversations(ChatFile(str(file), "training.dataset_path", "torchtitan"), TOKENIZER.plain(), 64)
+    theirs = ChatDataset(Dataset.from_dict({"row": [0]}), TOKENIZER.plain(), rows.__getitem__)
+    for row in (0, 1):
+        ours = rows.encode(row)
+        assert (ours.ids[:-1].tolist(), ours.labels(-100).tolist()) == theirs._tokenize_sample(row)

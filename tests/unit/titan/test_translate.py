@@ -74,6 +74,9 @@ OURS = (
     "debug.structured_logs_mb",
     "milestones.",
     "training.tokens",
+    "training.cooldown_tokens",
+    "training.chat_encoding",
+    "checkpoint.allow_changes",
     "validation.sequences",
 )
 """Read by our own code."""
@@ -139,12 +142,14 @@ TAKEN_ELSEWHERE = {
         "dataset_path": "dataloader",
         "dataloader": "dataloader",
         "tokens": "ours",
+        "cooldown_tokens": "ours",
+        "chat_encoding": "ours",
     },
     "parallelism": {
         "enable_async_tensor_parallel": "compile",
         "expert_parallel_comm_backend": "model_registry",
     },
-    "checkpoint": {"load": "ours", "allow_missing": "ours", "slow_save_s": "ours"},
+    "checkpoint": {"load": "ours", "allow_missing": "ours", "allow_changes": "ours", "slow_save_s": "ours"},
     "activation_checkpoint": {
         "mode": "the class",
         "per_op_sac_force_recompute_mm_shapes_by_fqns": "SelectiveAC.force_recompute_mm_shapes_by_fqns",
