@@ -32,6 +32,7 @@ nav:
           - Models: models.md
           - Weights: weights.md
           - Branches: branches.md
+          - Model record: model_record.md
           - Chat: chat.md
           - Evaluation: evaluation.md
       - Methods:

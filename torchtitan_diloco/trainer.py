@@ -92,7 +92,7 @@ class DiLoCoTrainer(Trainer):
         self.incarnation = self.group.broadcast(os.environ.get(INCARNATION) or uuid.uuid4().hex[:12])
         self.trace = self._open_trace(folder := Path(config.dump_folder))
         self.record = record_model(config, identity, self.tokenizer, with_files=self.group.rank == 0)
-        config.agreement = config.agreement | as_settings(self.record.identity)
+        config.agreement |= as_settings(self.record.identity)
         self.trial = StepInjector(config.pace_step_seconds, folder if config.inject_faults else None)
         dims, training = self.parallel_dims, config.training
         sequences = local_batch_size(self) * dims.dp_replicate * dims.dp_shard

@@ -127,6 +127,7 @@ training = {{dataset = "chat", dataset_path = "{file}", local_batch_size = 1, se
 validation = {{enable = true, dataset = "chat", dataset_path = "{file}", freq = 12}}
 optimizer.lr = 1e-2
 lr_scheduler.warmup_steps = 1
+activation_checkpoint.mode = "none"
 checkpoint.enable = true
 semi_sync.method = "none"
 """)

@@ -153,3 +153,15 @@ def test_a_corpus_that_was_damaged_on_its_way_is_refused_on_first_use(
     (corpus / "data-00000.arrow").unlink()
     with pytest.raises(UserError, match="is missing"):
         open_samples(DataSource(path=str(corpus)), tokenizer_dir, SEQ_LEN)
+
+
+def test_a_megatron_corpus_may_be_named_by_its_prefix(tmp_path: Path, tokenizer_dir: Path) -> None:
+    path, prefix = write_megatron(tmp_path / "web.v1.bin", some_documents()), str(tmp_path / "web.v1")
+    digests = {source_digest(DataSource(path=name), tokenizer_dir, SEQ_LEN) for name in (prefix, str(path))}
+    assert len(digests) == 1 and [dispatch(["data", verb, prefix]) for verb in ("verify", "inspect")] == [
+        0,
+        0,
+    ]
+    path.unlink()
+    with pytest.raises(UserError, match=r"there is no .*web\.v1\.bin"):
+        open_samples(DataSource(path=prefix), tokenizer_dir, SEQ_LEN)

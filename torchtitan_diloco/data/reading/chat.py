@@ -18,6 +18,7 @@ import xxhash
 
 from torchtitan_diloco import __version__
 from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.checkpoint.commit_marker import PIECE, hashed
 from torchtitan_diloco.checkpoint.model_record import resumed_record
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig, TrainingConfig, ValidationConfig
@@ -135,36 +136,37 @@ def chat_encoding(config: RunConfig) -> Any:
 
 def open_conversations(file: ChatFile, config: RunConfig) -> "Conversations":
     """Copy a file to the island's folder, so that the user may edit it during the job, and check it. Raises UserError."""
-    from torchtitan_diloco.data.stamp import Stamp  # slow: imports Arrow
-
     file = replace(file, encoding=chat_encoding(config))
-    if (source := resolve(file.path)) == Path(file.path):  # not a bundled file
-        with file.open() as original:
-            status = os.fstat(original.fileno())
-            section, key = file.setting.partition(".")[0], f"{source} {status.st_size} {status.st_ctime_ns}"
-            target = (
-                island_folder(config)
-                / COPIES
-                / f"{section}-{xxhash.xxh3_64_hexdigest(os.fsencode(key))}.jsonl"
-            )
-
-            def copy() -> dict[str, Any]:
-                if not target.exists():
-                    write_whole(target, iter(partial(original.read, 1 << 22), b""))
-                return {}
-
-            try:
-                target.parent.mkdir(parents=True, exist_ok=True)
-                if not target.exists():
-                    Stamp(target, []).get(copy, force=True)  # one rank copies, and the others wait
-                if os.environ.get("RANK", "0") == "0":  # which holds the island's lease
-                    for stale in {*target.parent.glob(f"{section}-*")} - {target}:
-                        stale.unlink(missing_ok=True)
-            except OSError as error:
-                raise unwritable(target.parent, error) from None
-        file = replace(file, copy=str(target))
+    if resolve(file.path) == Path(file.path):  # not a bundled file
+        folder = island_folder(config) / COPIES
+        try:
+            file = replace(file, copy=str(_copy(file, folder)))
+        except OSError as error:
+            raise unwritable(folder, error) from None
     tokenizer = open_tokenizer(tokenizer_folder(config.model.hf_assets_path))
     return Conversations(file, tokenizer, config.training.seq_len)
+
+
+def _copy(file: ChatFile, folder: Path) -> Path:
+    """Return a copy that is named after its content, so that all ranks share it. Raises OSError or UserError."""
+    from torchtitan_diloco.data.stamp import Stamp  # slow: imports Arrow
+
+    section = file.setting.partition(".")[0]
+    with file.open() as original:
+        target = folder / f"{section}-{hashed(Path(file.path))[1]}.jsonl"
+
+        def write() -> dict[str, Any]:
+            if not target.exists():
+                write_whole(target, iter(partial(original.read, PIECE), b""))
+            return {}
+
+        if not target.exists():
+            folder.mkdir(parents=True, exist_ok=True)
+            Stamp(target, []).get(write, force=True)  # one rank copies, and the others wait
+    if os.environ.get("RANK", "0") == "0":  # which holds the island's lease
+        for stale in {*folder.glob(f"{section}-*")} - {target}:
+            stale.unlink(missing_ok=True)
+    return target
 
 
 class Conversations:

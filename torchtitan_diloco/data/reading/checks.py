@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
@@ -55,7 +56,7 @@ def initial_load_warnings(config: RunConfig) -> list[str]:
     from torchtitan_diloco.data.reading.branches import branch_warnings  # slow: imports Arrow
 
     try:
-        return branch_warnings(views)
+        return branch_warnings([with_cooldown(view) for view in views])
     except UserError as error:  # an island with a checkpoint of its own does not need it
         return [str(error)]
 
