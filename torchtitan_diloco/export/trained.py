@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 from torchtitan_diloco.checkpoint.model_record import ModelRecord, describe_changes
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -50,7 +51,7 @@ class TrainedModel:
         """Say where a configuration that the user has given describes another model."""
         if not (self.record and self.record.settings) or given.model == self.config.model:
             return []
-        now = dict(_tokenizer_of(given))
+        now = _tokenizer_of(given)
         with suppress(UserError):
             now |= architecture(BlankModel(given).spec)
         if not (names := changed(self.identity, now)):
@@ -60,7 +61,7 @@ class TrainedModel:
         ]
 
 
-def _tokenizer_of(config: RunConfig) -> Identity:
+def _tokenizer_of(config: RunConfig) -> dict[str, Any]:
     """Return the tokenizer's identity; empty if this machine lacks it."""
     try:
         folder = tokenizer_folder(config.model.hf_assets_path)

@@ -7,6 +7,7 @@ from enum import Enum, auto
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import agreement, load_config
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.titan import Count
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.folder import CONFIG, RUN, DataIdentity, PreviousRun, RunFolder
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
@@ -62,7 +63,7 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
     goes_back = config.checkpoint.load_step >= 0 or requested
     spent, tokens = earlier.budget or before.training.tokens, config.training.tokens
     if spent and (cooldown := config.training.cooldown_tokens) and before.training.cooldown_tokens:
-        tokens = spent + cooldown - before.training.cooldown_tokens
+        tokens = Count(spent + cooldown - before.training.cooldown_tokens)
     goes_on = (
         (tokens or 0) > (spent or 0) if tokens or spent else config.training.steps > before.training.steps
     )

@@ -82,7 +82,7 @@ def declared_tokens(folder: Path, setting: str) -> tuple[dict[str, str], dict[st
     named = {key: content(token) for key, token in config.items() if key.endswith("_token")}
     return (
         {key: token for key, token in named.items() if token and isinstance(token, str)},
-        unnamed | dict.fromkeys(map(content, extra), True),
+        unnamed | {token: True for token in map(content, extra) if isinstance(token, str)},
     )
 
 
