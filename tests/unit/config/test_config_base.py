@@ -84,7 +84,9 @@ def test_the_configuration_of_a_base_is_torchtitans_own(base: str, tmp_path: Pat
         a, b = getattr(ours, f.name), getattr(theirs, f.name)
         if f.name == "hf_assets_path":
             a, b = Path(a), Path(b)
-        if f.name not in REPLACED:
+        if f.name == "tokenizer":  # our subclass has no fields of its own
+            assert isinstance(a, type(b)) and dataclasses.asdict(a) == dataclasses.asdict(b)
+        elif f.name not in REPLACED:
             assert described(a) == described(b), f.name
     kept = {"initial_load_model_only"}  # TorchTitan warns of its default where nothing is loaded
     for name in ("checkpoint", "metrics"):

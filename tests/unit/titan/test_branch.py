@@ -178,8 +178,11 @@ def test_a_damaged_anchor_is_refused(start, trunk, tmp_path):
 
 @pytest.mark.slow
 def test_a_milestone_of_another_model_is_refused(trunk, tmp_path):
+    run = write_run(tmp_path / "run", layers=2)
+    with pytest.raises(UserError, match=r"^checkpoint\.initial_load_path: .*n_layers was 1 and is 2"):
+        train(run, *options(trunk / MILESTONE))
     with pytest.raises(UserError, match=r"^checkpoint\.initial_load_path: .*(lacks layers.1|fit neither)"):
-        train(write_run(tmp_path / "run", layers=2), *options(trunk / MILESTONE))
+        train(run, *options(trunk / MILESTONE), "--checkpoint.allow_changes=model.n_layers")
 
 
 @pytest.mark.slow
