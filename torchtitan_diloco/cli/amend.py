@@ -88,7 +88,7 @@ def read(run: Path, overrides: Sequence[str], weights: str | None) -> tuple[Path
         raise UserError(f"amend: specify the changes as --section.key value; {can}")
     require_amendable(config, changes, can)
     if TOKENS in changes and load_config(file).config.training.cooldown_tokens:
-        raise UserError(f"{TOKENS}: this run is a cooldown; restart it with another training.cooldown_tokens")
+        raise UserError(f"{TOKENS}: this run is a cooldown; restart it with more training.cooldown_tokens")
     if TOKENS in changes and not (changes[TOKENS] and load_config(file).config.training.tokens):
         raise UserError(f"{TOKENS}: amend can change a run's token budget, but cannot add or remove one")
     if MOMENTUM in changes:

@@ -207,3 +207,5 @@ def test_a_cooldown_in_tokens_decays_from_the_branch_point(semi_sync, trunk, tmp
     shutil.rmtree(origin)
     train(run, *flags, f"--checkpoint.initial_load_path={start}", "--training.cooldown_tokens=384")
     assert events(run / "island-0", "budget")[-1]["tokens"] == 256 + 384
+    with pytest.raises(UserError, match="cannot be shortened"):
+        train(run, *flags)
