@@ -46,7 +46,9 @@ def _merged_before(config: RunConfig) -> int:
             raise UserError(
                 f"{COOLDOWN}: this run did not start as a cooldown; give the branch another job.name"
             )
-        if (config.training.cooldown_tokens or 0) < saved["cooldown_tokens"]:  # a file can only raise a budget
+        if (config.training.cooldown_tokens or 0) < saved[
+            "cooldown_tokens"
+        ]:  # a file can only raise a budget
             raise UserError(
                 f"{COOLDOWN}: a running cooldown cannot be shortened; set it to at least {saved['cooldown_tokens']}, "
                 "or start another branch"
