@@ -167,3 +167,17 @@ def test_the_earlier_encoding_is_that_of_torchtitans_chat_dataset(tmp_path: Path
     for row in (0, 1):
         ours = rows.encode(row)
         assert (ours.ids[:-1].tolist(), ours.labels(-100).tolist()) == theirs._tokenize_sample(row)
+
+
+@pytest.mark.titan03
+def test_the_loader_follows_flags_that_change_its_tokenizer_or_length(tmp_path: Path) -> None:
+    from torchtitan_diloco.titan.v03.chat import ChatLoader
+
+    rows = opened(tmp_path, PAIR)
+    config = ChatLoader.Config(file=rows.file, opened=rows)
+    load = lambda **given: ChatLoader(config, dp_world_size=1, dp_rank=0, local_batch_size=1, **given)
+    other = save_tokenizer(tmp_path / "other", "{{ raise_exception('the other template') }}")
+    with pytest.raises(UserError, match="the other template"):
+        load(tokenizer=tokenizer_class()(tokenizer_path=str(other)), seq_len=64)
+    with pytest.raises(UserError, match="none fits in 4"):
+        load(tokenizer=TOKENIZER, seq_len=4)

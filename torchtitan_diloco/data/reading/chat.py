@@ -174,7 +174,7 @@ class Conversations:
 
     def __init__(self, file: ChatFile, tokenizer: Any, seq_len: int) -> None:
         """Raises UserError for a bad line, an unusable chat template, or if no conversation can be trained on."""
-        self.file, self._seq_len = file, seq_len
+        self.file, self._seq_len, self._tokenizer_path = file, seq_len, tokenizer.tokenizer_path
         if not isinstance(tokenizer, tokenizer_class()):  # TorchTitan's own
             tokenizer = open_tokenizer(Path(tokenizer.tokenizer_path))
         self.eos_id: int = tokenizer.end_id
@@ -190,6 +190,10 @@ class Conversations:
             skipped = self._check_all(self._template, tokenizer, content.hexdigest())
         # A rank that got only these from a small file would never fill a batch.
         self._offsets = array("Q", np.delete(np.asarray(self._offsets), skipped).tobytes())
+
+    def is_for(self, tokenizer: Any, seq_len: int) -> bool:
+        """Whether the conversations were checked with this tokenizer's folder and this length."""
+        return (self._tokenizer_path, self._seq_len) == (tokenizer.tokenizer_path, seq_len)
 
     def to_dict(self) -> dict[str, Any]:
         """Describe this object when TorchTitan logs a config that holds it."""

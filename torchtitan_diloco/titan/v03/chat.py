@@ -49,7 +49,12 @@ class ChatLoader(ParallelAwareDataloader):
         local_batch_size: int,
         **options: Any,
     ) -> None:
-        conversations = config.opened or Conversations(config.file, tokenizer, seq_len)
+        conversations = config.opened
+        # The flags of TorchTitan's own entry point may have changed the tokenizer or the length since the check.
+        if conversations is None or not conversations.is_for(tokenizer, seq_len):
+            conversations = Conversations(
+                conversations.file if conversations else config.file, tokenizer, seq_len
+            )
         ranks = {"dp_rank": dp_rank, "dp_world_size": dp_world_size}
         dataset = _PackedConversations(conversations, seq_len, infinite=config.infinite, **ranks)
         options |= {f.name: getattr(config, f.name) for f in fields(LoaderConfig)}
