@@ -129,3 +129,8 @@ def test_rows_without_a_token_to_learn_are_skipped(tmp_path: Path, caplog: pytes
     assert "a.jsonl, line 2" in caplog.text and "does not learn to end its answers" in caplog.text
     with pytest.raises(UserError, match="has a token to learn"):
         as_trained(folder, chats.write_chats(file, [turns("Who?", "")]))
+
+
+def test_the_time_in_a_template_does_not_change_within_a_conversation(tmp_path: Path) -> None:
+    folder = save_tokenizer(tmp_path, "{{ strftime_now('%f') }}" + tagged(PLAIN, False))
+    assert answers(folder, turns("Who?", "He.")) == [f"He.{EOS}"]

@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Sequence
+from datetime import datetime
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -62,6 +63,8 @@ class ChatTemplate:
 
     def render(self, conversation: Conversation) -> Rendered:
         """Raises ValueError if the template rejects the conversation, or does not show what the assistant generates."""
+        # Llama 3.2's template writes the date, and the renderings that are compared below may span midnight.
+        conversation = conversation | {"strftime_now": datetime.now().strftime}
         text = self._render(conversation)
         if not _GENERATION_TAG.search(self._tokenizer.templates[self._name(conversation)]):
             return self._find_turns(conversation, text)
