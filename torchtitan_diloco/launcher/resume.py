@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import Enum, auto
+from pathlib import Path
 
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import agreement, load_config
@@ -35,11 +36,13 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
     """Compare the folder's contents with the requested run, without modifying anything.
 
     Raises:
-        UserError: The previous run is unfinished or is being extended, and its settings are incompatible.
+        UserError: The previous run is unfinished or is being extended, and its settings are incompatible. Or it would be
+            moved aside, but holds the initial checkpoint.
     """
     if folder.is_empty():
         return Decision(Plan.NEW)
     if fresh:
+        _require_outside(folder, config)
         return Decision(Plan.ASIDE, f"{folder.path} holds an earlier run and --fresh is given")
     earlier = folder.earlier()
     if earlier is None:
@@ -69,6 +72,7 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
     )
     end = f"{spent:,} tokens" if spent else f"step {before.training.steps}"
     if not (unfinished or goes_on or goes_back):
+        _require_outside(folder, config)
         return Decision(Plan.ASIDE, f"{folder.path} holds a run that is done at {end}", earlier)
     holds = f"{folder.path} holds {'an unfinished' if unfinished else 'a finished'} run"
     _require_agreement(
@@ -94,6 +98,16 @@ def require_same_data(earlier: PreviousRun, data: DataIdentity) -> None:
             f"data.sources: the run in {earlier.config_file.parent} was trained on other sequences (manifest digests "
             f"{_short(earlier.data.manifests)}, now {_short(data.manifests)}); restore that corpus, give --fresh to "
             "move the run aside, or another --job.name"
+        )
+
+
+def _require_outside(folder: RunFolder, config: RunConfig) -> None:
+    """Raise UserError if moving the folder aside would take the initial checkpoint with it."""
+    path = config.checkpoint.initial_load_path
+    if config.checkpoint.enable and path and Path(path).resolve().is_relative_to(folder.path.resolve()):
+        raise UserError(
+            f"checkpoint.initial_load_path: {path} is in this run's own folder, which would be moved aside; give the "
+            "branch another job.name"
         )
 
 

@@ -124,6 +124,20 @@ def test_run_continues_a_finished_run_only_beyond_its_amended_budget(file, tmp_p
     assert decide(folder, config, fresh=False).plan is expected
 
 
+@pytest.mark.parametrize("fresh", [False, True])
+def test_a_cooldown_does_not_move_its_origin_aside(file, tmp_path, fresh):
+    folder = RunFolder(tmp_path / "run")
+    record = run_record(name="n", config_text="", data=DataIdentity(), ranks=[1, 1], earlier=None, now=0.0)
+    folder.write(f"{SMALL_FAST_ISLAND}tokens = 1000", record)
+    for island in (folder.path / "island-0", folder.path / "island-1"):
+        (island / "checkpoint/step-5").mkdir(parents=True)
+        (island / "state.json").write_text('{"state": "done"}')
+    flags = "--training.cooldown_tokens=1K --checkpoint.enable --checkpoint.initial_load_model_only=false"
+    origin = f"--checkpoint.initial_load_path={folder.path}/island-0/checkpoint/step-5"
+    with pytest.raises(UserError, match=r"give the branch another job\.name"):
+        decide(folder, load_config(file, [*flags.split(), origin]).config, fresh=fresh)
+
+
 def test_amend_changes_a_budget_but_does_not_add_one(file):
     with pytest.raises(UserError, match="cannot add or remove one"):
         amend.read(file, ["--training.tokens", "2e6"], None)
