@@ -30,7 +30,7 @@ FORMAT = 1
 MAX_PACKED_BYTES = 1 << 28
 """Limit of a record that an island sends to the hub, before and after compression."""
 
-_FILE_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*")
+_FILE_NAME = re.compile(r"(\w[\w.-]{0,127}/)?\w[\w.-]{0,127}", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,8 @@ class ModelRecord:
             json.dumps([record.identity, record.settings])
         except (zlib.error, msgspec.MsgspecError, TypeError, RecursionError) as error:
             raise ValueError(str(error)) from error
-        if wrong := [name for name in record.tokenizer if not _FILE_NAME.fullmatch(name)]:
+        folders = {name.rpartition("/")[0] for name in record.tokenizer}
+        if wrong := [name for name in record.tokenizer if name in folders or not _FILE_NAME.fullmatch(name)]:
             raise ValueError(f"{wrong[0]!r} is not the name of a tokenizer's file")
         return record
 

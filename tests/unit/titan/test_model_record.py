@@ -200,6 +200,8 @@ def test_a_branch_changes_the_model_only_on_request(start, trunk, tmp_path):
 def test_the_hub_accepts_only_plain_file_names() -> None:
     record = ModelRecord({"model.dim": 8}, {}, {"additional_chat_templates/a.jinja": b"{}"})
     assert ModelRecord.unpack(record.pack()) == record
-    for data in (record.pack()[:-9], ModelRecord({}, {}, {"../state.json": b""}).pack()):
+    wrong = ["../state.json"], ["a", "a/b"], ["a" * 250]
+    packed = [ModelRecord({}, {}, dict.fromkeys(names, b"")).pack() for names in wrong]
+    for data in (record.pack()[:-9], *packed):
         with pytest.raises(ValueError, match=r"."):
             ModelRecord.unpack(data)
