@@ -27,7 +27,7 @@ import torch
 from torch import nn
 
 from benchmarks import campaign
-from benchmarks.campaign import SYNC_EVERY, TRANSFER_S, WEEK_S, Result
+from benchmarks.campaign import SYNC_EVERY, TRANSFER_S, WEEK_S, Jobs, Result
 from benchmarks.harness.virtual_feed import LeasedFeed
 from benchmarks.harness.virtual_network import Route
 from benchmarks.harness.virtual_sites import Site, virtual_network
@@ -44,8 +44,6 @@ STEP_S = (7.5, 25.0, 75.0)
 BUDGET = 0.9  # of the tokens that all allocations could train
 SCHEDULE_STEPS = 1000  # positions of the learning-rate schedule
 SIZE, BATCH = Size(), 8
-
-Jobs = list[tuple[float, float]]
 
 
 @dataclass(frozen=True)
@@ -132,7 +130,7 @@ class Finished:
     repeated: int
 
 
-def simulate(calendar: Calendar, learner_of: Callable[[int], Any], **settings: Any) -> Finished:
+def simulate(calendar: Calendar, learner_of: Callable[[int], Any], nodes_fail: bool = False, **settings: Any) -> Finished:
     config = SemiSyncConfig(
         method="decoupled",
         num_islands=len(STEP_S),
@@ -145,6 +143,9 @@ def simulate(calendar: Calendar, learner_of: Callable[[int], Any], **settings: A
     rng, scale, faults = random.Random(calendar.seed), calendar.scale, max(1, round(calendar.weeks))
     step_tokens, sites = learner_of(0).step_tokens, []
     budget = int(BUDGET * sum(calendar.steps(calendar.end)) * step_tokens)
+    failures = [
+        campaign.node_failures(calendar.jobs(i), i, faults * nodes_fail, calendar.seed) for i in range(len(STEP_S))
+    ]
     with virtual_network(lease_s=60.0) as network, tempfile.TemporaryDirectory() as folder:
         for i, (step_s, transfer_s) in enumerate(zip(STEP_S, TRANSFER_S, strict=True)):
             site = Site(
@@ -154,7 +155,7 @@ def simulate(calendar: Calendar, learner_of: Callable[[int], Any], **settings: A
             )  # fmt: skip
             site.learner.position = lambda step, site=site: site.method.schedule_step(step)
             campaign.schedule_faults(site, calendar.jobs(i), faults, rng, scale)
-            network.clock.spawn(partial(campaign.run_jobs, site, calendar.jobs(i), scale))
+            network.clock.spawn(partial(campaign.run_jobs, site, calendar.jobs(i), scale, failures[i]))
             sites.append(site)
         campaign.schedule_hub_restarts(network, calendar.end, faults, scale)
         network.clock.run(calendar.end, lambda: any(site.done for site in sites))
@@ -164,9 +165,9 @@ def simulate(calendar: Calendar, learner_of: Callable[[int], Any], **settings: A
         assert network.hub is not None and network.hub.run.state is not None and report.ok, report.problems
         merged = fmean(state.tokens for state in network.hub.run.state.states)
     lost = sum((Counter(site.method.token_account.counts().lost) for site in sites if site.method), Counter())
-    tokens = Result(
-        sum(calendar.steps(end)) * step_tokens, sum(site.trained for site in sites), merged, dict(lost)
-    )
+    possible = sum(calendar.steps(end)) * step_tokens
+    dead = sum(campaign.dead_seconds(calendar.jobs(i), failures[i], i, end) / s for i, s in enumerate(STEP_S))
+    tokens = Result(possible, dead * step_tokens, sum(site.trained for site in sites), merged, dict(lost))
     return Finished(tokens, end, done[0].learner, sum(row.repeated for row in report.epochs))
 
 
@@ -180,7 +181,7 @@ def train_alone(seed: int, lr: float, batch_size: int, steps: int) -> float:
 
 
 def report_tokens(calendar: Calendar) -> None:
-    run = simulate(calendar, Reader)
+    run = simulate(calendar, Reader, nodes_fail=True)
     print(campaign.describe("decoupled", run.tokens))
     print(
         f"the budget was spent after {run.end / WEEK_S:.2f} weeks; {run.repeated} samples were repeated",

@@ -3,7 +3,7 @@
 #
 # Run one island as a Slurm job, without `torchtitan-diloco slurm submit`. To chain jobs, submit several with `--dependency
 # singleton` and a job name unique to the island; each resumes from the previous one. `slurm status`, `drain` and `cancel`
-# need the --job-name that `slurm submit --dry-run` prints.
+# need the --job-name that `slurm submit --dry-run` prints. With slurm.min_nodes, also pass --no-kill.
 #SBATCH --job-name=diloco-island
 #SBATCH --ntasks-per-node=1
 #SBATCH --output=%x-%j.log
@@ -11,7 +11,7 @@
 #SBATCH --signal=B:USR1@300
 #SBATCH --no-requeue
 
-# shellcheck disable=SC2317 # some functions are called on other nodes
+# shellcheck disable=SC2317 # functions are called on other nodes, or by the supervisor's commands
 usage="usage: sbatch [options of sbatch] slurm/island.sbatch FILE.toml ISLAND_ID [--section.key value ...]"
 config=${1:?$usage}
 island=${2:?$usage}
@@ -25,11 +25,13 @@ caches=''      # node-local folder for compiled kernels; removed on exit
 keep_caches=yes # not empty: carry $caches from job to job, in the island's folder
 tries=3        # maximum consecutive jobs without a new checkpoint
 requeue=''     # not empty: a job that has not finished requeues itself (needs sbatch --requeue)
-folder=''      # island and checkpoint folders; read from FILE if empty
-checkpoints=''
+folder=''      # the island's folder; read from FILE if empty
 [ -z "$caches" ] || export TRITON_CACHE_DIR=$caches/triton TORCHINDUCTOR_CACHE_DIR=$caches/inductor
 
 # ---- From here on the same in every job, whoever wrote what is above. ------------------------------------------------
+#
+# This script launches, forwards signals and calls Slurm. The supervisor (torchtitan_diloco/slurm/supervisor.py) decides
+# which of its functions to call.
 
 # Capture output with `| read`, which lastpipe runs in this shell. Do not use $(...) while traps are set: bash 5.2 reparses it
 # on each use and exits with "unexpected EOF" if a signal arrives meanwhile.
@@ -37,114 +39,9 @@ shopt -s lastpipe
 
 log() { printf '%(%F %T)T island %s, job %s: %s\n' -1 "$island" "$SLURM_JOB_ID" "$*" >&2; }
 
-# Set `jobs` to the island's pending jobs that depend on this one.
-successors() {
-    local number why
-    jobs=()
-    squeue -h -t PENDING -u "$SLURM_JOB_USER" -n "$SLURM_JOB_NAME" -o '%A %E' 2>/dev/null | while read -r number why; do
-        [[ $why != *singleton* ]] || jobs+=("$number")
-    done
-}
-
-# again [FIELD=VALUE ...]: requeue this job with the given updates, ahead of its successors. Returns only if Slurm does not
-# requeue it.
-again() {
-    ended=''
-    scontrol update JobId="$SLURM_JOB_ID" Requeue=1 # --no-requeue is only meant to prevent automatic requeues
-    # Slurm terminates this script before restarting it, possibly before scontrol returns.
-    scontrol requeue "$SLURM_JOB_ID" && for _ in {1..60}; do [ -n "$ended" ] || { sleep 1; } 2>/dev/null; done
-    [ -n "$ended" ] || { log "the job cannot requeue itself here"; return; }
-    log "requeued${*:+, with $*}"
-    [ $# = 0 ] || scontrol update JobId="$SLURM_JOB_ID" "$@" # accepted for a completing job, not a running one
-    exit "$code"
-}
-
-# out_of_reach MESSAGE: requeue with backoff, so that a transient file system failure does not consume the whole chain.
-out_of_reach() {
-    local starts=${SLURM_RESTART_COUNT:-0}
-    log "error: $1: check that the file system is mounted and has free space"
-    [ -n "$warned" ] || ((starts >= 100)) || again "StartTime=now+$((10 << (starts < 5 ? starts : 5)))minutes"
-    exit "$code"
-}
-
-cancel_successors() {
-    successors
-    [ ${#jobs[@]} = 0 ] || { scancel "${jobs[@]}" && log "cancelled the pending jobs: ${jobs[*]}"; }
-}
-
-# give_up EXIT_CODE REASON: write the stop file and cancel the chain.
-give_up() {
-    printf '%s\n' "$2" >>"$stop"
-    rm -f "$starts"
-    log "stopping the chain: $2"
-    log "fix the cause and resubmit with \`torchtitan-diloco slurm submit\`, or remove $stop first"
-    cancel_successors
-    exit "$1"
-}
-
-# Exit without training if the stop file exists.
-check_stop() {
-    local why
-    [ -e "$stop" ] || return 0
-    read -r -d '' why <"$stop"
-    log "not started because of the stop file $stop: $why"
-    cancel_successors
-    exit 75
-}
-
-# Set `saved` (step of the latest complete checkpoint), `fruitless` (consecutive jobs that began at that step) and `idle`
-# (seconds that this job has since waited for other islands).
-read_progress() {
-    local path step job seconds
-    saved=0 fruitless=0 idle=0
-    for path in "$checkpoints"/step-*/complete.json; do
-        step=${path%/complete.json}
-        step=${step##*/step-}
-        [[ -e $path && $step =~ ^[0-9]+$ ]] && ((step > saved)) && saved=$step
-    done
-    while read -r step job seconds; do
-        case $step in
-            "$saved") fruitless=$((fruitless + 1)) ;;
-            waited)
-                fruitless=$((fruitless ? fruitless - 1 : 0))
-                [ "$job" != "$SLURM_JOB_ID" ] || idle=$((idle + ${seconds:-0}))
-                ;;
-            *) fruitless=0 idle=0 ;;
-        esac
-    done <"$starts"
-}
-
-# json_field NAME FILE: set `word` to a string field of a JSON file with one field per line.
-json_field() {
-    word=''
-    sed -n "s/^ *\"$1\": \"\(.*\)\",\{0,1\}\$/\1/p" "$2" 2>/dev/null | read -r word
-    printf -v word %b "${word//\\\"/\"}" # undo JSON escapes
-}
-
-# Set `word` to the incarnation that holds the lease although its job has ended. Processes survive on nodes that Slurm loses.
-outlived() {
-    local job answer
-    json_field job "$folder/lease.json"
-    job=$word word=''
-    [[ $job == *" of $SLURM_CLUSTER_NAME" ]] || return
-    squeue -h -t RUNNING,SUSPENDED -j "${job%% *}" -o %A 2>&1 | read -r -d '' answer
-    case $answer in
-        # The job is not running, is this job after a requeue, or has been purged from Slurm's records.
-        '' | "$SLURM_JOB_ID" | *'Invalid job id'*) json_field incarnation "$folder/lease.json" ;;
-    esac
-}
-
-# Set `found` to a node's IPv4 address on the high-speed network. Avoid loopback addresses, which other nodes cannot reach.
-address() {
-    found=''
-    getent ahostsv4 "$1$suffix" | read -r found _
-    [ -n "$found" ] || { log "error: the node $1$suffix has no address here"; return 2; }
-    [[ $found != 127.0.* ]] || hostname -I | read -r found _
-}
-
-# tend PID NOTIFY: wait for a process. After a warning, call NOTIFY repeatedly, because a starting process has no handler yet.
+# wait_for PID NOTIFY: after a warning, call NOTIFY repeatedly, because a starting process has no handler yet.
 # Traps only set flags: bash may lose a signal that arrives while another trap runs a command.
-tend() {
+wait_for() {
     while kill -0 "$1" 2>/dev/null; do
         if [ -n "$warned" ]; then
             "$2" "$1"
@@ -155,7 +52,17 @@ tend() {
     done
     wait "$1"
 }
-signal_srun() { kill -USR1 "$1" 2>/dev/null; } # srun forwards USR1 to its tasks, but turns TERM into KILL
+
+# Set `address` to a node's IPv4 address on the high-speed network. Avoid loopback addresses, which other nodes cannot reach.
+resolve() {
+    address=''
+    getent ahostsv4 "$1$suffix" | read -r address _
+    [ -n "$address" ] || { log "error: the node $1$suffix has no address here"; return 2; }
+    [[ $address != 127.0.* ]] || hostname -I | read -r address _
+}
+
+# ---- On each node, inside the container ------------------------------------------------------------------------------
+
 # Try both ways: an image may lack pkill, and a kernel may lack the children file.
 signal_ranks() {
     local children
@@ -165,179 +72,213 @@ signal_ranks() {
 # compile_cache restore|save: copy this node's compiled kernels from or to the island's folder.
 compile_cache() (
     trap '' USR1 TERM # warnings repeat until the node exits
-    [[ -z $caches || -z $archives ]] ||
-        "$python" -m torchtitan_diloco.slurm.compile_cache "$1" "$caches" "$archives/node-$SLURM_NODEID.zip"
+    [[ -z $caches || -z $keep_caches ]] ||
+        "$python" -m torchtitan_diloco.slurm.compile_cache "$1" "$caches" "$folder/compile-cache/node-$SLURM_NODEID.zip"
 )
 
-# Run torchrun on a node, inside the container. Ranks ignore warnings until the trainer installs its handlers.
-node() {
-    local code
+# run_node TRAINER_ARGUMENTS: run preflight and torchrun. Ranks ignore warnings until the trainer installs its handlers.
+run_node() {
+    local code heartbeats=''
     trap 'warned=1' USR1 TERM
-    address "$SLURMD_NODENAME" || exit 2
+    export SLURM_JOB_NUM_NODES=$step_nodes
+    resolve "$SLURMD_NODENAME" || exit 2
     # Exit code 75 means a faulty node. Other problems are logged and left to the trainer.
-    "$python" -m torchtitan_diloco preflight "$2" --island "$4" --leave-out "$bad" "${@:5}"
+    "$python" -m torchtitan_diloco preflight "$2" --island "$4" --leave-out "$bad_nodes" "${@:5}"
     [ $? != 75 ] || exit 1
-    [ -z "$caches" ] || mkdir -p "$caches"
-    ((fruitless > 1)) || compile_cache restore # a bad kernel may be why the previous job saved nothing
+    [ -z "$caches" ] || { rm -rf "$caches"; mkdir -p "$caches"; } # a killed step leaves them behind
+    [ -z "$restore_cache" ] || compile_cache restore
+    if mktemp -d | read -r heartbeats; then
+        (trap '' USR1 TERM; exec "$python" -m torchtitan_diloco.observe.heartbeats "$heartbeats") &
+    fi
     (
         trap '' USR1 TERM
-        exec "$python" -m torch.distributed.run --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "$ranks" --max-restarts 0 \
-            --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" --rdzv-endpoint "$first:$port" --local-addr "$found" \
+        TORCHTITAN_DILOCO_HEARTBEATS=$heartbeats exec "$python" -m torch.distributed.run \
+            --nnodes "$step_nodes" --nproc-per-node "$ranks" --max-restarts 0 \
+            --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" --rdzv-endpoint "$rendezvous" --local-addr "$address" \
             --rdzv-conf "is_host=$((SLURM_NODEID == 0)),read_timeout=600" --signals-to-handle SIGINT \
             -m torchtitan_diloco.train "$@"
     ) &
-    tend $! signal_ranks
+    wait_for $! signal_ranks
     code=$?
     [ "$code" != 0 ] || compile_cache save
-    [ -z "$caches" ] || rm -rf "$caches"
+    rm -rf ${caches:+"$caches"} ${heartbeats:+"$heartbeats"}
     exit "$code"
 }
 
-functions=$(declare -f log address tend signal_ranks compile_cache node)
+node_functions=$(declare -f log wait_for resolve signal_ranks compile_cache run_node)
 
-code=1 warned='' ended='' drained=''
-trap 'warned=1' USR1            # from Slurm, before the limit
-trap 'warned=1 ended=1' TERM    # cancelled, preempted, or at the limit
-trap 'warned=1 drained=1' USR2  # from `torchtitan-diloco slurm drain`
+# ---- Steps -----------------------------------------------------------------------------------------------------------
 
-if [ -n "${undefined:-}" ]; then
-    log "error: $undefined in the site profile needs the variable named above;" \
-        "export it in the profile's setup, or give a default as \${NAME:-default}"
-    cancel_successors
-    exit 2
-fi
-[ -n "$config" ] || out_of_reach "cannot write the run's file to $folder/logs"
-[ "$PWD" != /tmp ] || [ -d "${SLURM_SUBMIT_DIR:-/}" ] || out_of_reach "there is no $SLURM_SUBMIT_DIR" # Slurm goes to /tmp then
-trainer=(--job.config_file "$config" --island.id "$island" "${settings[@]}")
-if [ -z "$folder" ]; then
-    "${container[@]}" "$python" -m torchtitan_diloco.slurm.folders "${trainer[@]}" | { read -r folder; read -r checkpoints; }
-    case ${PIPESTATUS[0]} in
-        0) ;;
-        2) cancel_successors; exit 2 ;; # the configuration is wrong
-        *)
-            [[ -e $config || ! -d ${config%"${config##*/}"}. ]] || { cancel_successors; exit 2; } # a mistyped name
-            out_of_reach "cannot read $config, or start $python"
-            ;;
+# exec_step COUNT NODES COMMAND...: replace this shell with an srun that starts one task on each node, inside the container.
+# Steps inherit --export=NONE from sbatch, and a step on a dead node may still hold the other nodes.
+exec_step() {
+    # Depending on the Slurm version, srun needs --cpus-per-task as an option or as a variable.
+    [ -z "${SLURM_CPUS_PER_TASK:-}" ] || export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
+    exec srun --export=ALL --overlap --nodes="$1" --ntasks="$1" --ntasks-per-node=1 --nodelist="$2" --kill-on-bad-exit=1 \
+        --wait=0 ${SLURM_CPUS_PER_TASK:+"--cpus-per-task=$SLURM_CPUS_PER_TASK"} "${srun[@]}" "${container[@]}" "${@:3}"
+}
+
+small_step=(srun --export=ALL --overlap --nodes=1 --ntasks=1) # outside the container
+
+signal_srun() { kill -USR1 "$1" 2>/dev/null; } # srun forwards USR1 to its tasks, but turns TERM into KILL
+
+# launch NODE...: train until the island ends. After a failure, set `responding` to the nodes that can still run a task.
+launch() {
+    local node list port=$((10000 + (SLURM_JOB_ID + launches) % 10000))
+    resolve "$1" || exit 2
+    while (: >"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do port=$((port + 1)); done # taken, by another job on this node
+    export rendezvous=$address:$port step_nodes=$#
+    export island python ranks suffix caches keep_caches restore_cache folder bad_nodes warned
+    launched='' responding=''
+    # `slurm drain` writes the stop file first, because signals are lost while Slurm prepares a job.
+    [[ -z $warned && ! -e $folder/stop ]] || { log "asked to stop before the launch"; return; }
+    launched=1
+    printf -v list %s, "$@"
+    exec_step $# "${list%,}" bash -O lastpipe -c "$node_functions; run_node \"\$@\"" node "${trainer[@]}" &
+    wait_for $! signal_srun && return
+    [[ -z $warned && $nodes == *$'\n'* ]] || return
+    # Slurm takes minutes to notice a dead node. A node gets one minute.
+    for node in $nodes; do
+        { timeout -k 5 60 "${small_step[@]}" --nodelist="$node" true && echo "$node"; } &
+    done | read -r -d '' responding
+}
+
+pause() {
+    local second
+    for ((second = 0; second < $1; second++)); do [ -n "$warned" ] || { sleep 1; } 2>/dev/null; done
+}
+
+# check_lease_holder [JOB INCARNATION]: let the trainer replace an incarnation that holds the lease although its step has
+# ended. Processes survive on nodes that Slurm loses.
+check_lease_holder() {
+    local answer
+    export TORCHTITAN_DILOCO_OVER=''
+    [ $# != 0 ] || return 0
+    squeue -h -t RUNNING,SUSPENDED -j "$1" -o %A 2>&1 | read -r -d '' answer
+    case $answer in
+        # The job is not running, is this job, or has been purged from Slurm's records.
+        '' | "$SLURM_JOB_ID" | *'Invalid job id'*) TORCHTITAN_DILOCO_OVER=$2 ;;
     esac
-fi
-stop=$folder/stop     # blocks all jobs of this island while it exists
-starts=$folder/starts # a line for each job: the step it began at
-bad=$(dirname "$(dirname "$folder")")/bad-nodes # one file per faulty node
-archives=${keep_caches:+$folder/compile-cache}
-{ mkdir -p "$folder" && touch "$starts"; } || out_of_reach "cannot write to $folder"
+}
 
-check_stop
-read_progress
-no_progress="jobs in a row have left no new checkpoint after step" short='; check their logs and their walltime'
-[ "$fruitless" -lt "$tries" ] || give_up 1 "$tries $no_progress $saved$short"
-before=$fruitless began=$saved
-echo "$saved $SLURM_JOB_ID" >>"$starts"
-read_progress
-[ "$fruitless" -gt "$before" ] || out_of_reach "cannot write to $starts" # a full disk may drop the write silently
+# watch_batch_host NODE: end the job from that node if this one dies. With --no-kill, Slurm would leave it idle until its limit.
+watch_batch_host() {
+    [ -z "$watcher" ] || kill "$watcher" 2>/dev/null
+    # shellcheck disable=SC2016 # expanded on the other node
+    "${small_step[@]}" --nodelist="$1" bash -c 'while sleep 20; do
+        left=$(squeue -h -t RUNNING -j "$SLURM_JOB_ID" -o %N) && left=$(scontrol show hostnames "${left:-$0}") || continue
+        grep -qxF "$0" <<<"$left" || { [ -n "$1" ] && scontrol requeue "$SLURM_JOB_ID"; } || scancel "$SLURM_JOB_ID"
+    done &>/dev/null' "$SLURMD_NODENAME" "$requeue" &>/dev/null &
+    watcher=$!
+}
 
-# The first node is this one. Read to the end: a pipe that is cut short would kill scontrol.
-scontrol show hostnames "$SLURM_JOB_NODELIST" | read -r -d '' hosts
-[ -n "$hosts" ] || { log "error: scontrol lists no node for SLURM_JOB_NODELIST=$SLURM_JOB_NODELIST"; exit 2; }
-address "${hosts%%$'\n'*}" || exit 2
-first=$found
-port=$((10000 + SLURM_JOB_ID % 10000))
-while (: >"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do port=$((port + 1)); done # taken, by another job on this node
+# ---- The chain -------------------------------------------------------------------------------------------------------
 
-# Slurm before 23.02 does not set the end time. Without it, the trainer relies on the warning signal alone.
-if [ -z "${SLURM_JOB_END_TIME:-}" ]; then
-    SLURM_TIME_FORMAT=standard squeue -h -j "$SLURM_JOB_ID" -o %e 2>/dev/null | read -r end
-    if [[ $end == 2* ]]; then
-        date -d "$end" +%s | read -r SLURM_JOB_END_TIME
-        export SLURM_JOB_END_TIME
+# Set `successors` to the island's pending jobs that depend on this one.
+find_successors() {
+    local job dependency
+    successors=()
+    squeue -h -t PENDING -u "$SLURM_JOB_USER" -n "$SLURM_JOB_NAME" -o '%A %E' 2>/dev/null | while read -r job dependency; do
+        [[ $dependency != *singleton* ]] || successors+=("$job")
+    done
+}
+
+cancel_successors() {
+    find_successors
+    [ ${#successors[@]} = 0 ] || { scancel "${successors[@]}" && log "cancelled the pending jobs: ${successors[*]}"; }
+}
+
+# update_successors DESCRIPTION FIELD=VALUE
+update_successors() {
+    local job
+    find_successors
+    for job in "${successors[@]}"; do scontrol update JobId="$job" "$2" && log "job $job $1"; done
+}
+
+# give_up EXIT_CODE REASON: write the stop file and cancel the chain.
+give_up() {
+    log "stopping the chain: $2"
+    if [ -n "$folder" ] && printf '%s\n' "$2" >>"$folder/stop"; then
+        log "fix the cause and resubmit with \`torchtitan-diloco slurm submit\`, or remove $folder/stop first"
     fi
-fi
-# Depending on the Slurm version, srun needs --cpus-per-task as an option or as a variable.
-[ -z "${SLURM_CPUS_PER_TASK:-}" ] || { export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK; srun+=("--cpus-per-task=$SLURM_CPUS_PER_TASK"); }
-printf -v TORCHTITAN_DILOCO_INCARNATION '%s-%(%s)T' "$SLURM_JOB_ID" -1
-outlived
-TORCHTITAN_DILOCO_OVER=$word
-export TORCHTITAN_DILOCO_INCARNATION TORCHTITAN_DILOCO_OVER island python ranks suffix caches first port warned bad
-export archives fruitless
-
-check_stop # `slurm drain` writes the stop file first, because signals are lost while Slurm prepares a job
-if [ -n "$warned" ]; then
-    log "received a stop signal before launch"
-else
-    # The number of tasks is that of the submission, even where the job has got other nodes since (scontrol update).
-    srun --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 --kill-on-bad-exit=1 --wait=0 "${srun[@]}" "${container[@]}" \
-        bash -O lastpipe -c "$functions; node \"\$@\"" node "${trainer[@]}" &
-    tend $! signal_srun
-fi
-[ -z "$drained" ] || [ -e "$stop" ] || echo "drained by its user" >"$stop"
-
-state='' how='' why='' waited='' broken=''
-json_field incarnation "$folder/state.json"
-[ "$word" != "$TORCHTITAN_DILOCO_INCARNATION" ] || { json_field state "$folder/state.json" && state=$word; }
-case $state in
-    done)
-        log "the island has finished"
-        cancel_successors
-        exit 0
-        ;;
-    fatal)
-        json_field reason "$folder/state.json" && why=$word
-        json_field phase "$folder/state.json"
-        [ "$word" = access ] || give_up 2 "$why" # a missing file or host may be available next time
-        code=2 how=": $why"
-        ;;
-    resume)
-        code=75
-        json_field phase "$folder/state.json"
-        # Waiting for other islands is not a failure. Count at least ten minutes per wait to limit the number of requeues.
-        read_progress
-        if [ "$word" = "membership wait" ] && [ "$saved" = "$began" ]; then
-            waited=1
-            echo "waited $SLURM_JOB_ID $((SECONDS > 600 ? SECONDS : 600))" >>"$starts"
-        fi
-        ;;
-    *)
-        json_field incarnation "$folder/lease.json"
-        if [ "$folder/lease.json" -nt "$starts" ] && [ "$word" != "$TORCHTITAN_DILOCO_INCARNATION" ]; then
-            log "refused: another job trains this island"
-            echo "waited $SLURM_JOB_ID" >>"$starts" # do not count this against the other job's chain
-            exit 2
-        fi
-        code=1 how=' without having saved anything newer'
-        if find "$bad" -type f -newer "$starts" 2>/dev/null | read -r _; then
-            "${container[@]}" "$python" -m torchtitan_diloco.slurm.nodes "$bad" | read -r broken
-        fi
-        ;;
-esac
-read_progress
-log "ended at step $saved$how"
-if [ -n "$drained" ] || [ -e "$stop" ]; then
     cancel_successors
-    exit "$code"
-fi
-[ "$fruitless" -lt "$tries" ] || give_up "$code" "$tries $no_progress $saved${why:+: }${why:-$short}"
-printf -v now '%(%s)T' -1
-end=${SLURM_JOB_END_TIME:-$((now + 86400))}
-[ -z "$ended" ] || ((now > end - 60)) || exit "$code" # cancelled, or preempted
+    exit "$1"
+}
 
-if [ -n "$waited" ]; then
-    # Requeue a job that only waited, until its waits add up to its walltime.
-    if [ -z "$warned" ] && ((idle < end - now + SECONDS)); then
-        if ((SECONDS < 600)); then again StartTime=now+10minutes; else again; fi
-    else
-        log "waited for other islands for a full walltime"
+# requeue_job EXIT_CODE [FIELD=VALUE ...]: requeue this job ahead of its successors. Returns only if Slurm does not requeue it.
+requeue_job() {
+    local now
+    printf -v now '%(%s)T' -1
+    [ -z "$terminated" ] || ((now > ${limit_begins:-now})) || exit "$1" # cancelled, or preempted
+    terminated=''
+    scontrol update JobId="$SLURM_JOB_ID" Requeue=1 # --no-requeue is only meant to prevent automatic requeues
+    # Slurm terminates this script before restarting it, possibly before scontrol returns.
+    scontrol requeue "$SLURM_JOB_ID" && for _ in {1..60}; do [ -n "$terminated" ] || { sleep 1; } 2>/dev/null; done
+    [ -n "$terminated" ] || { log "the job cannot requeue itself here"; return; }
+    log "requeued${2:+, with ${*:2}}"
+    [ $# = 1 ] || scontrol update JobId="$SLURM_JOB_ID" "${@:2}" # accepted for a completing job, not a running one
+    exit "$1"
+}
+
+# wait_for_files MESSAGE: requeue with backoff, so that a transient file system failure does not consume the whole chain.
+wait_for_files() {
+    local requeues=${SLURM_RESTART_COUNT:-0}
+    log "error: $1: check that the file system is mounted and has free space"
+    [ -n "$warned" ] || ((requeues >= 100)) || requeue_job 1 "StartTime=now+$((10 << (requeues < 5 ? requeues : 5)))minutes"
+    exit 1
+}
+
+# ---- The supervisor --------------------------------------------------------------------------------------------------
+
+# Set `commands` to the supervisor's answer. Fails if it gives none.
+ask_supervisor() {
+    local end='' allocation=''
+    SLURM_TIME_FORMAT=%s squeue -h -t RUNNING -j "$SLURM_JOB_ID" -o '%e %N' 2>/dev/null | read -r end allocation
+    scontrol show hostnames "${allocation:-$SLURM_JOB_NODELIST}" | read -r -d '' nodes
+    [ -n "$nodes" ] || { log "error: scontrol lists no node for SLURM_JOB_NODELIST=$SLURM_JOB_NODELIST"; exit 2; }
+    set -- "$python" -m torchtitan_diloco.slurm.decide job="$SLURM_JOB_ID" cluster="${SLURM_CLUSTER_NAME:-}" \
+        batch_host="$SLURMD_NODENAME" nodes="$nodes" responding="$responding" ranks="$ranks" elapsed="$SECONDS" \
+        end="$end ${SLURM_JOB_END_TIME:-}" launched="$launched" warned="$warned" terminated="$terminated" \
+        drained="$drained" tries="$tries" requeue="$requeue" state="$job_state" -- "${trainer[@]}"
+    (
+        trap '' USR1 USR2 TERM
+        case " ${srun[*]}" in
+            *' --container'* | *' --environment'*) exec_step 1 "$SLURMD_NODENAME" "$@" ;; # only srun can enter the image
+            *) exec "${container[@]}" "$@" ;;
+        esac
+    ) </dev/null | read -r -d '' commands
+    [[ $commands == *'<diloco-commands>'*'</diloco-commands>'* ]] || return
+    commands=${commands#*<diloco-commands>}
+    commands=${commands%</diloco-commands>*}
+}
+
+# End the job without Python. Its file system may be down, or its path wrong. Slurm also starts no step in a job that is ending.
+end_unsupervised() {
+    local failures=() problem="cannot run $python -m torchtitan_diloco.slurm.decide"
+    if [ -n "$warned" ]; then
+        [[ -z $requeue || -n $drained ]] || requeue_job 75
+        exit 75
     fi
-    exit "$code"
-fi
-change=() what='' minutes=$((10 * fruitless))
-[ -n "$why" ] || minutes=$((minutes - 10)) # the node may have caused a crash: retry once without delay
-if [ -n "$broken" ]; then
-    change=("ExcNodeList=$broken") what="excludes $broken"
-elif [ "$code" != 75 ] && ((minutes > 0)); then # the failure may be transient
-    change=("StartTime=now+${minutes}minutes") what="begins in $minutes minutes"
-fi
-[ -z "$requeue" ] || again "${change[@]}"
-[ -z "$what" ] || successors
-for job in ${what:+"${jobs[@]}"}; do
-    scontrol update JobId="$job" "${change[@]}" && log "job $job $what"
+    if [ -n "$folder" ] && echo "$SLURM_JOB_ID" >>"$folder/python-failures"; then mapfile failures <"$folder/python-failures"; fi
+    ((${#failures[@]} >= tries)) || wait_for_files "$problem"
+    rm -f "$folder/python-failures"
+    give_up 2 "$problem; check slurm.python, slurm.image and slurm.setup, and that torchtitan_diloco there is 0.4 or newer"
+}
+
+warned='' terminated='' drained='' launched='' responding='' watcher=''
+job_state='' limit_begins='' launches=0 restore_cache='' bad_nodes='' # set by the supervisor
+trainer=(--job.config_file "$config" --island.id "$island" "${settings[@]}")
+trap 'warned=1' USR1              # from Slurm, before the limit
+trap 'warned=1 terminated=1' TERM # cancelled, preempted, or at the limit
+trap 'warned=1 drained=1' USR2    # from `torchtitan-diloco slurm drain`
+
+[ -z "${undefined:-}" ] || give_up 2 "$undefined in the site profile needs the variable named in the job's log; export it in \
+the profile's setup, or give a default as \${NAME:-default}"
+[ -n "$config" ] || wait_for_files "cannot write the run's file to $folder/logs"
+[ "$PWD" != /tmp ] || [ -d "${SLURM_SUBMIT_DIR:-/}" ] || wait_for_files "there is no $SLURM_SUBMIT_DIR" # Slurm goes to /tmp then
+
+while ask_supervisor; do
+    [ -z "$folder" ] || rm -f "$folder/python-failures"
+    eval "$commands"
 done
-exit "$code"
+end_unsupervised

@@ -27,7 +27,7 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import drain_flag, outlast_signals
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.island.muon import choose_products
-from torchtitan_diloco.observe.events import INCARNATION, Trace
+from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, Trace
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.global_model import global_model
@@ -105,6 +105,8 @@ class DiLoCoTrainer(Trainer):
         trace = Trace(folder if self.group.rank == 0 else None, self.config.island.id, self.incarnation)
         trace.event("start", **start_fields(self.config))
         trace.state("running")
+        if notice := os.environ.get(FEWER_NODES):
+            trace.alert("fewer_nodes", notice)
         return trace
 
     def _watch_walltime(self, folder: Path) -> Walltime:

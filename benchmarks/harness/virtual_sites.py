@@ -55,6 +55,7 @@ class Site:
         settings: Further ones that the islands must agree on.
         method: That of the current or latest job.
         trained: Tokens of all steps made.
+        batch_share: The part of the learner's batch that the job's remaining nodes train.
         tokens: The token budget. ``method.schedule_step`` then gives the position in the learning-rate schedule.
     """
 
@@ -72,11 +73,16 @@ class Site:
     method: Any = None
     step: int = 0
     trained: int = 0
+    batch_share: float = 1.0
     jobs: int = 0
     done: bool = False
     tokens: int | None = None
     _saved: tuple[int, str, dict[str, Any]] | None = None
     _killed: bool = False
+
+    @property
+    def checkpoint_step(self) -> int:
+        return self._saved[0] if self._saved else 0
 
     def kill(self) -> None:
         self._killed = True
@@ -125,7 +131,7 @@ class Site:
             while self.step < method.last_step() and not drain.is_set():
                 before = self.step
                 self.step = trace.step = method.inner_step(before + 1, lambda step: self._sleep(self.step_s))
-                tokens = learner.train(self.step)
+                tokens = int(learner.train(self.step) * self.batch_share)
                 self.trained += tokens
                 self.step = trace.step = method.after_inner_step(self.step, tokens)
                 if self.step // self.save_every > before // self.save_every:

@@ -28,6 +28,7 @@ from torchtitan_diloco.sites.network import broken_at, broken_transport, kind_at
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job, job_name
+from torchtitan_diloco.slurm.restarts import batch_notice, min_nodes_problem
 from torchtitan_diloco.slurm.script import script_of, script_paths
 
 DRAIN = "USR2"
@@ -139,6 +140,10 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     job = Job.of_island(config, profile)
     require_expanded(config, script_paths(job))
     require_ranks(config, job.nodes * job.ranks)
+    if problem := min_nodes_problem(config, job.nodes, job.ranks):
+        raise UserError(problem)
+    if len(job.node_counts) > 1:
+        warn(f"slurm.min_nodes: {batch_notice(config, job.node_counts[-1], job.nodes)}")
     if config.slurm.requeue and options.chain > 1:
         raise UserError(
             f"--chain {options.chain}: with slurm.requeue a single job requeues itself; use only one of the two"
@@ -163,7 +168,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
             f'transport.kind = "{kind}" for this island: {profile.name} has no outbound network (docs/spool.md)'
         )
         overrides = [*overrides, "--transport.kind", kind]
-    script = script_of(job, options.file, overrides, resolved.expanded)
+    script = script_of(job, options.file, overrides, resolved.expanded, resolved.written_paths)
     if options.dry_run:
         print(script, end="")
         return 0
@@ -218,7 +223,7 @@ def start(job: Job, script: str, options: Submit) -> None:
         )
     try:
         (folder / "logs").mkdir(parents=True, exist_ok=True)
-        for name in () if there else ("stop", "starts"):  # state files of an earlier chain
+        for name in () if there else ("stop", "starts", "python-failures"):  # files of an earlier chain
             (folder / name).unlink(missing_ok=True)
     except OSError as error:
         raise unwritable(folder, error) from None

@@ -66,7 +66,7 @@ def load_config(path: str | Path, overrides: Sequence[str] = ()) -> Resolved:
     expansion = expand_paths(config)
     origins = {key: origin(key, layers, str(path)) for key in (*keys(), *(key for key, _ in items(config)))}
     remarks = loader.notes + expansion.notes + notes(config, origins)
-    return Resolved(config, origins, Path(path), remarks, frozenset(expansion.changed))
+    return Resolved(config, origins, Path(path), remarks, frozenset(expansion.changed), expansion.written)
 
 
 class _Loader:

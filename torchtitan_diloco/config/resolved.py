@@ -1,6 +1,6 @@
 """The result of loading a configuration."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from torchtitan_diloco.config.parsing.expansion import require_expanded
@@ -23,6 +23,8 @@ class Resolved:
     """Non-fatal notes for the user."""
     expanded: frozenset[str] = frozenset()
     """Path settings in which ``~`` or a variable was expanded."""
+    written_paths: dict[str, str] = field(default_factory=dict)
+    """Each path that was expanded -> its written form."""
 
     @property
     def written(self) -> frozenset[str]:

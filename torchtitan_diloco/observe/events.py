@@ -16,6 +16,8 @@ logger = logging.getLogger(__name__)
 
 INCARNATION = "TORCHTITAN_DILOCO_INCARNATION"
 """Environment variable with the launcher's incarnation id; if unset, the island generates one."""
+FEWER_NODES = "TORCHTITAN_DILOCO_FEWER_NODES"
+"""Environment variable with the message of the `fewer_nodes` alert, set by a Slurm job that has lost nodes."""
 
 
 def write_json(path: Path, value: Any) -> None:

@@ -7,38 +7,29 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from torchtitan_diloco.config.validation.errors import CONTROL
-from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.selftest.report import REPORT
 from torchtitan_diloco.slurm import client, script
+from torchtitan_diloco.slurm.containers import Mount
 from torchtitan_diloco.slurm.job import Job
 
 LOG = "job.log"
 LONGEST_POLL_S = 30.0
-_OF_TRAINING = ("--job-name=", "--signal=", "--dependency=singleton", "--requeue")
+_OF_TRAINING = ("--job-name=", "--signal=", "--dependency=singleton", "--requeue", "--no-kill")
 
 
 def script_of(job: Job, folder: Path, arguments: Sequence[str]) -> str:
     """Render a job that runs ``selftest`` with ``arguments`` in ``folder``. Raises UserError."""
     options = [option for option in script.directives(job) if not option.startswith(_OF_TRAINING)]
-    for option in filter(CONTROL.search, options):
-        raise UserError(f"the job script cannot hold the control character in {option!r}; change the value")
+    comments = [f"#SBATCH {option}" for option in ["--job-name=diloco-selftest", *options]]
+    log = f"exec >>{shlex.quote(str(folder / LOG))} 2>&1"
     command = shlex.join(["-m", "torchtitan_diloco", "selftest", f"--folder={folder}", *arguments])
     lines = [
-        "#!/bin/bash",
-        *(f"#SBATCH {option}" for option in ["--job-name=diloco-selftest", *options]),
-        f"exec >>{shlex.quote(str(folder / LOG))} 2>&1",
-        *job.site.setup,
-        *script.variable_checks(job),
+        *script.head(job, comments, [log], [Mount(shlex.quote(str(folder)))]),
         '[ -z "${undefined:-}" ] || exit 2',
-        *script.launch(job),
-        script.caches(job),
-        *(f"export {name}={value}" for name, value in script.environment(job)),
-        *job.wanted.setup,
+        script.shell_function("exec_step"),
         'mkdir -p "$caches"',
         """trap 'rm -rf "$caches"' EXIT""",
-        '[ -z "${SLURM_CPUS_PER_TASK:-}" ] || srun+=("--cpus-per-task=$SLURM_CPUS_PER_TASK")',
-        f'srun --ntasks=1 "${{srun[@]}}" "${{container[@]}}" "$python" {command}',
+        f'( exec_step 1 "$SLURMD_NODENAME" "$python" {command} )',
     ]
     return "\n".join(lines) + "\n"
 

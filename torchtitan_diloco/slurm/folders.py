@@ -1,4 +1,4 @@
-"""Print the island and checkpoint folders for ``slurm/island.sbatch``, given the trainer's arguments.
+"""Print the island and checkpoint folders for the job scripts of releases before 0.4, given the trainer's arguments.
 
 Runs before any node starts a trainer. Exits with 2 for an invalid configuration, and with 1 for missing files, which a
 later job may find.

@@ -13,6 +13,7 @@ from torchtitan_diloco.config.schema.fields import kinds
 from torchtitan_diloco.config.schema.run import RunConfig, SlurmConfig
 from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.sites.schema import Queue, Site
+from torchtitan_diloco.slurm.restarts import node_counts
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +45,11 @@ class Job:
     @property
     def name(self) -> str:
         return job_name(run_folder(self.config), self.config.island.id)
+
+    @property
+    def node_counts(self) -> tuple[int, ...]:
+        """The numbers of nodes on which the job can train, largest first."""
+        return node_counts(self.config, self.nodes, self.ranks)
 
     @property
     def account(self) -> str:

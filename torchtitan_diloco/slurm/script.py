@@ -3,7 +3,7 @@
 import re
 import shlex
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from torchtitan_diloco import assets
@@ -12,6 +12,7 @@ from torchtitan_diloco.config.parsing.shell_words import double_quoted, required
 from torchtitan_diloco.config.parsing.times import seconds
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.slurm.containers import Mount, container_lines, run_mounts, shell_word, with_home
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.nodes import folder_of, left_out
@@ -24,12 +25,21 @@ LOG = (
     "",
 )
 COMMON = "# ---- From here on the same in every job"
+MODULE = re.compile(r"\b(module|ml)\s")
+LOAD_MODULE_SYSTEM = "type module >/dev/null 2>&1 || . /etc/profile # some sites define it only in login shells"
 
 
 def common() -> str:
     """Return the part that all job scripts share."""
     text = TEMPLATE.read_text(encoding="utf-8")
     return text[text.index(COMMON) :]
+
+
+def shell_function(name: str) -> str:
+    """Return the definition of a function of the common part."""
+    text = common()
+    begin = text.index(f"\n{name}() {{\n") + 1
+    return text[begin : text.index("\n}\n", begin) + 2]
 
 
 def script_paths(job: Job) -> list[str]:
@@ -43,65 +53,89 @@ def script_paths(job: Job) -> list[str]:
     ]
 
 
-def script_of(job: Job, file: Path, overrides: Sequence[str], expanded: Collection[str] = ()) -> str:
-    """Render the script. It embeds the run's file, so later edits do not affect pending jobs.
+def script_of(
+    job: Job,
+    file: Path,
+    overrides: Sequence[str],
+    expanded: Collection[str] = (),
+    written_paths: Mapping[str, str] | None = None,
+) -> str:
+    """Render the script of a training job. It embeds the run's file, so later edits do not affect pending jobs.
 
     Args:
         file: The run's TOML file, as given on the command line.
         overrides: Command-line settings, including the island's.
-        expanded: `Resolved.expanded`.
+        expanded, written_paths: Those of `Resolved`.
 
     Raises:
-        UserError: A comment or directive contains a control character, which cannot be quoted there.
+        UserError: As `head` and `run_mounts` do.
     """
     if (
         DUMP_FOLDER in expanded
     ):  # the job's environment may differ, and the job name and logs depend on this folder
         overrides = [*overrides, f"--{DUMP_FOLDER}={as_written(job.config.job.dump_folder)}"]
-    folder, checkpoints = folders_of(job.config)
+    folder = folders_of(job.config)[0]
     text = file.read_text(encoding="utf-8-sig")
     end = _unused(text)
     comments = [
-        "#!/bin/bash",
         f"# Island {job.config.island.id} of {job.config.job.name} on {job.profile.name}, from {file}. By hand:",
         f"# mkdir -p {shlex.quote(f'{folder}/logs')} && sbatch THIS_FILE",
         *(f"#SBATCH {option}" for option in directives(job)),
     ]
-    for line in filter(CONTROL.search, comments):
-        raise UserError(
-            f"the job script cannot hold the control character in {line!r}; rename the file or change the value"
-        )
-    checks = list(variable_checks(job))
-    with_folders = [*launch(job), caches(job)]
-    head = [
-        *comments,
-        "",
+    settings = [
         f"island={job.config.island.id}",
         f"folder={shlex.quote(folder)}",
-        f"checkpoints={shlex.quote(checkpoints)}",
         f"settings=({shlex.join(['--job.name', job.config.job.name, *overrides])})",
         f"ranks={job.ranks}",
         f"tries={job.wanted.tries}",
         f"requeue={'yes' if job.wanted.requeue else ''}",
         f"suffix={shlex.quote(job.site.address_suffix)}",
-        *([] if checks else with_folders),
         f"keep_caches={'yes' if job.wanted.keep_compile_cache else ''}",
         "",
         *([] if any(option.startswith("--output=") for option in job.wanted.directives) else LOG),
-        *job.site.setup,
-        *(checks + with_folders if checks else []),  # the setup lines may define the folders' variables
-        *(f"export {name}={value}" for name, value in environment(job)),
-        *job.wanted.setup,
+    ]
+    lines = [
+        *head(job, comments, settings, run_mounts(job, written_paths or {})),
         "",
         "config=$folder/logs/$SLURM_JOB_ID.toml",
         f"cat >\"$config\" <<'{end}' || config=''",
         text.rstrip("\n"),
         end,
-        # An empty $folder makes the script look up both folders in the environment that the trainer will have.
-        *(["[ -z \"$config\" ] || folder=''"] if "checkpoint.folder" in expanded else []),
         "",
     ]
-    return "\n".join(head) + "\n" + common()
+    return "\n".join(lines) + "\n" + common()
+
+
+def head(job: Job, comments: Sequence[str], settings: Sequence[str], mounts: Iterable[Mount]) -> list[str]:
+    """Render the first lines of a training or ``selftest`` job, which prepare everything that ``exec_step`` needs.
+
+    Args:
+        comments: Comment and #SBATCH lines.
+        settings: Lines that precede the site's setup.
+        mounts: Paths that a container must see.
+
+    Raises:
+        UserError: A comment or directive contains a control character, which cannot be quoted there.
+    """
+    for line in filter(CONTROL.search, comments):
+        raise UserError(
+            f"the job script cannot hold the control character in {line!r}; rename the file or change the value"
+        )
+    uses_modules = any(MODULE.search(line) for line in (*job.site.setup, *job.wanted.setup))
+    return [
+        "#!/bin/bash",
+        *comments,
+        "",
+        *settings,
+        *([LOAD_MODULE_SYSTEM] if uses_modules else []),
+        *job.site.setup,
+        *variable_checks(job),  # the setup lines may define the folders' variables
+        *_overridable(job),
+        caches(job),
+        *(f"export {name}={value}" for name, value in environment(job)),
+        *job.wanted.setup,
+        *container_lines(job, mounts),
+    ]
 
 
 def directives(job: Job) -> Iterator[str]:
@@ -117,6 +151,8 @@ def directives(job: Job) -> Iterator[str]:
             yield f"--{name}={value}"
     yield f"--nodes={job.nodes}"
     yield "--ntasks-per-node=1"
+    if len(job.node_counts) > 1:
+        yield "--no-kill"  # keep the allocation when a node fails
     if site.cpus_per_task:
         yield f"--cpus-per-task={site.cpus_per_task}"
     if site.threads_per_core:
@@ -142,51 +178,37 @@ def directives(job: Job) -> Iterator[str]:
 
 def launch(job: Job) -> Iterator[str]:
     """Yield the script lines that select Python, the container command and srun options."""
-    site, image = job.site, job.wanted.image
-    srun, container = list(site.srun), ""
-    # Mount the node-local folder for $caches and temporary files. Containers already have /tmp.
-    folders = [*site.binds, *([site.node_local_dir] if site.node_local_dir != "/tmp" else [])]
-    folders = [_with_home(folder) for folder in folders]
-    if image and site.container == "apptainer":
-        gpu = {"cuda": ["--nv"], "rocm": ["--rocm"], "none": []}[site.accelerator]
-        options = [*gpu, *(f"--bind {_expanding(folder)}" for folder in folders), shlex.quote(image)]
-        container = f'"$(type -P apptainer || type -P singularity)" exec {" ".join(options)}'
-    elif image and site.container == "podman-hpc":
-        mounts = "".join(f" --volume {_expanding(f'{folder}:{folder}')}" for folder in folders)
-        container = (
-            "podman-hpc run --rm --gpu --network host --ipc host --env-host "
-            f'--volume "$PWD:$PWD" --workdir "$PWD"{mounts} {shlex.quote(image)}'
-        )
-    elif image and site.container == "edf":
-        srun.append(f"--environment={as_written(image)}")
-    elif image and site.container == "pyxis":
-        srun += [f"--container-image={as_written(image)}", "--container-workdir=$PWD"]
-        srun.append(f"--container-mounts={','.join(f'{folder}:{folder}' for folder in ['$PWD', *folders])}")
-    python = job.wanted.python or ("python" if image else sys.executable)
+    yield from _overridable(job)
+    yield from container_lines(job, run_mounts(job, {}))
+
+
+def _overridable(job: Job) -> Iterator[str]:
+    """Yield the assignments that ``slurm.setup`` may change."""
+    python = job.wanted.python or ("python" if job.wanted.image else sys.executable)
     yield f"python={shlex.quote(python)}"
-    yield f"container=({container})"
-    yield f"srun=({' '.join(_expanding(option) for option in srun)})"
+    yield "container=()"
+    yield f"srun=({' '.join(map(shell_word, job.site.srun))})"
 
 
 def caches(job: Job) -> str:
     """Return the line that names the folder of compiled kernels. They are many small files, so it is on the node."""
-    return "caches=" + double_quoted(f"{_with_home(job.site.node_local_dir)}/diloco-$SLURM_JOB_ID")
+    return "caches=" + double_quoted(f"{with_home(job.site.node_local_dir)}/diloco-$SLURM_JOB_ID")
 
 
 def environment(job: Job) -> Iterator[tuple[str, str]]:
     """(name, value as the shell reads it) of all variables that the site needs."""
     site = job.site
     if site.nccl_ifname:
-        yield "NCCL_SOCKET_IFNAME", _expanding(site.nccl_ifname)
+        yield "NCCL_SOCKET_IFNAME", shell_word(site.nccl_ifname)
     if site.nccl_ib_hca:
-        yield "NCCL_IB_HCA", _expanding(site.nccl_ib_hca)
+        yield "NCCL_IB_HCA", shell_word(site.nccl_ib_hca)
     if site.gloo_ifname:
-        yield "GLOO_SOCKET_IFNAME", _expanding(site.gloo_ifname)
+        yield "GLOO_SOCKET_IFNAME", shell_word(site.gloo_ifname)
     for name, _, value in (variable.partition("=") for variable in site.env):
         yield name, shlex.quote(value)
     if site.proxy:
-        yield "HTTP_PROXY", _expanding(site.proxy)
-        yield "HTTPS_PROXY", _expanding(site.proxy)
+        yield "HTTP_PROXY", shell_word(site.proxy)
+        yield "HTTPS_PROXY", shell_word(site.proxy)
     if site.offline:
         yield from dict.fromkeys(
             ("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE"), "1"
@@ -201,20 +223,10 @@ def environment(job: Job) -> Iterator[tuple[str, str]]:
 
 def variable_checks(job: Job) -> Iterator[str]:
     """Yield lines that set ``undefined`` to a profile key whose folder needs a missing variable."""
-    binds = job.site.binds if job.wanted.image and job.site.container != "edf" else []
+    binds = job.site.binds if job.wanted.image else []
     for key, folder in [("node_local_dir", job.site.node_local_dir), *(("binds", each) for each in binds)]:
         if word := required_variables(folder):
             yield f"(: {word}) || undefined={key}"
-
-
-def _expanding(option: str) -> str:
-    """Quote a shell word so that the job's variables still expand."""
-    return double_quoted(option) if "$" in option or "\\" in option else shlex.quote(option)
-
-
-def _with_home(folder: str) -> str:
-    """Replace a leading ``~``, which bash does not expand inside quotes."""
-    return re.sub(r"^~(?=/|$)", "$HOME", folder)
 
 
 def _unused(text: str) -> str:

@@ -69,6 +69,8 @@ class Expansion:
 
     changed: set[str] = field(default_factory=set)
     """Settings whose value differs from the written one, for the run or for any island."""
+    written: dict[str, str] = field(default_factory=dict)
+    """Each expanded path -> its written form."""
     notes: list[str] = field(default_factory=list)
 
 
@@ -90,6 +92,7 @@ def expand_paths(config: RunConfig) -> Expansion:
             return path
         if expanded != path:
             result.changed.add(key)
+            result.written[expanded] = path
         return expanded
 
     _convert_paths(config, convert)

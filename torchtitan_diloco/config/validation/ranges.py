@@ -255,6 +255,8 @@ RANGES: dict[str, Range] = {
         lambda v: not any(CONTROL.search(line) for line in v), "shell lines, one in each string"
     ),
     "slurm.tries": AT_LEAST_1,
+    "slurm.restarts": AT_LEAST_0,
+    "slurm.min_nodes": AT_LEAST_1,
     "transport.max_rate": AT_LEAST_0,
     "transport.streams": Range(lambda v: 1 <= v <= 64, "from 1 to 64"),
     "data.shards": AT_LEAST_1,

@@ -1,4 +1,4 @@
-"""Terminate an island whose training has stalled, so that the next job of its chain can resume unattended.
+"""Terminate an island whose training has stalled, so that its job can restart it.
 
 The heartbeat is the training loop's poll of the drain flag (``drain.py``): between inner steps, and every half second while
 waiting for other islands.
@@ -8,12 +8,13 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.observe.heartbeats import heartbeat
 from torchtitan_diloco.observe.stacks import LOOK_S as STACKS_S
 from torchtitan_diloco.observe.stacks import REQUEST
 
@@ -60,9 +61,10 @@ def watched(flag: DrainFlag, limit_s: float, folder: Path, trace: Trace) -> Iter
     """Exit the process if training stalls in this context. ``folder`` is the island's; a ``limit_s`` of 0 disables it."""
     over = threading.Event()
 
-    def watch() -> None:
+    def watch(beat: Callable[[], None]) -> None:
         dog, last = Watchdog(flag, limit_s), time.monotonic()
         while not over.wait(LOOK_S):
+            beat()
             now = time.monotonic()
             if silent_s := dog.look(now - last):
                 # Report from a thread, since the file system may be the cause of the stall.
@@ -72,12 +74,13 @@ def watched(flag: DrainFlag, limit_s: float, folder: Path, trace: Trace) -> Iter
                 os._exit(1)
             last = now
 
-    if limit_s:
-        threading.Thread(target=watch, daemon=True, name="watchdog").start()
-    try:
-        yield
-    finally:
-        over.set()
+    with heartbeat(limit_s and max(limit_s, 2 * LOOK_S)) as beat:
+        if limit_s:
+            threading.Thread(target=watch, args=(beat,), daemon=True, name="watchdog").start()
+        try:
+            yield
+        finally:
+            over.set()
 
 
 def tell(silent_s: float, folder: Path, trace: Trace) -> None:

@@ -1,0 +1,123 @@
+"""Render the lines of a job script that start the site's container runtime, with the run's paths mounted."""
+
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from os.path import dirname
+from pathlib import Path
+from typing import NamedTuple
+
+from torchtitan_diloco.config.parsing.expansion import (
+    DUMP_FOLDER,
+    ISLAND_OUTPUTS,
+    Malformed,
+    as_written,
+    island_paths,
+    path_items,
+)
+from torchtitan_diloco.config.parsing.shell_words import double_quoted, expand
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.slurm.job import Job
+
+ADD_MOUNT = r"""# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well. A missing path may be
+# in the image, or be the prefix of files.
+mounts=()
+add_mount() {
+    local name=$1 path mounted
+    [[ $name == /* ]] || name=$PWD/$name
+    [ -z "${2:-}" ] || mkdir -p "$name"
+    for path in "$name".*; do [[ -e $name || ! -e $path ]] || name=${name%/*}; done
+    [ -e "$name" ] || return 0
+    for path in "$(realpath "$name")" "$(realpath --no-symlinks "$name")"; do
+        for mounted in '' "${mounts[@]}" "${binds[@]}"; do [[ $path/ != "${mounted:-/}"/* ]] || continue 2; done
+        mounts+=("$path")
+    done
+}"""
+"""The job decides what to mount, because only it knows the values of its variables and the files of its nodes."""
+
+_NOT_LOCAL = re.compile(r"(bundled|hf):|\w+://")
+_WILDCARD = re.compile(r"[^/]*(?<!:)[*?\[].*")
+
+
+class Mount(NamedTuple):
+    """A path as a shell word. ``create`` marks a folder that the job writes to."""
+
+    word: str
+    create: bool = False
+
+
+def shell_word(text: str) -> str:
+    """Quote a shell word so that the job's variables still expand."""
+    return double_quoted(text) if "$" in text or "\\" in text else shlex.quote(text)
+
+
+def with_home(folder: str) -> str:
+    """Replace a leading ``~``, which bash does not expand inside quotes."""
+    return re.sub(r"^~(?=/|$)", "$HOME", folder)
+
+
+def run_mounts(job: Job, written: Mapping[str, str]) -> Iterator[Mount]:
+    """Yield the paths that the island reads and writes. ``written`` is `Resolved.written_paths`.
+
+    Raises:
+        UserError: A path contains a separator of the runtimes' lists of mounts.
+    """
+    config = job.config
+    for key, path in path_items(config, [*island_paths(config), "model.hf_config"]):
+        if not path or _NOT_LOCAL.match(path) or isinstance(path, Malformed):
+            continue
+        if re.search("[,:]", _WILDCARD.sub("", path)) and "$" not in path and not _is_below_cwd(path):
+            raise UserError(f'{key}: a container cannot mount "{path}", which has a comma or a colon; rename it')
+        # The job expands its paths again, except for the dump folder.
+        text = as_written(path) if key == DUMP_FOLDER else written.get(path, as_written(path))
+        text = re.sub(r"^~[^/]+", lambda user: as_written(_home_of(user[0])), with_home(text))
+        if key in ISLAND_OUTPUTS:
+            if not text.startswith(("/", "$")):  # below the island's folder
+                continue
+            yield Mount(shell_word(dirname(text) if key == "job.save_config_file" else text), create=True)
+        elif key.endswith(".prepare_from"):
+            yield Mount(shell_word(_WILDCARD.sub("", text) or "."))
+        elif any(source.prepare_from and source.path == path for source in config.data.sources):
+            # A corpus is prepared beside its path. A variable may hold the whole path, so the job takes its parent.
+            yield Mount(f'"$(dirname -- {shell_word(text)})"', create=True)
+        else:
+            yield Mount(shell_word(text), create=key in (DUMP_FOLDER, "transport.dir"))
+
+
+def container_lines(job: Job, mounts: Iterable[Mount]) -> Iterator[str]:
+    """Yield the lines that set ``container`` or extend ``srun``. They follow all setup lines, which may load the runtime."""
+    site, image = job.site, job.wanted.image
+    if not image or site.container == "none":
+        return
+    # The node-local folder holds $caches and temporary files. Containers already have /tmp.
+    binds = [*site.binds, *([site.node_local_dir] if site.node_local_dir != "/tmp" else [])]
+    yield f"binds=({' '.join(shell_word(with_home(folder)) for folder in binds)})"
+    yield ADD_MOUNT
+    for word, create in dict.fromkeys([Mount('"$PWD"'), *mounts]):
+        yield f"add_mount {word}{' create' * create}"
+    each = 'for path in "${binds[@]}" "${mounts[@]}"; do'
+    if site.container == "apptainer":
+        gpu = {"cuda": " --nv", "rocm": " --rocm", "none": ""}[site.accelerator]
+        yield f'container=("$(type -P apptainer || type -P singularity || echo apptainer)" exec{gpu})'
+        yield f'{each} container+=(--bind "$path"); done'
+        yield f'container+=(--pwd "$PWD" {shlex.quote(image)})'
+    elif site.container == "podman-hpc":
+        yield "container=(podman-hpc run --rm --gpu --network host --ipc host --env-host)"
+        yield f'{each} container+=(--volume "$path:$path"); done'
+        yield f'container+=(--workdir "$PWD" {shlex.quote(image)})'
+    else:  # CSCS's Container Engine extends pyxis, and adds these mounts to those of the EDF
+        option = "--environment" if site.container == "edf" else "--container-image"
+        yield f"""list=''; {each} list+=,$path:$path; done"""
+        chosen = shell_word(f"{option}={as_written(image)}")
+        yield f'srun+=({chosen} --container-workdir="$PWD" --container-mounts="${{list#,}}")'
+
+
+def _is_below_cwd(path: str) -> bool:
+    return Path(path).resolve().is_relative_to(Path.cwd())
+
+
+def _home_of(user: str) -> str:
+    try:
+        return expand(user)
+    except ValueError:
+        return user

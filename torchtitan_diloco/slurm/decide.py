@@ -1,0 +1,94 @@
+"""Run the supervisor for ``slurm/island.sbatch``, and print its commands as shell code.
+
+    python -m torchtitan_diloco.slurm.decide NAME=VALUE ... -- TRAINER_ARGUMENTS
+
+Jobs wait in the queue with a copy of the script, so keep the names here and the script's functions compatible.
+"""
+
+import json
+import shlex
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+
+from torchtitan_diloco.config.load import load_config, take_config_file
+from torchtitan_diloco.errors import EXIT_USAGE, UserError, may_pass
+from torchtitan_diloco.slurm.folders import folders_of
+from torchtitan_diloco.slurm.restarts import batch_notice, min_nodes_problem, node_counts
+from torchtitan_diloco.slurm.supervisor import Command, Facts, JobState, Supervisor
+
+BEGIN, END = "<diloco-commands>", "</diloco-commands>"
+"""Lines around the commands, because a container may print a banner."""
+
+
+def decide(values: Mapping[str, str], trainer: Sequence[str], now: int) -> list[Command]:
+    """Return the commands for the script's ``values``. Only a job's first call reads the configuration."""
+    facts = Facts(
+        job=values["job"],
+        cluster=values["cluster"],
+        batch_host=values["batch_host"],
+        nodes=tuple(values["nodes"].split()),
+        responding=tuple(values["responding"].split()),
+        now=now,
+        elapsed_s=int(values["elapsed"]),
+        end=next((int(end) for end in values["end"].split() if end.isdecimal()), None),
+        launched=bool(values["launched"]),
+        warned=bool(values["warned"]),
+        terminated=bool(values["terminated"]),
+        drained=bool(values["drained"]),
+        tries=int(values["tries"]),
+        requeue=bool(values["requeue"]),
+    )
+    if values["state"]:
+        state, commands = JobState(**json.loads(values["state"])), []
+    else:
+        file = None
+        try:
+            file, overrides = take_config_file(list(trainer))
+            state, commands = _first_state(Path(file), overrides, facts.nodes, values["ranks"])
+        except UserError as error:
+            return _refuse(error, Path(file) if file else None)
+    commands += Supervisor(facts, state).decide()
+    return [("declare", "-g", f"job_state={json.dumps(asdict(state))}"), *commands]
+
+
+def _first_state(
+    file: Path, overrides: Sequence[str], nodes: Sequence[str], ranks_per_node: str
+) -> tuple[JobState, list[Command]]:
+    config = load_config(file, overrides).with_model().one_island().config
+    # torchrun also takes words such as "gpu". Sizes that fit one rank per node fit most layouts.
+    ranks = int(ranks_per_node) if ranks_per_node.isdecimal() else 1
+    counts = node_counts(config, len(nodes), ranks)
+    folder, checkpoints = folders_of(config)
+    state = JobState(
+        folder=folder,
+        checkpoints=checkpoints,
+        node_counts=list(counts),
+        max_restarts=config.slurm.restarts,
+        notices={str(count): batch_notice(config, count, len(nodes)) for count in counts[1:]},
+        healthy=list(nodes),
+    )
+    problem = min_nodes_problem(config, len(nodes), ranks)
+    return state, [("log", f"warning: {problem}")] if problem else []
+
+
+def _refuse(error: UserError, file: Path | None) -> list[Command]:
+    """End the chain for a wrong configuration, but wait for a file system that is not mounted."""
+    if may_pass(error) or (file is not None and not file.parent.is_dir()):
+        return [("wait_for_files", str(error))]
+    return [("give_up", str(EXIT_USAGE), str(error))]
+
+
+def main(arguments: Sequence[str]) -> None:
+    """Print the commands for the command line above."""
+    split = arguments.index("--")
+    values = {name: value for name, _, value in (word.partition("=") for word in arguments[:split])}
+    commands = decide(values, arguments[split + 1 :], int(time.time()))
+    text = "\n".join([BEGIN, *map(shlex.join, commands), END, ""])
+    sys.stdout.buffer.write(text.replace("\0", "").encode(errors="surrogateescape"))
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

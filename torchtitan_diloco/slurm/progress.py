@@ -1,0 +1,53 @@
+"""Count the jobs of a chain that have left no new checkpoint, in the island's ``starts`` file.
+
+Each job appends ``STEP JOB``, with the step of the checkpoint that it began at. A later ``waited JOB [SECONDS [hub]]`` takes
+that line back. The job scripts of earlier releases read and write the same lines.
+"""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+STARTS = "starts"
+WAITED, HUB = "waited", "hub"
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The state of a chain since its latest new checkpoint.
+
+    Attributes:
+        step: Step of that checkpoint, or 0.
+        jobs: Consecutive jobs that began at that step and did more than wait.
+        waited_s: Seconds that this job has waited for other islands, over all its requeues.
+        hub_waits: How often this job has found the hub down.
+    """
+
+    step: int
+    jobs: int
+    waited_s: int
+    hub_waits: int
+
+
+def read_progress(folder: Path, checkpoints: Path, job: str) -> Progress:
+    """Read the progress of the island in ``folder`` as Slurm job ``job`` sees it. Raises OSError."""
+    names = (marker.parent.name.removeprefix("step-") for marker in checkpoints.glob("step-*/complete.json"))
+    step = max((int(name) for name in names if name.isdecimal()), default=0)
+    jobs = waited_s = hub_waits = 0
+    for line in (folder / STARTS).read_text(errors="replace").splitlines():
+        first, writer, seconds, cause, *_ = *line.split(), "", "", "", ""
+        if first == str(step):
+            jobs += 1
+        elif first == WAITED:
+            jobs = max(0, jobs - 1)
+            if writer == job:
+                waited_s += int(seconds) if seconds.isdecimal() else 0
+                hub_waits += cause == HUB
+        elif first:
+            jobs = waited_s = hub_waits = 0
+    return Progress(step, jobs, waited_s, hub_waits)
+
+
+def record(folder: Path, *words: object) -> None:
+    """Append a line to the ``starts`` file. Raises OSError."""
+    with (folder / STARTS).open("a") as file:
+        file.write(" ".join(map(str, words)) + "\n")

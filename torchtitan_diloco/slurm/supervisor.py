@@ -1,0 +1,332 @@
+"""Decide what a Slurm job does next: start the island, restart it, requeue, or end the job or its chain.
+
+Python may exist only inside the job's container, and Slurm's commands only outside it. So ``slurm/island.sbatch`` reports
+`Facts`, and the supervisor answers with calls of that script's functions. The script keeps the `JobState` between calls.
+"""
+
+import json
+import re
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXIT_USAGE
+from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION
+from torchtitan_diloco.observe.reading import IslandState, read_state
+from torchtitan_diloco.slurm.nodes import left_out
+from torchtitan_diloco.slurm.progress import HUB, STARTS, WAITED, Progress, read_progress, record
+from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy
+
+Command = tuple[str, ...]
+"""A function of the job script, or a shell builtin, and its arguments."""
+
+HUB_DOWN = re.compile(r"\(lighthouse\.patience_s\) for the hub: |the hub does not respond")
+"""The reasons in ``state.json`` of an island that could not reach its hub."""
+MAX_HUB_WAITS = 50
+"""Requeues of one job while the hub is down. They span five days, and keep a wrong address from costing more."""
+MIN_WAIT_S = 600
+"""A wait for other islands counts as at least this long, which limits the number of requeues."""
+LIMIT_S = 60
+"""SIGTERM this close to the end of the walltime means the time limit, and not a cancellation or preemption."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Facts:
+    """The job as its script sees it. Times are in seconds, and points in time since the epoch.
+
+    Attributes:
+        nodes: The allocation, without the nodes that Slurm has removed from it.
+        responding: The nodes that could run a task after a failed step; empty if they were not tested.
+        end: End of the walltime, if known.
+        launched: Whether a step has run since the previous call.
+        warned: Whether any signal has asked the job to end. ``terminated`` is SIGTERM, and ``drained`` SIGUSR2.
+        tries, requeue: ``slurm.tries`` and ``slurm.requeue``.
+    """
+
+    job: str
+    cluster: str = ""
+    batch_host: str
+    nodes: tuple[str, ...]
+    responding: tuple[str, ...] = ()
+    now: int
+    elapsed_s: int = 0
+    end: int | None = None
+    launched: bool = False
+    warned: bool = False
+    terminated: bool = False
+    drained: bool = False
+    tries: int = 3
+    requeue: bool = False
+
+
+@dataclass(slots=True, kw_only=True)
+class JobState:
+    """The supervisor's memory of one job.
+
+    Attributes:
+        notices: Node count, as text -> the message for an island that has shrunk to it.
+        healthy: Nodes that have neither failed preflight nor stopped responding.
+        launches, launched_at, launch_step: The number of steps so far, and the time and checkpoint of the latest.
+        restarts: Restarts since the latest new checkpoint.
+        seen: Modification time of the lease and of each node's file in ``bad-nodes``, to detect changes without a clock.
+    """
+
+    folder: str
+    checkpoints: str
+    node_counts: list[int]
+    max_restarts: int
+    notices: dict[str, str]
+    healthy: list[str]
+    end: int | None = None
+    launches: int = 0
+    launched_at: int = 0
+    launch_step: int = 0
+    restarts: int = 0
+    seen: dict[str, int] = field(default_factory=dict)
+
+
+class Supervisor:
+    """One decision. It updates ``state`` and the island's ``starts`` and ``stop`` files."""
+
+    def __init__(self, facts: Facts, state: JobState) -> None:
+        self._facts, self._state = facts, state
+        self._folder = Path(state.folder)
+        self._stop, self._lease = self._folder / "stop", self._folder / "lease.json"
+        self._bad_nodes = self._folder.parent.parent / "bad-nodes"
+        self._commands: list[Command] = []
+        if not facts.terminated:  # Slurm moves the end of a job that it cancels or preempts
+            state.end = facts.end or state.end
+        self._left_s = state.end - facts.now if state.end else 86400
+        self._walltime_s = self._left_s + facts.elapsed_s
+
+    def decide(self) -> list[Command]:
+        """Return the script's next commands. The last one is ``launch`` or ends the job."""
+        if self._state.end:
+            self._set(limit_begins=self._state.end - LIMIT_S)
+        try:
+            self._folder.mkdir(parents=True, exist_ok=True)
+            (self._folder / STARTS).touch()
+            if self._facts.drained and not self._stop.exists():
+                self._stop.write_text("drained by its user\n")
+            if self._stop.exists() and not self._facts.launched:
+                reason = self._stop.read_text(errors="replace").strip()
+                self._end_chain(EXIT_RESUMABLE, f"not started because of the stop file {self._stop}: {reason}")
+            elif self._state.launches:
+                self._after_step()
+            else:
+                self._begin()
+        except OSError as error:
+            self._do("wait_for_files", f"cannot write to {error.filename or self._folder}")
+        return self._commands
+
+    def _begin(self) -> None:
+        progress = self._progress()
+        if progress.jobs >= self._facts.tries:
+            self._give_up_without_progress(EXIT_FAILED, progress)
+            return
+        self._count_start(progress)
+        files = [self._lease, *(self._bad_nodes / node for node in self._state.healthy)]
+        self._state.seen = {file.name: _modified(file) for file in files}
+        self._launch(len(self._state.healthy), progress.step, restore_cache=not progress.jobs)
+
+    def _after_step(self) -> None:
+        island = read_state(self._folder)
+        if island is None or island.incarnation != self._incarnation() or island.state == "running":
+            self._after_crash()
+        elif island.state == "done":
+            self._end_chain(EXIT_DONE, "the island has finished")
+        elif island.state == "fatal" and island.phase != "access":
+            self._give_up(EXIT_USAGE, island.reason)
+        elif island.state == "fatal":  # a missing file or host may be available next time
+            self._do("log", f"ended at step {self._progress().step}: {island.reason}")
+            self._end_job(EXIT_USAGE, island.reason)
+        elif island.phase == "membership wait" and self._progress().step == self._state.launch_step:
+            self._after_wait(island)
+        else:
+            self._do("log", f"ended at step {self._progress().step}")
+            self._end_job(EXIT_RESUMABLE)
+
+    def _after_crash(self) -> None:
+        facts, state, step = self._facts, self._state, self._progress().step
+        holder = self._lease_holder()[1]
+        if self._has_changed(self._lease) and holder and not holder.startswith(f"{facts.job}-"):
+            record(self._folder, WAITED, facts.job)  # do not count this against the other job's chain
+            self._do("log", "refused: another job trains this island")
+            self._do("exit", EXIT_USAGE)
+            return
+        self._do("log", f"ended at step {step} without having saved anything newer")
+        healthy_before, faulty = len(state.healthy), self._exclude_failed_nodes()
+        if step != state.launch_step:
+            state.restarts = 0
+        if not (facts.warned or self._stop.exists()):
+            lost_node = len(state.healthy) < healthy_before
+            restart = RestartPolicy(tuple(state.node_counts), state.max_restarts).after_crash(
+                healthy=len(state.healthy),
+                lost_node=lost_node,
+                restarts=state.restarts,
+                left_s=self._left_s,
+                walltime_s=self._walltime_s,
+            )
+            if isinstance(restart, Restart):
+                state.restarts += not lost_node
+                self._do("log", f"restarting in this job from step {step} in {restart.pause_s} s")
+                self._do("pause", restart.pause_s)
+                self._launch(restart.nodes, step, restore_cache=step != state.launch_step or lost_node)
+                return
+            self._do("log", f"not restarting in this job: {restart}")
+        self._end_job(EXIT_FAILED, found_faulty_node=faulty)
+
+    def _exclude_failed_nodes(self) -> bool:
+        """Stop using nodes that have died or failed preflight, and return whether any has failed preflight.
+
+        Only those are excluded from later jobs. Slurm withholds a dead node by itself, and only until it is repaired.
+        """
+        facts, state = self._facts, self._state
+        # If even the node that runs the script failed the test, then the test failed, and not the nodes.
+        alive = facts.responding if facts.batch_host in facts.responding else facts.nodes
+        dead = [node for node in state.healthy if node not in alive]
+        faulty = [node for node in state.healthy if self._has_changed(self._bad_nodes / node)]
+        state.healthy = [node for node in state.healthy if node not in dead + faulty]
+        for nodes, fault in ((dead, "not responding"), (faulty, "failed preflight")):
+            if nodes:
+                self._do("log", f"{fault}: {','.join(nodes)}")
+        if faulty:
+            excluded = ",".join(left_out(self._bad_nodes))
+            self._do("update_successors", f"excludes {excluded}", f"ExcNodeList={excluded}")
+        return bool(faulty)
+
+    def _after_wait(self, island: IslandState) -> None:
+        """Requeue a job that has only waited, so that it does not use up the chain."""
+        facts, hub_is_down = self._facts, HUB_DOWN.search(island.reason)
+        waited = (0, HUB) if hub_is_down else (max(facts.elapsed_s, MIN_WAIT_S),)
+        record(self._folder, WAITED, facts.job, *waited)
+        progress = self._progress()
+        why = "the hub is down or unreachable" if hub_is_down else "the island could not join the run"
+        self._do("log", f"ended at step {progress.step}; {why}: {island.reason}")
+        if self._stop.exists():
+            self._do("cancel_successors")
+        elif facts.warned or (not hub_is_down and progress.waited_s >= self._walltime_s):
+            self._do("log", "this job has waited for its whole walltime, or was asked to end")
+        elif not hub_is_down:
+            self._requeue(EXIT_RESUMABLE, 10 if facts.elapsed_s < MIN_WAIT_S else 0)
+        elif progress.hub_waits > MAX_HUB_WAITS:
+            self._do("log", f"the hub was down at {progress.hub_waits} starts; check transport.urls")
+        else:
+            self._requeue(EXIT_RESUMABLE, 10 << min(progress.hub_waits - 1, 4))
+            self._do("log", "waiting for the hub in this job")
+            self._count_start(progress)
+            self._launch(self._size(), progress.step, restore_cache=True)
+            return
+        self._do("exit", EXIT_RESUMABLE)
+
+    def _end_job(self, code: int, reason: str = "", found_faulty_node: bool = False) -> None:
+        """End this job, and arrange for the next one."""
+        facts, progress = self._facts, self._progress()
+        if self._stop.exists():
+            self._do("cancel_successors")
+        elif progress.jobs >= facts.tries:
+            self._give_up_without_progress(code, progress, reason)
+            return
+        elif not facts.terminated or self._left_s < LIMIT_S:
+            # The failure may be transient. The nodes may have caused a first crash, so other nodes try without delay.
+            delays = 0 if code == EXIT_RESUMABLE or found_faulty_node else progress.jobs - (not reason)
+            minutes = 10 * max(0, delays)
+            if facts.requeue:
+                self._requeue(code, minutes)
+            if minutes:
+                self._do("update_successors", f"begins in {minutes} minutes", _start_time(minutes))
+        self._do("exit", code)
+
+    def _requeue(self, code: int, minutes: int) -> None:
+        """Requeue this job. The commands after this one run only if Slurm refuses."""
+        nodes = [name for name in self._state.seen if name != self._lease.name]
+        has_faulty = any(self._has_changed(self._bad_nodes / node) for node in nodes)
+        excluded = [f"ExcNodeList={','.join(left_out(self._bad_nodes))}"] if has_faulty else []
+        self._do("requeue_job", code, *([_start_time(minutes)] if minutes else []), *excluded)
+
+    def _launch(self, size: int, step: int, restore_cache: bool) -> None:
+        """Start a step. Without ``restore_cache`` it compiles anew, in case a bad kernel prevented a checkpoint."""
+        facts, state = self._facts, self._state
+        state.launched_at = max(facts.now, state.launched_at + 1)  # incarnations must differ
+        state.launch_step = step
+        notice = state.notices.get(str(size), "")
+        if notice:
+            self._do("log", notice)
+        self._do("export", f"{INCARNATION}={self._incarnation()}", f"{FEWER_NODES}={notice}")
+        if state.end:  # Slurm before 23.02 does not set it, and no version updates it
+            self._do("export", f"SLURM_JOB_END_TIME={state.end}")
+        job, holder = self._lease_holder()
+        number, _, cluster = job.partition(" of ")
+        self._do("check_lease_holder", *((number, holder) if cluster and cluster == facts.cluster else ()))
+        others = [node for node in state.healthy if node != facts.batch_host]
+        if len(state.node_counts) > 1 and others:
+            self._do("watch_batch_host", others[-1])
+        self._set(
+            folder=self._folder,
+            bad_nodes=self._bad_nodes,
+            restore_cache="yes" if restore_cache else "",
+            launches=state.launches,
+        )
+        state.launches += 1
+        self._do("launch", *state.healthy[:size])
+
+    def _count_start(self, before: Progress) -> None:
+        record(self._folder, before.step, self._facts.job)
+        if self._progress().jobs <= before.jobs:  # a full disk may drop the write silently
+            raise OSError(0, "", str(self._folder / STARTS))
+
+    def _give_up_without_progress(self, code: int, progress: Progress, reason: str = "") -> None:
+        detail = f": {reason}" if reason else "; check their logs and their walltime"
+        jobs = f"{self._facts.tries} jobs in a row"
+        self._give_up(code, f"{jobs} have left no new checkpoint after step {progress.step}{detail}")
+
+    def _give_up(self, code: int, reason: str) -> None:
+        with suppress(OSError):  # the chain ends even if the disk is full
+            (self._folder / STARTS).unlink()
+        self._set(folder=self._folder)
+        self._do("give_up", code, reason)
+
+    def _end_chain(self, code: int, message: str) -> None:
+        self._do("log", message)
+        self._do("cancel_successors")
+        self._do("exit", code)
+
+    def _size(self) -> int:
+        return next(count for count in self._state.node_counts if count <= len(self._state.healthy))
+
+    def _incarnation(self) -> str:
+        return f"{self._facts.job}-{self._state.launched_at}"
+
+    def _progress(self) -> Progress:
+        return read_progress(self._folder, Path(self._state.checkpoints), self._facts.job)
+
+    def _lease_holder(self) -> tuple[str, str]:
+        """Return the job, as "ID of CLUSTER", and the incarnation that hold the island's lease; "" if there is none."""
+        try:
+            lease = json.loads(self._lease.read_bytes())
+            return str(lease.get("job", "")), str(lease.get("incarnation", ""))
+        except (OSError, ValueError, AttributeError):
+            return "", ""
+
+    def _has_changed(self, file: Path) -> bool:
+        """Return whether the file was written since the job began."""
+        return _modified(file) not in (0, self._state.seen[file.name])
+
+    def _set(self, **variables: object) -> None:
+        self._do("declare", "-g", *(f"{name}={value}" for name, value in variables.items()))
+
+    def _do(self, *words: object) -> None:
+        self._commands.append(tuple(map(str, words)))
+
+
+def _modified(file: Path) -> int:
+    """Return the modification time, or 0. Opening the file makes NFS refresh its cached attributes."""
+    try:
+        with file.open("rb"):
+            return file.stat().st_mtime_ns
+    except OSError:
+        return 0
+
+
+def _start_time(minutes: int) -> str:
+    return f"StartTime=now+{minutes}minutes"
