@@ -44,10 +44,10 @@ done
 
 mkdir -p "$here/up" "$here/down"
 exec 9>"$here/.mirror.lock"
-if ! flock -n 9; then
-    echo "another mirror of $here is running" >&2
-    exit 3
-fi
+flock -n 9 || case $? in
+    1) echo "another mirror of $here is running" >&2; exit 3 ;;
+    *) echo "warning: the file system of $here has no flock; start only one mirror there" >&2 ;;
+esac
 
 log() { printf '%s %s\n' "$(date -u +%Y-%m-%dT%H:%M:%SZ)" "$*" >&2; }
 

@@ -87,7 +87,7 @@ run_node() {
     [ $? != 75 ] || exit 1
     [ -z "$caches" ] || { rm -rf "$caches"; mkdir -p "$caches"; } # a killed step leaves them behind
     [ -z "$restore_cache" ] || compile_cache restore
-    if mktemp -d | read -r heartbeats; then
+    if { mktemp -d || mktemp -d -p /tmp; } 2>/dev/null | read -r heartbeats; then
         (trap '' USR1 TERM; exec "$python" -m torchtitan_diloco.observe.heartbeats "$heartbeats") &
     fi
     (

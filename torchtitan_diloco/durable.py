@@ -1,5 +1,7 @@
 """Atomic and durable file writes that survive process and machine crashes."""
 
+import errno
+import fcntl
 import logging
 import os
 from collections.abc import Callable, Iterable
@@ -18,6 +20,23 @@ def sync(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def lock_file(descriptor: int, *, wait: bool) -> bool:
+    """Lock a file that is open for writing until it is closed. Return False if its file system has no locks.
+
+    File systems refuse ``flock`` with many different errors. Some of them, such as Cray DVS, still have POSIX locks.
+    Raises BlockingIOError if another process holds the lock and ``wait`` is false.
+    """
+    for lock, held in ((fcntl.flock, (errno.EAGAIN,)), (fcntl.lockf, (errno.EAGAIN, errno.EACCES))):
+        try:
+            lock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+        except OSError as error:
+            if error.errno in held and not wait:
+                raise BlockingIOError(errno.EAGAIN, "another process holds the lock") from None
+        else:
+            return True
+    return False
 
 
 class InPlaceFile:

@@ -31,6 +31,7 @@ from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.observe.logs import hush_clients
 from torchtitan_diloco.observe.reading import read_state
 from torchtitan_diloco.observe.stacks import StackWriter
+from torchtitan_diloco.preflight.toolchain import explain_failure
 from torchtitan_diloco.process import die_with_parent, quick_imports
 
 logger = logging.getLogger(__name__)
@@ -227,10 +228,14 @@ def main(argv: Sequence[str] | None = None) -> None:
         code = 2
     except Exception as error:
         what = classify_failure(error, island_folder(resolved.config)) if resolved is not None else None
-        if what is None:
+        if what is not None:
+            report(error, resolved, what.kind, what.sentence)
+            code = 1
+        elif lacking := explain_failure(error):
+            report(UserError(lacking), resolved, "config", lacking)
+            code = 2
+        else:
             raise
-        report(error, resolved, what.kind, what.sentence)
-        code = 1
     finally:
         if lease is not None:
             lease.release()

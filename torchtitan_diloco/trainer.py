@@ -26,7 +26,8 @@ from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import drain_flag, outlast_signals
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
-from torchtitan_diloco.island.muon import choose_products
+from torchtitan_diloco.island.muon import choose_products, create_stage_groups
+from torchtitan_diloco.island.slow_ranks import SlowRankWatch
 from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, Trace
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.outer.rollback import Rollback
@@ -85,9 +86,12 @@ class DiLoCoTrainer(Trainer):
         choose_products(self.optimizers.optimizers, config.emulate_bfloat16)
         self.train_timeout = TrainTimeout(config.comm.train_timeout_seconds, self.parallel_dims)
         self.group = IslandGroup(GROUP_TIMEOUT_S)
+        if self.parallel_dims.pp_enabled:
+            create_stage_groups(self.optimizers.optimizers, self.group)
         self.incarnation = self.group.broadcast(os.environ.get(INCARNATION) or uuid.uuid4().hex[:12])
         self.trace = self._open_trace(folder := Path(config.dump_folder))
         self.trial = StepInjector(config.pace_step_seconds, folder if config.inject_faults else None)
+        self.slow_ranks = SlowRankWatch(self.group, self.trace, self.device)
         dims, training = self.parallel_dims, config.training
         sequences = local_batch_size(self) * dims.dp_replicate * dims.dp_shard
         self.tokens_per_step = self.gradient_accumulation_steps * sequences * training.seq_len
@@ -169,7 +173,7 @@ class DiLoCoTrainer(Trainer):
             if not (saved or self.drained) and self._is_complete():  # TorchTitan validates only after a step
                 self.validator.validate(self.model_parts, self.step)
         self.drain.doing = "inner step"
-        return super().batch_generator(data_iterable)
+        return self.slow_ranks.timed(super().batch_generator(data_iterable))
 
     def should_continue_training(self) -> bool:
         if not (self.drained or self._is_complete()) and self.group.any(self.drain.is_set()):
@@ -191,6 +195,7 @@ class DiLoCoTrainer(Trainer):
             self._continue_after(self.method.after_inner_step(self.step, self.tokens_per_step))
         except Resumable as stopped:
             self._ensure_drain(stopped)
+        self.slow_ranks.after_step(time.monotonic() - began)
         self.metrics_processor.end_step(time.monotonic() - began)
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:

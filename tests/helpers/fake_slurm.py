@@ -2,7 +2,7 @@
 
 Each call is logged as a line in ``calls``. srun starts its task locally, once per node. The task's torchrun starts one
 rank, which runs the bash snippet in RANK. In that snippet, ``state WORD [REASON [INCARNATION [PHASE]]]`` writes the
-island's state.json.
+island's state.json. The supervisor and the compile cache are real, and ``sleep`` is a hundred times as fast.
 """
 
 import json
@@ -23,7 +23,18 @@ JOB = {
     "SLURM_JOB_NODELIST": "n[7-8]",
     "SLURM_JOB_NUM_NODES": "2",
     "SLURM_GPUS_ON_NODE": "4",
+    "SLURMD_NODENAME": "n7",
 }
+RUN = """
+[job]
+name = "trial"
+[model]
+name = "llama3"
+[[data.sources]]
+path = "corpus"
+[semi_sync]
+method = "none"
+"""
 COMMANDS = {
     "scontrol": """[ "$1 $2" != "show hostnames" ] || printf "${HOSTS-n7\\nn8}"
 if [ "$1" = requeue ]; then [ -z "${NO_REQUEUE:-}" ] || exit 1; kill -TERM $PPID; fi""",
@@ -31,29 +42,35 @@ if [ "$1" = requeue ]; then [ -z "${NO_REQUEUE:-}" ] || exit 1; kill -TERM $PPID
 case "$*" in *%E*) printf '40124 singleton(unfulfilled)\\n40130 (null)\\n';; *%A) echo "${RUNS:-}";;
     *) echo "${END:-}";; esac""",
     "scancel": "",
+    "sleep": 'exec /bin/sleep "0.0$1"',
     "getent": """case $2 in n7*) echo "${N7:-10.0.0.7}  STREAM";; n8*) echo "10.0.0.8  STREAM";; *) exit 2;; esac""",
     "hostname": "echo 10.1.1.1 10.2.2.2",
     "srun": """
-while [ "$1" != bash ]; do shift; done
-for node in 0 1; do SLURM_NODEID=$node SLURMD_NODENAME=n$((7 + node)) "$@" & tasks+=" $!"; done
+while [[ $1 == --* ]]; do [[ $1 != --nodelist=* ]] || list=${1#*=}; shift; done
+[[ $1 != true || $list != "${DEAD:-}" ]] || exit 1
+[[ $* != *'sleep 20'* ]] || exit 0
+id=0
+for node in ${list//,/ }; do SLURM_NODEID=$id SLURMD_NODENAME=$node "$@" & tasks+=" $!"; id=$((id + 1)); done
 trap 'kill -USR1 $tasks' USR1
 trap 'kill -9 $tasks; exit 1' TERM
 for task in $tasks; do while kill -0 $task 2>/dev/null; do wait $task; done; wait $task || code=$?; done
 exit ${code:-0}""",
     "python": """
-if [ "$2" = torchtitan_diloco.slurm.folders ]; then echo "$FOLDER"; echo "$FOLDER/checkpoint"; exit ${WRONG:-0}; fi
+case $2 in
+    *.decide | *.compile_cache) PYTHONPATH=$REPO exec "$REAL_PYTHON" "$@" ;;
+    *.heartbeats) exit ;;
+esac
 if [ "$3" = preflight ]; then
-    [ "$SLURM_NODEID" = "${BROKEN:-none}" ] || exit 0
+    [ "$SLURMD_NODENAME" = "${BROKEN:-none}" ] || exit 0
     mkdir -p "$8"; touch "$8/$SLURMD_NODENAME"; exit 75
 fi
-if [ "$2" = torchtitan_diloco.slurm.nodes ]; then ls "$3"; exit; fi
 [ "$SLURM_NODEID" = 0 ] || exit 0
 bash -c 'state() {
     printf "{\\n \\"state\\": \\"%s\\",\\n \\"reason\\": \\"%s\\",\\n" "$1" "$2" >"$FOLDER/state.json"
     printf " \\"incarnation\\": \\"%s\\",\\n \\"phase\\": \\"%s\\"\\n}\\n" \\
         "${3-$TORCHTITAN_DILOCO_INCARNATION}" "$4" >>"$FOLDER/state.json"; }
 saved() { mkdir -p "$FOLDER/checkpoint/step-$1"; touch "$FOLDER/checkpoint/step-$1/complete.json"; }
-'"$RANK" & wait""",
+'"$RANK" & wait $!""",
 }
 
 
@@ -79,11 +96,12 @@ class FakeSlurm:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.island = folder / "island-0"
+        self.island = folder / "outputs" / "trial" / "island-0"
+        (folder / "trial.toml").write_text(RUN)
         (folder / "bin").mkdir()
         for name, body in COMMANDS.items():
             command = folder / "bin" / name
-            line = f'echo "{name} $*" >>"{folder}/calls"'
+            line = f'echo "{name} ${{*//$\'\\n\'/ }}" >>"{folder}/calls"'
             command.write_text(f"#!/bin/bash\n{line}\n{body}\n")
             command.chmod(0o755)
         (folder / "bin" / "listens").write_text(LISTENS.format(python=sys.executable))
@@ -104,6 +122,9 @@ class FakeSlurm:
                 "PATH": f"{self.folder}/bin:{os.environ['PATH']}",
                 "FOLDER": str(self.island),
                 "RANK": rank,
+                "REPO": str(REPO),
+                "REAL_PYTHON": sys.executable,
+                "TMPDIR": str(self.folder),
                 **JOB,
                 **settings,
             },
@@ -124,6 +145,10 @@ class FakeSlurm:
         """Arguments of each call."""
         lines = (self.folder / "calls").read_text().splitlines()
         return [line.removeprefix(f"{command} ") for line in lines if line.startswith(f"{command} ")]
+
+    def torchruns(self) -> list[dict[str, str]]:
+        """The options of each torchrun."""
+        return [options(call.split()) for call in self.calls("python") if "torch.distributed.run" in call]
 
     def state(self) -> dict[str, str]:
         state: dict[str, str] = json.loads((self.island / "state.json").read_text())

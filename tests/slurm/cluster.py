@@ -54,6 +54,7 @@ SelectTypeParameters=CR_Core
 SchedulerParameters=batch_sched_delay=1,sched_interval=1,bf_interval=1
 KillWait={kill_wait}
 ReturnToService=2
+SlurmdTimeout={slurmd_timeout}
 MessageTimeout={message_timeout}
 SlurmdParameters=config_overrides
 {nodes}
@@ -82,6 +83,7 @@ class Cluster:
         *,
         speed: int = 1,
         kill_wait: int = 5,
+        slurmd_timeout: int = 300,
         node: str = NODE,
         partitions: str = PARTITION,
         inside: Callable[[Sequence[str]], Sequence[str]] = list,
@@ -103,6 +105,7 @@ class Cluster:
                 user=pwd.getpwuid(os.getuid()).pw_name,
                 folder=folder,
                 kill_wait=kill_wait,
+                slurmd_timeout=slurmd_timeout,
                 message_timeout=60 if speed > 1 else 10,
                 nodes="\n".join([f"NodeName=DEFAULT {node}", *nodes, partitions]),
             )
@@ -146,6 +149,18 @@ class Cluster:
         """kill -9 of its slurmd. What runs there lives on, out of Slurm's reach."""
         self._daemons[node].kill()
         self._daemons[node].wait()
+
+    def power_off(self, node: str) -> None:
+        """Kill a node's slurmd and everything that runs there."""
+        self.kill_node(node)
+        log, doomed = str(self.folder / f"slurmd.{node}.log"), []
+        for process in psutil.process_iter():
+            with contextlib.suppress(psutil.Error):
+                if process.name() == "slurmstepd" and any(file.path == log for file in process.open_files()):
+                    doomed += [process, *process.children(recursive=True)]
+        for process in doomed:
+            with contextlib.suppress(psutil.Error):
+                process.kill()
 
     def state(self, node: str) -> str:
         """Of a node, as `scontrol` has it: with a * while it does not answer."""

@@ -30,7 +30,7 @@ def chain(login: LoginNode) -> Chain:
     """Six jobs are submitted; the fourth finishes the run. There are fewer nodes for the last ones."""
     run, cluster = login.run("chain"), login.cluster
     settings = ("--training.steps", str(STEPS), "--checkpoint.interval", "10", "--slurm.nodes", "2")
-    jobs = login.submit("chain", *settings, chain=6)
+    jobs = login.submit("chain", *settings, "--slurm.restarts", "0", chain=6)
     ends, saved = [], []
 
     for job in jobs[2:]:

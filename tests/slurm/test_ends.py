@@ -33,14 +33,14 @@ def test_a_bad_data_path_ends_the_chain_with_the_reason(login: LoginNode) -> Non
     login.cluster("scancel", str(again))
 
 
-def test_jobs_that_leave_no_checkpoint_are_not_repeated_for_ever(login: LoginNode) -> None:
-    jobs = login.submit("no-python", "--slurm.python", "/nowhere/python", "--slurm.tries", "2", chain=4)
+def test_a_python_that_does_not_start_ends_the_chain(login: LoginNode) -> None:
+    """After some tries, since it may only not be mounted."""
+    first, second = login.submit("no-python", "--slurm.python", "/nowhere/python", "--slurm.tries", "2", chain=2)
     run = login.run("no-python")
-    assert [run.end_of(job) for job in jobs[:2]] == [("FAILED", "1:0")] * 2
-    assert [run.end_of(job)[0] for job in jobs[2:]] == ["CANCELLED", "CANCELLED"]
-    reason = (run.island(0) / "stop").read_text()
-    assert reason.startswith("2 jobs in a row have left no new checkpoint after step 0; check their logs")
-    assert "/nowhere/python: No such file or directory" in run.log(jobs[0])
+    run.hurry(first)
+    assert run.end_of(first) == ("FAILED", "2:0") and run.end_of(second)[0] == "CANCELLED"
+    assert "check slurm.python" in (run.island(0) / "stop").read_text()
+    assert "/nowhere/python: No such file or directory" in run.log(first)
 
 
 def test_a_chain_is_not_used_up_while_its_folder_or_the_others_are_away(login: LoginNode) -> None:

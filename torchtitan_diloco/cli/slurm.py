@@ -28,7 +28,7 @@ from torchtitan_diloco.sites.network import broken_at, broken_transport, kind_at
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job, job_name
-from torchtitan_diloco.slurm.restarts import batch_notice, min_nodes_problem
+from torchtitan_diloco.slurm.restarts import batch_effect, batch_notice, min_nodes_problem
 from torchtitan_diloco.slurm.script import script_of, script_paths
 
 DRAIN = "USR2"
@@ -143,7 +143,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     if problem := min_nodes_problem(config, job.nodes, job.ranks):
         raise UserError(problem)
     if len(job.node_counts) > 1:
-        warn(f"slurm.min_nodes: {batch_notice(config, job.node_counts[-1], job.nodes)}")
+        warn(f"slurm.min_nodes: {batch_notice(batch_effect(config), job.node_counts[-1], job.nodes)}")
     if config.slurm.requeue and options.chain > 1:
         raise UserError(
             f"--chain {options.chain}: with slurm.requeue a single job requeues itself; use only one of the two"

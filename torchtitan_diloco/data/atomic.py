@@ -1,7 +1,5 @@
 """Atomic creation of a folder, by one process at a time."""
 
-import errno
-import fcntl
 import logging
 import os
 import shutil
@@ -9,10 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from torchtitan_diloco.durable import sync
+from torchtitan_diloco.durable import lock_file, sync
 
 logger = logging.getLogger(__name__)
-_NO_LOCKS = {errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL}
 
 
 @contextmanager
@@ -50,18 +47,13 @@ def _names(file: Path, descriptor: int) -> bool:
 
 def _acquire(descriptor: int, path: Path) -> bool:
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        locked = lock_file(descriptor, wait=False)
     except BlockingIOError:
         logger.info("waiting for another process that prepares %s", path)
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
-    except OSError as error:
-        if error.errno not in _NO_LOCKS:
-            raise
-        logger.warning(
-            "the file system of %s has no locks (%s): two processes may prepare it at once", path, error
-        )
-        return False
-    return True
+        locked = lock_file(descriptor, wait=True)
+    if not locked:
+        logger.warning("the file system of %s has no locks: two processes may prepare it at once", path)
+    return locked
 
 
 @contextmanager

@@ -42,6 +42,11 @@ def require_allocated_gpus() -> None:
     )
 
 
+def has_allocated_gpus() -> bool:
+    """Return whether Slurm or the user has given GPUs to this process."""
+    return _allocation() is not None
+
+
 def _allocation() -> str | None:
     """The environment variable that assigns GPUs to this process; None if there is none or the user has hidden them."""
     visible = [name for name in VISIBLE if name in os.environ]

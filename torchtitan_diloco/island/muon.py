@@ -4,7 +4,6 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache
 from typing import Any
 
 import torch
@@ -13,11 +12,15 @@ from torch.distributed.tensor import DTensor
 from torch.optim._muon import _adjust_lr, _zeropower_via_newtonschulz
 
 from torchtitan_diloco.island.bfloat16 import Float32Products, cpu_has_bfloat16
+from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.matrix_owners import Matrix, MatrixOwners
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.outer.fragments import LAYER
 
 logger = logging.getLogger(__name__)
+
+_subgroups: dict[tuple[Any, tuple[int, ...]], Any] = {}
+"""(default process group, ranks) -> their process group."""
 
 
 class Muon(torch.optim.Muon):
@@ -144,8 +147,7 @@ def _plan(
     """Group the parameters by the ranks that share them, and assign owners within each group."""
     shared: dict[tuple[int, ...], list[torch.Tensor]] = defaultdict(list)
     for parameter in parameters:
-        ranks = parameter.device_mesh.mesh.flatten().tolist() if isinstance(parameter, DTensor) else []
-        shared[tuple(sorted(ranks))].append(parameter)
+        shared[_ranks_of(parameter)].append(parameter)
     return [
         (
             members,
@@ -157,13 +159,30 @@ def _plan(
     ]
 
 
+def create_stage_groups(optimizers: Iterable[torch.optim.Optimizer], island: IslandGroup) -> None:
+    """Create the process groups of all pipeline stages. Call on all ranks, including those without Muon.
+
+    PyTorch 2.16 splits each new NCCL group from the default one, and all ranks must take part in that. A stage that created
+    its group alone would wait forever for a stage that has no matrices.
+    """
+    groups = (group for optimizer in optimizers if isinstance(optimizer, Muon) for group in optimizer.param_groups)
+    own = {_ranks_of(parameter) for group in groups for parameter in group["params"]}
+    for ranks in sorted(set().union(*island.all_gather(own))):
+        if 1 < len(ranks) < island.size:
+            _subgroups[dist.group.WORLD, ranks] = dist.new_group(list(ranks))
+
+
+def _ranks_of(parameter: torch.Tensor) -> tuple[int, ...]:
+    return tuple(sorted(parameter.device_mesh.mesh.flatten().tolist())) if isinstance(parameter, DTensor) else ()
+
+
 def _group_of(ranks: tuple[int, ...]) -> dist.ProcessGroup | None:
     if len(ranks) <= 1:
         return None
-    return dist.group.WORLD if len(ranks) == dist.get_world_size() else _subgroup(dist.group.WORLD, ranks)
-
-
-@cache
-def _subgroup(world: dist.ProcessGroup, ranks: tuple[int, ...]) -> Any:
-    """Create the group of a pipeline stage, once per ``world``. The other stages do not take part."""
-    return dist.new_group(list(ranks), use_local_synchronization=True)
+    if len(ranks) == dist.get_world_size():
+        return dist.group.WORLD
+    key = dist.group.WORLD, ranks
+    if key not in _subgroups:  # without `create_stage_groups`, every rank must get here equally often
+        _subgroups[key] = dist.new_group(list(ranks), use_local_synchronization=True)
+    group: dist.ProcessGroup = _subgroups[key]
+    return group

@@ -69,8 +69,8 @@ def require_torchft() -> None:
     """Raise UserError where TorchFT is not installed."""
     if importlib.util.find_spec("torchft") is None:
         raise UserError(
-            "lighthouse: torchft is not installed (it publishes no aarch64 wheel); run `torchtitan-diloco lighthouse` "
-            'on an x86-64 machine and set lighthouse.address to it, or train with semi_sync.method = "none"'
+            "lighthouse: torchft is not installed (it has no aarch64 wheel, and none for Python 3.14 or newer); use "
+            'transport.kind = "hub" or Python 3.13 on x86-64, or set lighthouse.address to a Lighthouse elsewhere'
         )
 
 

@@ -1,6 +1,6 @@
 """The run folder: locking, detection of a previous run, config.toml and run.json."""
 
-import fcntl
+import logging
 import hashlib
 import importlib.metadata
 import json
@@ -17,8 +17,11 @@ from typing import Any
 
 from torchtitan_diloco import __version__
 from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.durable import lock_file
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.observe.reading import read_island, read_state
+
+logger = logging.getLogger(__name__)
 
 LOCK = ".lock"
 CONFIG = "config.toml"
@@ -196,7 +199,8 @@ class RunFolder:
         while True:
             lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if not lock_file(lock, wait=False):
+                    logger.warning("the file system of %s has no locks: start only one `run` there", self.path)
             except BlockingIOError:
                 holder = os.read(lock, 4096).decode(errors="replace").strip() or "unknown process"
                 os.close(lock)

@@ -168,20 +168,33 @@ def make_client(
         max_connections=connections, max_keepalive_connections=connections, keepalive_expiry=KEPT_S
     )
     direct = {f"all://{host}": None for host in map(host_of, urls) if is_loopback(host)}
+    client = partial(AcyclicClient, headers=headers, verify=trusted, limits=limits, timeout=timeout, transport=transport)
+    unusable = ValueError, ImportError, httpx.InvalidURL
+    with suppress(*unusable):
+        return client(mounts=direct)
+    # httpx rejects any proxy variable that it cannot use, even one that these URLs do not need.
     try:
-        return AcyclicClient(
-            headers=headers,
-            verify=trusted,
-            mounts=direct,
-            limits=limits,
-            timeout=timeout,
-            transport=transport,
-        )
-    except (ValueError, ImportError, httpx.InvalidURL) as error:
+        needed = {
+            f"{urlsplit(url).scheme}://{host_of(url)}": httpx.HTTPTransport(trusted, limits=limits, proxy=proxy)
+            for url in urls
+            if (proxy := _proxy_for(url))
+        }
+        return client(mounts=needed, trust_env=False)
+    except unusable as error:
         raise UserError(
-            f"the environment names a proxy that cannot be used ({error}); correct HTTPS_PROXY, HTTP_PROXY and "
-            "ALL_PROXY, or name the hub in NO_PROXY"
+            f"the environment names a proxy that cannot be used ({error}); correct https_proxy, http_proxy or "
+            "all_proxy, in lower or upper case, or name the hub in no_proxy"
         ) from None
+
+
+def _proxy_for(url: str) -> str:
+    """Return the URL of the proxy that the environment names for ``url``, or ""."""
+    parts, named = urlsplit(url), getproxies()
+    host = parts.hostname or ""
+    proxy = named.get(parts.scheme) or named.get("all")
+    if not proxy or is_loopback(host) or proxy_bypass(host):
+        return ""
+    return proxy if "://" in proxy else f"http://{proxy}"
 
 
 def is_direct() -> bool:
@@ -191,10 +204,7 @@ def is_direct() -> bool:
 
 def route_to(url: str) -> str:
     """Format the address for display, with the proxy that the environment names for it."""
-    parts, named = urlsplit(url), getproxies()
-    host = parts.hostname or ""
-    proxy = named.get(parts.scheme) or named.get("all")
-    if not proxy or is_loopback(host) or proxy_bypass(host):
+    if not (proxy := _proxy_for(url)):
         return url
     return f"{url} (via the proxy at {proxy.rpartition('//')[2].rpartition('@')[2].rstrip('/')})"
 

@@ -1,6 +1,7 @@
 """Check a compute node's GPUs, memory and local storage."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -13,12 +14,14 @@ import psutil
 
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.island.accelerator import has_allocated_gpus
 from torchtitan_diloco.island.lifecycle.lease import outlives_its_job
 from torchtitan_diloco.preflight.fabric import node_fabric_probes
 from torchtitan_diloco.preflight.memory import node_memory_probe, slurm_number
 from torchtitan_diloco.preflight.paths import nearest_there, why_not_written
 from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.preflight.software import inspect
+from torchtitan_diloco.preflight.toolchain import toolchain_probe
 from torchtitan_diloco.units import size
 
 OUTER_BYTES = {True: 32, False: 18}
@@ -27,7 +30,11 @@ NO_LIBRARY = 12
 """Exit code of nvidia-smi: a container without the driver's library."""
 AGAIN_S = 2.0
 TAKEN_MIB = 1024
-"""An idle GPU uses less memory than this."""
+"""The processes on an idle GPU hold less memory than this."""
+UNOWNED_SHARE = 0.2
+"""Share of an idle GPU's memory that may be in use without a visible process. CSCS's node check allows as much."""
+COHERENT = re.compile(r"\bG[HB]\d")
+"""Grace superchips, such as GH200, whose GPU memory Linux also uses as page cache."""
 AMD = Path("/sys/class/kfd/kfd/topology/nodes")
 """The AMD kernel driver's list of CPUs and GPUs."""
 BAD = "exclude this node (sbatch --exclude) and report it to the site"
@@ -37,6 +44,7 @@ def node_probes(config: RunConfig, first: bool = True) -> list[Probe]:
     """Build the node probes of an island. ``first`` marks its first node, which needs the most memory."""
     table = next((table for table in config.islands if table.id == config.island.id), config.slurm)
     probes = [_gpus(table.ranks or 0, Path(island_folder(config))), _local(os.environ.get("TMPDIR", "/tmp"))]
+    probes.append(toolchain_probe(gpus=has_allocated_gpus()))
     if first:
         nodes = slurm_number("JOB_NUM_NODES") or table.nodes or 1
         ranks = table.ranks or slurm_number("GPUS_ON_NODE") or 1
@@ -90,7 +98,10 @@ def _gpus(ranks: int, folder: Path) -> Probe:
             for seen in taken
         ]
         rows += [probe.row("fail", seen) for i, gpu in enumerate(gpus) for seen in _gpu_faults(i, gpu)]
-        rows = rows or [_count(probe, len(gpus), given, ranks)]
+        if not rows:
+            cached = (seen for i, gpu in enumerate(gpus) for seen in _cached(i, gpu))
+            remedy = "if training runs out of memory, ask the site to drop the node's file caches"
+            rows = [_count(probe, len(gpus), given, ranks), *(probe.row("warn", s, remedy) for s in cached)]
         return [*rows, *_driver(report.findtext("cuda_version", ""), inspect(sys.executable)["cuda"] or "")]
 
     probe = Probe("GPUs", "here", os.uname().nodename, BAD, look)
@@ -109,9 +120,32 @@ def _count(probe: Probe, count: int, given: int, ranks: int) -> Row:
 
 
 def _taken(number: int, gpu: ElementTree.Element) -> Iterator[str]:
-    used = gpu.findtext("fb_memory_usage/used", "").split()
-    if used and used[0].isdigit() and int(used[0]) > TAKEN_MIB:
-        yield f"GPU {number}: something else holds {used[0]} MiB of its memory"
+    held = sum(_mebibytes(process, "used_memory") for process in gpu.iterfind("processes/process_info"))
+    if held <= TAKEN_MIB and not _is_coherent(gpu):
+        held = _unowned(gpu)  # a container does not see the processes of other jobs
+    if held > TAKEN_MIB:
+        yield f"GPU {number}: something else holds {held} MiB of its memory"
+
+
+def _cached(number: int, gpu: ElementTree.Element) -> Iterator[str]:
+    if _is_coherent(gpu) and (used := _unowned(gpu)):
+        yield f"GPU {number}: {used} MiB are in use without a process, probably as page cache"
+
+
+def _unowned(gpu: ElementTree.Element) -> int:
+    """Return the MiB in use if they exceed ``UNOWNED_SHARE``, else 0."""
+    used = _mebibytes(gpu, "fb_memory_usage/used")
+    return used if used > UNOWNED_SHARE * _mebibytes(gpu, "fb_memory_usage/total") else 0
+
+
+def _is_coherent(gpu: ElementTree.Element) -> bool:
+    return gpu.findtext("addressing_mode") == "ATS" or bool(COHERENT.search(gpu.findtext("product_name", "")))
+
+
+def _mebibytes(element: ElementTree.Element, path: str) -> int:
+    """Read a value such as "2900 MiB"; 0 for "N/A"."""
+    number = element.findtext(path, "").strip().partition(" ")[0]
+    return int(number) if number.isdecimal() else 0
 
 
 def _gpu_faults(number: int, gpu: ElementTree.Element) -> Iterator[str]:
@@ -139,7 +173,8 @@ def _driver(supported: str, built_for: str) -> list[Row]:
     if int(majors[0]) >= int(majors[1]):
         return [Row("driver", "here", place, "ok", f"CUDA {supported}, and PyTorch is for {built_for}")]
     remedy = (
-        f"install PyTorch for CUDA {majors[0]}, or load the site's module with CUDA's forward compatibility"
+        f"install PyTorch for CUDA {majors[0]} with TORCH_INDEX_URL (docs/offline.md), or load the site's module with "
+        "CUDA's forward compatibility"
     )
     return [Row("driver", "here", place, "fail", f"CUDA {supported}, and PyTorch is for {built_for}", remedy)]
 

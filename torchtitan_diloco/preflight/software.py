@@ -11,11 +11,13 @@ from typing import Any
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.net.reachability import needs_lighthouse
 from torchtitan_diloco.preflight.rows import Probe, Row
+from torchtitan_diloco.preflight.toolchain import INSTALL_TRITON
 from torchtitan_diloco.sites.load import Profile
 
 INSPECT = """
 import importlib.util, json, platform, runpy
-there = {name: importlib.util.find_spec(name) for name in ("torch", "torchtitan", "torchft", "torchtitan_diloco")}
+names = ("torch", "triton", "torchtitan", "torchft", "torchtitan_diloco")
+there = {name: importlib.util.find_spec(name) for name in names}
 torch = there["torch"] and there["torch"].submodule_search_locations[0]
 said = runpy.run_path(torch + "/version.py") if torch else {}
 print(json.dumps({
@@ -69,11 +71,13 @@ def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Prof
         remedy = BUILD
         if missing == ["torchft"]:
             remedy = 'use transport.kind = "hub" or "spool", which do without it, or build it there (docs/offline.md)'
+        elif missing == ["triton"]:
+            remedy = INSTALL_TRITON
         rows.append(probe.row("fail", f"it lacks {', '.join(missing)}", remedy))
     built = {"cuda": found["cuda"], "rocm": found["hip"], "none": True}[site.accelerator]
     if found["torch"] and not built:
         seen = f"PyTorch {found['torch']} is not built for {site.accelerator}, which the GPUs of {profile.name} need"
-        rows.append(probe.row("fail", seen))
+        rows.append(probe.row("fail", seen, f"{BUILD}, with TORCH_INDEX_URL set to PyTorch's index for these GPUs"))
     return rows or [probe.row("ok", f"PyTorch {found['torch']} for {site.accelerator}, {site.arch}")]
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from torchtitan_diloco.config.load import load_config, take_config_file
 from torchtitan_diloco.errors import EXIT_USAGE, UserError, may_pass
 from torchtitan_diloco.slurm.folders import folders_of
-from torchtitan_diloco.slurm.restarts import batch_notice, min_nodes_problem, node_counts
+from torchtitan_diloco.slurm.restarts import batch_effect, min_nodes_problem, node_counts
 from torchtitan_diloco.slurm.supervisor import Command, Facts, JobState, Supervisor
 
 BEGIN, END = "<diloco-commands>", "</diloco-commands>"
@@ -67,7 +67,7 @@ def _first_state(
         checkpoints=checkpoints,
         node_counts=list(counts),
         max_restarts=config.slurm.restarts,
-        notices={str(count): batch_notice(config, count, len(nodes)) for count in counts[1:]},
+        batch_effect=batch_effect(config),
         healthy=list(nodes),
     )
     problem = min_nodes_problem(config, len(nodes), ranks)

@@ -74,16 +74,18 @@ def min_nodes_problem(config: RunConfig, nodes: int, ranks: int) -> str:
     )
 
 
-def batch_notice(config: RunConfig, nodes: int, full_nodes: int) -> str:
-    """Describe what training on ``nodes`` instead of ``full_nodes`` nodes changes."""
-    size = f"on {nodes} of {full_nodes} nodes"
+def batch_effect(config: RunConfig) -> str:
+    """Describe what losing nodes changes for this run. ``{share}`` stands for the lost share of the nodes."""
     if config.training.global_batch_size > 0:
-        return f"{size}, gradient accumulation keeps training.global_batch_size, and steps take longer"
+        return "gradient accumulation keeps training.global_batch_size, and steps take longer"
     length = "training.tokens takes longer to reach" if config.training.tokens else "the run sees fewer tokens"
-    return (
-        f"{size}, the island's batch is {1 - nodes / full_nodes:.0%} smaller at the same learning rate, so its "
-        f"gradients are noisier and {length}"
-    )
+    return f"the island's batch is {{share}} smaller at the same learning rate, so its gradients are noisier and {length}"
+
+
+def batch_notice(effect: str, nodes: int, full_nodes: int) -> str:
+    """Return the message for an island on ``nodes`` of its ``full_nodes`` nodes; "" if it has all of them."""
+    share = f"{1 - nodes / full_nodes:.0%}"
+    return f"on {nodes} of {full_nodes} nodes, {effect.format(share=share)}" if nodes < full_nodes else ""
 
 
 def _why_fixed(config: RunConfig) -> str:

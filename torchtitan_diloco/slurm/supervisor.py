@@ -15,7 +15,7 @@ from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION
 from torchtitan_diloco.observe.reading import IslandState, read_state
 from torchtitan_diloco.slurm.nodes import left_out
 from torchtitan_diloco.slurm.progress import HUB, STARTS, WAITED, Progress, read_progress, record
-from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy
+from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice
 
 Command = tuple[str, ...]
 """A function of the job script, or a shell builtin, and its arguments."""
@@ -64,7 +64,7 @@ class JobState:
     """The supervisor's memory of one job.
 
     Attributes:
-        notices: Node count, as text -> the message for an island that has shrunk to it.
+        batch_effect: See `restarts.batch_effect`.
         healthy: Nodes that have neither failed preflight nor stopped responding.
         launches, launched_at, launch_step: The number of steps so far, and the time and checkpoint of the latest.
         restarts: Restarts since the latest new checkpoint.
@@ -75,13 +75,15 @@ class JobState:
     checkpoints: str
     node_counts: list[int]
     max_restarts: int
-    notices: dict[str, str]
+    batch_effect: str
     healthy: list[str]
     end: int | None = None
     launches: int = 0
     launched_at: int = 0
     launch_step: int = 0
     restarts: int = 0
+    has_faulty_node: bool = False
+    waits_for_hub: bool = False
     seen: dict[str, int] = field(default_factory=dict)
 
 
@@ -100,7 +102,7 @@ class Supervisor:
         self._walltime_s = self._left_s + facts.elapsed_s
 
     def decide(self) -> list[Command]:
-        """Return the script's next commands. The last one is ``launch`` or ends the job."""
+        """Return the script's next commands. Unless they end the job, the script asks again after them."""
         if self._state.end:
             self._set(limit_begins=self._state.end - LIMIT_S)
         try:
@@ -111,6 +113,8 @@ class Supervisor:
             if self._stop.exists() and not self._facts.launched:
                 reason = self._stop.read_text(errors="replace").strip()
                 self._end_chain(EXIT_RESUMABLE, f"not started because of the stop file {self._stop}: {reason}")
+            elif self._state.waits_for_hub:
+                self._wait_in_job()
             elif self._state.launches:
                 self._after_step()
             else:
@@ -126,7 +130,7 @@ class Supervisor:
             return
         self._count_start(progress)
         files = [self._lease, *(self._bad_nodes / node for node in self._state.healthy)]
-        self._state.seen = {file.name: _modified(file) for file in files}
+        self._state.seen = {file.name: modified for file in files if (modified := _modified(file))}
         self._launch(len(self._state.healthy), progress.step, restore_cache=not progress.jobs)
 
     def _after_step(self) -> None:
@@ -191,6 +195,7 @@ class Supervisor:
             if nodes:
                 self._do("log", f"{fault}: {','.join(nodes)}")
         if faulty:
+            state.has_faulty_node = True
             excluded = ",".join(left_out(self._bad_nodes))
             self._do("update_successors", f"excludes {excluded}", f"ExcNodeList={excluded}")
         return bool(faulty)
@@ -213,11 +218,21 @@ class Supervisor:
             self._do("log", f"the hub was down at {progress.hub_waits} starts; check transport.urls")
         else:
             self._requeue(EXIT_RESUMABLE, 10 << min(progress.hub_waits - 1, 4))
-            self._do("log", "waiting for the hub in this job")
-            self._count_start(progress)
-            self._launch(self._size(), progress.step, restore_cache=True)
+            self._set(launched="")
+            self._state.waits_for_hub = True
             return
         self._do("exit", EXIT_RESUMABLE)
+
+    def _wait_in_job(self) -> None:
+        """Try the hub again in this allocation, because Slurm has refused the requeue."""
+        self._state.waits_for_hub, progress = False, self._progress()
+        if self._facts.warned:
+            self._do("exit", EXIT_RESUMABLE)
+            return
+        self._do("log", "waiting for the hub in this job")
+        self._count_start(progress)
+        size = next(count for count in self._state.node_counts if count <= len(self._state.healthy))
+        self._launch(size, progress.step, restore_cache=True)
 
     def _end_job(self, code: int, reason: str = "", found_faulty_node: bool = False) -> None:
         """End this job, and arrange for the next one."""
@@ -239,9 +254,7 @@ class Supervisor:
 
     def _requeue(self, code: int, minutes: int) -> None:
         """Requeue this job. The commands after this one run only if Slurm refuses."""
-        nodes = [name for name in self._state.seen if name != self._lease.name]
-        has_faulty = any(self._has_changed(self._bad_nodes / node) for node in nodes)
-        excluded = [f"ExcNodeList={','.join(left_out(self._bad_nodes))}"] if has_faulty else []
+        excluded = [f"ExcNodeList={','.join(left_out(self._bad_nodes))}"] if self._state.has_faulty_node else []
         self._do("requeue_job", code, *([_start_time(minutes)] if minutes else []), *excluded)
 
     def _launch(self, size: int, step: int, restore_cache: bool) -> None:
@@ -249,7 +262,7 @@ class Supervisor:
         facts, state = self._facts, self._state
         state.launched_at = max(facts.now, state.launched_at + 1)  # incarnations must differ
         state.launch_step = step
-        notice = state.notices.get(str(size), "")
+        notice = batch_notice(state.batch_effect, size, state.node_counts[0])
         if notice:
             self._do("log", notice)
         self._do("export", f"{INCARNATION}={self._incarnation()}", f"{FEWER_NODES}={notice}")
@@ -291,9 +304,6 @@ class Supervisor:
         self._do("cancel_successors")
         self._do("exit", code)
 
-    def _size(self) -> int:
-        return next(count for count in self._state.node_counts if count <= len(self._state.healthy))
-
     def _incarnation(self) -> str:
         return f"{self._facts.job}-{self._state.launched_at}"
 
@@ -310,7 +320,7 @@ class Supervisor:
 
     def _has_changed(self, file: Path) -> bool:
         """Return whether the file was written since the job began."""
-        return _modified(file) not in (0, self._state.seen[file.name])
+        return _modified(file) not in (0, self._state.seen.get(file.name))
 
     def _set(self, **variables: object) -> None:
         self._do("declare", "-g", *(f"{name}={value}" for name, value in variables.items()))

@@ -57,19 +57,15 @@ def test_outdated_and_oversized_caches_are_dropped(
 
 @pytest.mark.slow
 def test_a_chain_keeps_its_kernels_until_a_job_fails(tmp_path: Path) -> None:
-    job, script, python = FakeSlurm(tmp_path), tmp_path / "job.sbatch", tmp_path / "bin" / "python"
-    real = f'[[ $2 != *.compile_cache ]] || PYTHONPATH={REPO} exec {sys.executable} "$@"'
-    python.write_text(python.read_text().replace("\n", f"\n{real}\n", 1))
-    srun = tmp_path / "bin" / "srun"
-    srun.write_text(srun.read_text().replace("in 0 1;", "in 0;"))  # fake nodes would share one local disk
-    python.write_text(python.read_text().replace("& wait", "& wait $!"))  # report the rank's exit code
+    job, script = FakeSlurm(tmp_path), tmp_path / "job.sbatch"
     text = (REPO / "slurm" / "island.sbatch").read_text()
     script.write_text(text.replace("\ncaches=''", f"\ncaches={tmp_path}/local-$SLURM_JOB_ID"))
 
     def kernels(number: int, ending: str) -> list[str]:
         """Run a job that compiles a kernel named after it, and return the kernels that it had."""
         rank = f'd=$TRITON_CACHE_DIR; mkdir -p "$d"; touch "$d/{number}"; ls "$d" >seen; {ending}'
-        job.run(rank=rank, script=str(script), SLURM_JOB_ID=str(number))
+        arguments = "trial.toml", "0", "--slurm.restarts", "0"
+        job.run(*arguments, rank=rank, script=str(script), SLURM_JOB_ID=str(number), HOSTS="n7")
         assert not (tmp_path / f"local-{number}").exists()
         return (tmp_path / "seen").read_text().split()
 

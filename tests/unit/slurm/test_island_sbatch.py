@@ -1,4 +1,4 @@
-"""``slurm/island.sbatch``, the common part of every job script, with fake Slurm commands."""
+"""``slurm/island.sbatch`` with fake Slurm commands. test_supervisor.py tests the decisions that it carries out."""
 
 import contextlib
 import os
@@ -25,10 +25,11 @@ def job(tmp_path: Path) -> FakeSlurm:
 
 
 def test_it_starts_one_torchrun_a_node_that_meet_at_the_first(job: FakeSlurm) -> None:
+    (job.folder / "trial.toml").rename(job.folder / "a b.toml")
     code, said = job.run("a b.toml", "0", "--training.steps", "5", SLURM_CPUS_PER_TASK="12")
     assert code == 0, said
     (srun,) = job.calls("srun")
-    assert "--kill-on-bad-exit=1" in srun and "--cpus-per-task=12" in srun
+    assert {"--kill-on-bad-exit=1", "--cpus-per-task=12", "--export=ALL"} <= set(srun.split())
     started = sorted(call for call in job.calls("python") if "torch.distributed.run" in call)
     common = {
         "--nnodes": "2", "--nproc-per-node": "4", "--max-restarts": "0", "--rdzv-backend": "c10d",
@@ -42,10 +43,13 @@ def test_it_starts_one_torchrun_a_node_that_meet_at_the_first(job: FakeSlurm) ->
         )
 
 
-def test_of_very_many_nodes_the_first_is_taken_and_scontrol_may_finish(job: FakeSlurm) -> None:
-    """A pipe that is cut short kills scontrol."""
-    assert job.run(HOSTS="n7" + "\\nn8" * 20000)[0] == 0
-    assert "--rdzv-endpoint 10.0.0.7:" in job.calls("python")[-1]
+@pytest.mark.ci
+def test_the_state_of_a_large_job_fits_in_a_command_line(job: FakeSlurm) -> None:
+    """Linux limits each argument to 128 KiB."""
+    (job.folder / "bin" / "srun").write_text("#!/bin/bash\nkill -USR1 $PPID; exit 1")
+    hosts = "n7" + "".join(f"\\nnid{number:06}" for number in range(2047))
+    code, said = job.run("trial.toml", "0", "--slurm.min_nodes", "1024", HOSTS=hosts)
+    assert code == 1 and "ended at step 0" in said, said
 
 
 @pytest.mark.parametrize("arguments, named", [((" ",), "ISLAND_ID"), (("trial.toml",), "ISLAND_ID")])
@@ -55,7 +59,8 @@ def test_a_missing_argument_is_named(job: FakeSlurm, arguments: tuple[str], name
 
 
 def test_a_wrong_configuration_ends_the_chain_before_anything_starts(job: FakeSlurm) -> None:
-    assert job.run(WRONG="2")[0] == 2
+    code, said = job.run("trial.toml", "0", "--training.steps", "many")
+    assert code == 2 and "training.steps" in said
     assert job.calls("srun") == [] and job.calls("scancel") == ["40124"]
 
 
@@ -86,132 +91,58 @@ def test_a_port_that_another_job_has_taken_is_left_to_it(job: FakeSlurm) -> None
                 stack.enter_context(socket.create_server(("", 10000 + number % 10000)))
                 break
         assert job.run(SLURM_JOB_ID=str(number))[0] == 0
-    port = options(job.calls("python")[-1].split())["--rdzv-endpoint"].rpartition(":")[2]
+    port = job.torchruns()[0]["--rdzv-endpoint"].rpartition(":")[2]
     assert int(port) > 10000 + number % 10000
 
 
-@pytest.mark.parametrize(
-    "rank, code, cancelled, stop",
-    [
-        ("state done", 0, True, None),
-        ("state fatal 'data.sources: no such folder'", 2, True, "data.sources: no such folder\n"),
-        ('saved 5; state fatal rejected "$TORCHTITAN_DILOCO_INCARNATION" guard', 2, True, "rejected\n"),
-        ("saved 5; state resume warned", 75, False, None),
-        ("state resume 'warned before its first step'", 75, False, None),
-        ("saved 5; state running; exit 1", 1, False, None),
-        ("saved 5; state done '' earlier-incarnation", 1, False, None),
-    ],
-)
-def test_the_islands_own_word_decides(
-    job: FakeSlurm, rank: str, code: int, cancelled: bool, stop: str | None
-) -> None:
-    assert job.run(rank=rank)[0] == code
-    assert job.calls("scancel") == (["40124"] if cancelled else [])  # not what is no link of the chain
-    assert not any("StartTime" in call for call in job.calls("scontrol"))  # nothing has to be over first
-    file = job.island / "stop"
-    assert (file.read_text() if file.exists() else None) == stop
+def test_a_crashed_island_restarts_in_its_job_as_a_new_incarnation(job: FakeSlurm) -> None:
+    rank = 'echo "$TORCHTITAN_DILOCO_INCARNATION" >>seen; [ "$(wc -l <seen)" = 2 ] || exit 1; state done'
+    code, said = job.run(rank=rank)
+    assert code == 0 and "restarting in this job from step 0" in said, said
+    assert len(set((job.folder / "seen").read_text().split())) == 2
+    assert len({torchrun["--rdzv-endpoint"] for torchrun in job.torchruns()}) == 2
+    assert job.calls("scancel") == ["40124"]  # not 40130, which is no link of the chain
 
 
-def test_jobs_without_progress_are_given_up_and_later_ones_do_not_start(job: FakeSlurm) -> None:
-    assert [job.run(rank="exit 1")[0] for _ in range(2)] == [1, 1]
-    assert job.run(rank="saved 5; exit 1")[0] == 1  # that was some
-    assert [job.run(rank="exit 1")[0] for _ in range(2)] == [1, 1]
-    assert job.calls("scancel") == []
-    code, said = job.run(rank="exit 1")
-    assert code == 1 and "3 jobs in a row have left no new checkpoint after step 5" in said
-    assert job.calls("scancel") == ["40124"]
-    code, said = job.run()
-    assert code == 75 and "not started" in said and job.calls("srun") == []
-    (job.island / "stop").unlink()
-    assert job.run()[0] == 0
+@pytest.mark.ci
+@pytest.mark.parametrize("fault, left", [({"DEAD": "n8"}, "10.0.0.7"), ({"BROKEN": "n7"}, "10.0.0.8")])
+def test_the_island_continues_on_the_other_node(job: FakeSlurm, fault: dict[str, str], left: str) -> None:
+    rank = '[ "$SLURM_JOB_NUM_NODES" = 1 ] || exit 1; state done "$TORCHTITAN_DILOCO_FEWER_NODES"'
+    code, said = job.run("trial.toml", "0", "--slurm.min_nodes", "1", rank=rank, **fault)
+    assert code == 0 and "batch is 50% smaller" in said and "on 1 of 2 nodes" in job.state()["reason"], said
+    last = job.torchruns()[-1]
+    assert (last["--nnodes"], last["--local-addr"]) == ("1", left) and last["--rdzv-endpoint"].startswith(left)
 
 
-WAITED = 'state resume "no hub" "$TORCHTITAN_DILOCO_INCARNATION" "membership wait"'
+@pytest.mark.ci
+def test_without_the_hub_a_job_requeues_or_else_waits_in_its_allocation(job: FakeSlurm) -> None:
+    down = 'state resume "the hub does not respond" "$TORCHTITAN_DILOCO_INCARNATION" "membership wait"'
+    code, said = job.run(rank=down)
+    assert code == 75 and "the hub is down" in said and job.calls("scancel") == []
+    assert job.calls("scontrol")[-2:] == ["requeue 40123", "update JobId=40123 StartTime=now+10minutes"]
+    code, said = job.run(rank=f"if [ -e up ]; then state done; else touch up; {down}; fi", NO_REQUEUE="1")
+    assert code == 0 and "waiting for the hub in this job" in said
 
 
-def test_a_chain_outlives_jobs_that_have_only_waited_for_others(job: FakeSlurm) -> None:
-    """Crashes before and after them are counted together."""
-    ranks = ("exit 1", *[WAITED] * 3, "exit 1")
-    codes = [job.run(rank=rank, SLURM_JOB_ID=str(number))[0] for number, rank in enumerate(ranks, 40123)]
-    assert codes == [1, 75, 75, 75, 1]
-    assert job.calls("scancel") == [] and not (job.island / "stop").exists()
-    code, said = job.run(rank='state resume "the job ends" "$TORCHTITAN_DILOCO_INCARNATION" start-up')
-    assert code == 75 and "3 jobs in a row have left no new checkpoint after step 0" in said
-
-
-def test_a_job_that_has_only_waited_goes_back_to_the_queue_until_it_has_waited_its_time(
-    job: FakeSlurm,
-) -> None:
-    """Nothing of the chain is used up for it, and not more than the user has asked for."""
-
-    def run(waited_s: int) -> list[str]:
-        left = {"SECONDS": str(waited_s), "SLURM_JOB_END_TIME": f"{time.time() + 3600 - waited_s:.0f}"}
-        code, _ = job.run(rank=WAITED, **left)
-        assert code == 75 and job.calls("scancel") == []
-        return [call for call in job.calls("scontrol") if not call.startswith("show")]
-
-    again = ["update JobId=40123 Requeue=1", "requeue 40123"]
-    assert run(20) == [*again, "update JobId=40123 StartTime=now+10minutes"]  # nobody to wait with
-    assert run(1500) == again
-    assert run(1600) == []  # an hour in all
-    assert job.run(rank=WAITED, SLURM_JOB_ID="40124", NO_REQUEUE="1")[0] == 75
-    assert job.calls("scancel") == []
-
-
-def test_an_island_that_trained_before_it_had_to_wait_has_not_only_waited(job: FakeSlurm) -> None:
-    """Its time may be over: the next job goes on."""
-    assert job.run(rank=f"saved 5; {WAITED}")[0] == 75
-    assert not any("equeue" in call for call in job.calls("scontrol"))
-
-
-def test_after_a_second_crash_the_next_job_is_put_off(job: FakeSlurm) -> None:
-    """Three were over within a minute, and with them the chain; but the first may have been the node's fault."""
-    assert job.run(rank="exit 1")[0] == 1
-    assert not any("StartTime" in call for call in job.calls("scontrol"))
-    assert job.run(rank="exit 1")[0] == 1
-    assert job.calls("scontrol")[-1] == "update JobId=40124 StartTime=now+10minutes"
-
-
-def test_what_a_file_system_or_a_host_has_refused_is_tried_again_later_and_not_for_ever(
-    job: FakeSlurm,
-) -> None:
-    """The chain still ends with the reason after three attempts."""
-    away = 'state fatal "no corpus" "$TORCHTITAN_DILOCO_INCARNATION" access'
-    for minutes in (10, 20):
-        code, said = job.run(rank=away)
-        assert code == 2 and f"job 40124 begins in {minutes} minutes" in said and "no corpus" in said
-        assert job.calls("scontrol")[-1] == f"update JobId=40124 StartTime=now+{minutes}minutes"
-        assert job.calls("scancel") == []
-    assert job.run(rank=away)[0] == 2
-    assert job.calls("scancel") == ["40124"]
-    assert (job.island / "stop").read_text() == (
-        "3 jobs in a row have left no new checkpoint after step 0: no corpus\n"
-    )
-
-
-@pytest.mark.parametrize("missing", ["folder", "python"])
+@pytest.mark.parametrize("missing", [pytest.param("folder", marks=pytest.mark.ci), "python"])
 def test_a_job_that_finds_its_file_system_gone_waits_in_the_queue(job: FakeSlurm, missing: str) -> None:
     """All jobs of a chain ended within a minute."""
-    if missing == "folder":
-        job.island.write_text("")  # no folder can be made there
-        settings = {}
-    else:
-        (job.folder / "trial.toml").touch()
-        settings = {"PYTHON": "/not/mounted/python"}
+    (job.folder / "outputs").write_text("")  # no folder can be made there
+    settings = {"PYTHON": "/not/mounted/python"} if missing == "python" else {}
     for starts, minutes in (("0", 10), ("3", 80), ("40", 320)):
         code, said = job.run(SLURM_RESTART_COUNT=starts, **settings)
         assert code == 1 and "check that the file system is mounted" in said
         assert job.calls("scontrol")[-1] == f"update JobId=40123 StartTime=now+{minutes}minutes"
     job.run(SLURM_RESTART_COUNT="100", **settings)
-    assert job.calls("scontrol") == job.calls("srun") == job.calls("scancel") == []
+    assert "requeue 40123" not in job.calls("scontrol") and job.calls("srun") == job.calls("scancel") == []
 
 
-def test_a_mistyped_file_ends_the_chain_instead_of_waiting_for_weeks(job: FakeSlurm) -> None:
-    for file in ("trail.toml", str(job.folder / "trail.toml")):
-        assert job.run(file, "0", WRONG="1")[0] == 2
-        assert job.calls("srun") == job.calls("scontrol") == [] and job.calls("scancel") == ["40124"]
-    code, said = job.run("/not/mounted/trial.toml", "0", WRONG="1")
-    assert code == 1 and "check that the file system is mounted" in said
+def test_a_python_that_never_starts_ends_the_chain(job: FakeSlurm) -> None:
+    job.island.mkdir(parents=True)
+    script = job.folder / "job.sbatch"
+    script.write_text(SCRIPT.read_text().replace("\nfolder=''", f"\nfolder={job.island}"))
+    assert [job.run(script=str(script), PYTHON="/no/python")[0] for _ in range(3)] == [1, 1, 2]
+    assert "check slurm.python" in (job.island / "stop").read_text() and job.calls("scancel") == ["40124"]
 
 
 def requeueing(job: FakeSlurm) -> str:
@@ -219,21 +150,6 @@ def requeueing(job: FakeSlurm) -> str:
     script = job.folder / "requeue.sbatch"
     script.write_text(SCRIPT.read_text().replace("\nrequeue=''", "\nrequeue=yes"))
     return str(script)
-
-
-def test_a_job_that_cannot_be_counted_does_not_train(job: FakeSlurm) -> None:
-    """It requeued itself for ever. What is written to a full disk may be lost without a word, as it is here."""
-    job.island.mkdir()
-    (job.island / "starts").symlink_to("/dev/null")
-    code, said = job.run(script=requeueing(job))
-    assert code == 1 and "cannot write to" in said and "has free space" in said
-    assert job.calls("srun") == [] and "StartTime" in job.calls("scontrol")[-1]
-
-
-def test_a_job_that_requeues_itself_leaves_out_broken_nodes(job: FakeSlurm) -> None:
-    """Slurm refuses to change a job that runs: only after `scontrol requeue` it takes that."""
-    assert job.run(rank="exit 1", BROKEN="1", script=requeueing(job))[0] == 1
-    assert job.calls("scontrol")[-2:] == ["requeue 40123", "update JobId=40123 ExcNodeList=n8"]
 
 
 def test_a_job_that_is_drained_while_it_starts_does_not_train(job: FakeSlurm) -> None:
@@ -245,45 +161,37 @@ def test_a_job_that_is_drained_while_it_starts_does_not_train(job: FakeSlurm) ->
     assert job.calls("srun") == []
 
 
+@pytest.mark.ci
 def test_a_warning_may_come_at_any_moment(job: FakeSlurm) -> None:
     """bash gave up scripts that it was told to leave while it read a $(...): "unexpected EOF"."""
     for _ in range(3):
-        process = job.start(rank="exit 1")
+        process = job.start(rank=LISTENS)
         until(lambda: (starts := job.island / "starts").exists() and starts.stat().st_size)
         while process.poll() is None:
             process.send_signal(signal.SIGUSR1)
             time.sleep(0.001)
         said = process.communicate(timeout=HANG_S)[1]
-        assert "EOF" not in said and "ended at step 0" in said, said
-        (job.island / "starts").unlink()
+        assert "EOF" not in said and "ended at step" in said, said
+        shutil.rmtree(job.island)
 
 
-def test_a_reason_is_reported_as_it_was_meant(job: FakeSlurm) -> None:
-    job.run(rank=r"""state fatal '\"a\" is\nno C:\\new'""")
-    assert job.state()["reason"] == '"a" is\nno C:\\new'
-    assert (job.island / "stop").read_text() == '"a" is\nno C:\\new\n'
+def test_a_reason_is_text_and_never_a_command(job: FakeSlurm) -> None:
+    job.run(rank=r"""state fatal '\"a\" is\nno C:\\new $(>MARK) </diloco-commands>'""")
+    assert (job.island / "stop").read_text() == '"a" is\nno C:\\new $(>MARK) </diloco-commands>\n'
+    assert not (job.folder / "MARK").exists()
 
 
-def test_a_broken_node_ends_the_job_and_the_next_one_leaves_it_out(job: FakeSlurm) -> None:
-    """Whose file is newer than the job: earlier ones are left out by then."""
-    code, said = job.run(rank="exit 1", BROKEN="1")
-    assert code == 1 and "job 40124 excludes n8" in said
-    assert job.calls("scontrol")[-1] == "update JobId=40124 ExcNodeList=n8"
+def test_a_broken_node_ends_a_job_that_needs_it_and_later_jobs_leave_it_out(job: FakeSlurm) -> None:
+    """Slurm refuses to change a job that runs: only after `scontrol requeue` it takes that."""
+    code, said = job.run(rank="exit 1", BROKEN="n8", script=requeueing(job))
+    assert code == 1 and "job 40124 excludes n8" in said and "(slurm.min_nodes)" in said
+    assert "update JobId=40124 ExcNodeList=n8" in job.calls("scontrol")
+    assert job.calls("scontrol")[-2:] == ["requeue 40123", "update JobId=40123 ExcNodeList=n8"]
     (preflight, _) = (call for call in job.calls("python") if " preflight " in call)
-    assert preflight.endswith(f"preflight trial.toml --island 0 --leave-out {job.folder.parent}/bad-nodes")
-    assert job.run(rank="exit 1")[0] == 1
-    assert not any("ExcNodeList" in call for call in job.calls("scontrol"))
+    assert preflight.endswith("preflight trial.toml --island 0 --leave-out outputs/bad-nodes")
 
 
 @pytest.mark.ci
-def test_who_is_refused_leaves_the_others_chain_alone(job: FakeSlurm) -> None:
-    lease = 'sleep 1.1; printf \'{\\n "incarnation": "other",\\n}\\n\' >$FOLDER/lease.json; exit 1'
-    for _ in range(4):
-        code, said = job.run(rank=lease)
-        assert code == 2 and "another job trains this island" in said
-        assert job.calls("scancel") == []
-
-
 @pytest.mark.parametrize(
     "holder, squeue, over",
     [
@@ -299,7 +207,7 @@ def test_a_stale_incarnation_is_passed_to_the_trainer(
     job: FakeSlurm, holder: str, squeue: str, over: bool
 ) -> None:
     """For it to relieve a start that lives on, where it would be refused otherwise."""
-    job.island.mkdir()
+    job.island.mkdir(parents=True)
     (job.island / "lease.json").write_text(f'{{\n "incarnation": "theirs",\n "job": "{holder}"\n}}\n')
     tell = 'state fatal "$TORCHTITAN_DILOCO_OVER"'
     assert job.run(rank=tell, SLURM_CLUSTER_NAME="trial", RUNS=squeue)[0] == 2
@@ -311,7 +219,7 @@ def test_a_stale_incarnation_is_passed_to_the_trainer(
 def test_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: str) -> None:
     """torchrun does not pass it on, and is deaf to it here: what is sent there is lost, and costs nothing."""
     late = "early" if to.endswith("listens") else "ready"
-    process = job.start(rank=f'touch "$FOLDER/early"; {"sleep 1; " if late == "early" else ""}{LISTENS}')
+    process = job.start(rank=f'touch "$FOLDER/early"; {"/bin/sleep 1; " if late == "early" else ""}{LISTENS}')
     until((job.island / late).exists)
     if to.startswith("batch"):
         process.send_signal(signal.SIGUSR1)
@@ -359,12 +267,8 @@ def test_a_job_requeues_itself_exactly_once(
 
 
 def test_the_end_of_the_job_is_asked_for_where_slurm_does_not_set_it(job: FakeSlurm) -> None:
-    tell = 'state fatal "$SLURM_JOB_END_TIME"'
-    assert job.run(rank=tell, END="2026-08-20T12:00:00", TZ="UTC")[0] == 2
-    assert job.state()["reason"] == "1787227200"
-    (job.island / "stop").unlink()
-    assert job.run(rank=tell, END="N/A")[0] == 2
-    assert job.state()["reason"] == ""
+    assert job.run(rank='state fatal "$SLURM_JOB_END_TIME"', END="4102444800 n[7-8]")[0] == 2
+    assert job.state()["reason"] == "4102444800"
 
 
 def test_shellcheck_finds_nothing() -> None:

@@ -90,7 +90,7 @@ def test_container_paths_arrive_intact(container: str, tmp_path: Path, capsys: C
     assert submit({**site, "slurm.image": r'~/it"s \$x\`.sif'}) == 0
     words = execute(capsys, r'printf "%s\n" "${container[@]}" "${srun[@]}"')
     assert any(word.endswith(f'{tmp_path}/it"s $x`.sif') for word in words)
-    assert any(word.endswith(f'{tmp_path}/"a" 7') for word in words) == (container != "edf")
+    assert any(word.endswith(f'{tmp_path}/"a" 7') or '/"a" 7,' in word for word in words)
 
 
 @pytest.mark.parametrize("key", ["node_local_dir", "binds"])
@@ -108,7 +108,7 @@ def test_site_folders_need_their_variables(key: str, text: str, defined: bool, c
     site = {"site.container": "pyxis", "site.setup": ["EMPTY= SSD=/ssd"]}
     assert submit({**site, "slurm.image": "i", f"site.{key}": [text] if key == "binds" else text}) == 0
     undefined, mounts = execute(capsys, 'echo "$undefined"; echo "${srun[-1]}"')
-    assert undefined == ("" if defined else key) and mounts.endswith("/ssd:/ssd") == defined
+    assert undefined == ("" if defined else key) and ("/ssd:/ssd" in mounts) == defined
 
 
 def test_script_and_trainer_use_the_dump_folder_of_the_submission(tmp_path: Path, capsys: Capture) -> None:
@@ -119,9 +119,9 @@ def test_script_and_trainer_use_the_dump_folder_of_the_submission(tmp_path: Path
     ]
 
 
-def test_the_job_looks_up_an_expanded_checkpoint_folder(capsys: Capture) -> None:
-    assert submit({"checkpoint.folder": "$HOME/saved"}) == 0
-    assert execute(capsys, 'echo "<$folder>"') == ["<>"]
+def test_a_path_that_no_container_can_mount_is_refused(capsys: Capture) -> None:
+    assert submit({"site.container": "pyxis", "slurm.image": "i", "transport.ca_file": "/a,b/ca.pem"}) == 2
+    assert "transport.ca_file: a container cannot mount" in capsys.readouterr().err
 
 
 def test_a_data_path_may_use_a_variable_that_only_the_job_has(capsys: Capture) -> None:

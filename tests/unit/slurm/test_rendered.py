@@ -166,7 +166,7 @@ def test_a_file_that_a_full_disk_has_cut_is_not_trained_with(render: Render, tmp
 @pytest.mark.parametrize(
     "site, image, container, srun",
     [
-        ("marenostrum", "a b.sif", ["exec", "--nv", "--bind", "/gpfs", "--bind", "/nvme/7", "a b.sif"], []),
+        ("marenostrum", "a b.sif", ["exec", "--nv", "--bind", "/gpfs", "--bind", "/nvme/7"], []),
         ("lumi", "x.sif", ["exec", "--rocm", "--bind", "/pfs"], []),
         ("clariden", "diloco", [], ["--network=disable_rdzv_get", "--environment=diloco"]),
         ("cloud", "nvcr.io/x:1", [], ["--container-image=nvcr.io/x:1", "--container-workdir=PWD"]),
@@ -184,6 +184,7 @@ def test_an_image_is_run_as_the_site_does(
     start = 0 if site == "perlmutter" else 1  # which program it is, this machine decides
     assert first[start : start + len(container)] == container if container else first in ([], [""])
     assert [word.replace(str(tmp_path), "PWD") for word in second if word][: len(srun)] == srun
+    assert not container or first[-1] == image
     assert ("\npython=python\n" in script) == bool(image)
 
 

@@ -145,7 +145,7 @@ class Membership:
             from torchft.coordination import LighthouseClient
         except ImportError as error:
             raise UserError(
-                "transport.kind = gloo needs torchft, which has no wheel for this machine's architecture; "
+                "transport.kind = gloo needs torchft, which has no wheel for aarch64 or for Python 3.14; "
                 "build it from source or choose another transport"
             ) from error
         self._client_class = LighthouseClient

@@ -19,21 +19,20 @@
 
 island=0
 folder=outputs/run/island-0
-checkpoints=outputs/run/island-0/checkpoint
 settings=(--job.name run --slurm.nodes 1 --slurm.python /env/bin/python)
 ranks=4
 tries=3
 requeue=
 suffix=''
-python=/env/bin/python
-container=()
-srun=()
-caches="/tmp/diloco-$SLURM_JOB_ID"
 keep_caches=yes
 
 # Open the log here: if Slurm could not open it, every job in the chain would fail in turn.
 exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1
 
+python=/env/bin/python
+container=()
+srun=()
+caches="/tmp/diloco-$SLURM_JOB_ID"
 export NCCL_IB_TIMEOUT=22
 export HF_HUB_OFFLINE=1
 export HF_DATASETS_OFFLINE=1

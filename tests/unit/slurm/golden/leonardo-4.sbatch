@@ -19,21 +19,20 @@
 
 island=0
 folder=outputs/run/island-0
-checkpoints=outputs/run/island-0/checkpoint
 settings=(--job.name run --slurm.nodes 4 --slurm.image /images/diloco.sif)
 ranks=4
 tries=3
 requeue=
 suffix=''
-python=python
-container=("$(type -P apptainer || type -P singularity)" exec --nv --bind /leonardo --bind /leonardo_work --bind /leonardo_scratch /images/diloco.sif)
-srun=()
-caches="/tmp/diloco-$SLURM_JOB_ID"
 keep_caches=yes
 
 # Open the log here: if Slurm could not open it, every job in the chain would fail in turn.
 exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1
 
+python=python
+container=()
+srun=()
+caches="/tmp/diloco-$SLURM_JOB_ID"
 export NCCL_IB_TIMEOUT=22
 export HF_HUB_OFFLINE=1
 export HF_DATASETS_OFFLINE=1
@@ -41,6 +40,26 @@ export TRANSFORMERS_OFFLINE=1
 export WANDB_MODE=offline
 export TRITON_CACHE_DIR="$caches/triton"
 export TORCHINDUCTOR_CACHE_DIR="$caches/inductor"
+binds=(/leonardo /leonardo_work /leonardo_scratch)
+# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well. A missing path may be
+# in the image, or be the prefix of files.
+mounts=()
+add_mount() {
+    local name=$1 path mounted
+    [[ $name == /* ]] || name=$PWD/$name
+    [ -z "${2:-}" ] || mkdir -p "$name"
+    for path in "$name".*; do [[ -e $name || ! -e $path ]] || name=${name%/*}; done
+    [ -e "$name" ] || return 0
+    for path in "$(realpath "$name")" "$(realpath --no-symlinks "$name")"; do
+        for mounted in '' "${mounts[@]}" "${binds[@]}"; do [[ $path/ != "${mounted:-/}"/* ]] || continue 2; done
+        mounts+=("$path")
+    done
+}
+add_mount "$PWD"
+add_mount ./outputs create
+container=("$(type -P apptainer || type -P singularity || echo apptainer)" exec --nv)
+for path in "${binds[@]}" "${mounts[@]}"; do container+=(--bind "$path"); done
+container+=(--pwd "$PWD" /images/diloco.sif)
 
 config=$folder/logs/$SLURM_JOB_ID.toml
 cat >"$config" <<'END_OF_TOML' || config=''

@@ -18,21 +18,20 @@
 
 island=0
 folder=outputs/run/island-0
-checkpoints=outputs/run/island-0/checkpoint
 settings=(--job.name run --slurm.nodes 1 --slurm.python /env/bin/python)
 ranks=8
 tries=3
 requeue=
 suffix=''
-python=/env/bin/python
-container=()
-srun=()
-caches="/tmp/diloco-$SLURM_JOB_ID"
 keep_caches=yes
 
 # Open the log here: if Slurm could not open it, every job in the chain would fail in turn.
 exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1
 
+python=/env/bin/python
+container=()
+srun=()
+caches="/tmp/diloco-$SLURM_JOB_ID"
 export NCCL_SOCKET_IFNAME=hsn0,hsn1,hsn2,hsn3
 export GLOO_SOCKET_IFNAME=hsn0
 export NCCL_NET_GDR_LEVEL=PHB

@@ -19,7 +19,6 @@
 
 island=0
 folder=outputs/run/island-0
-checkpoints=outputs/run/island-0/checkpoint
 settings=(--job.name run --slurm.nodes 1 --slurm.python /env/bin/python --transport.kind spool)
 ranks=4
 tries=3
@@ -30,6 +29,7 @@ keep_caches=yes
 # Open the log here: if Slurm could not open it, every job in the chain would fail in turn.
 exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1
 
+type module >/dev/null 2>&1 || . /etc/profile # some sites define it only in login shells
 module load singularity
 (: "${TMPDIR:-}") || undefined=node_local_dir
 python=/env/bin/python

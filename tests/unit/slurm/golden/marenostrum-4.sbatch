@@ -19,7 +19,6 @@
 
 island=0
 folder=outputs/run/island-0
-checkpoints=outputs/run/island-0/checkpoint
 settings=(--job.name run --slurm.nodes 4 --slurm.image /images/diloco.sif --transport.kind spool)
 ranks=4
 tries=3
@@ -30,10 +29,11 @@ keep_caches=yes
 # Open the log here: if Slurm could not open it, every job in the chain would fail in turn.
 exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1
 
+type module >/dev/null 2>&1 || . /etc/profile # some sites define it only in login shells
 module load singularity
 (: "${TMPDIR:-}") || undefined=node_local_dir
 python=python
-container=("$(type -P apptainer || type -P singularity)" exec --nv --bind /gpfs --bind "${TMPDIR:-/tmp}" /images/diloco.sif)
+container=()
 srun=()
 caches="${TMPDIR:-/tmp}/diloco-$SLURM_JOB_ID"
 export NCCL_SOCKET_IFNAME=ib0,ib1,ib2,ib3
@@ -46,6 +46,26 @@ export TRANSFORMERS_OFFLINE=1
 export WANDB_MODE=offline
 export TRITON_CACHE_DIR="$caches/triton"
 export TORCHINDUCTOR_CACHE_DIR="$caches/inductor"
+binds=(/gpfs "${TMPDIR:-/tmp}")
+# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well. A missing path may be
+# in the image, or be the prefix of files.
+mounts=()
+add_mount() {
+    local name=$1 path mounted
+    [[ $name == /* ]] || name=$PWD/$name
+    [ -z "${2:-}" ] || mkdir -p "$name"
+    for path in "$name".*; do [[ -e $name || ! -e $path ]] || name=${name%/*}; done
+    [ -e "$name" ] || return 0
+    for path in "$(realpath "$name")" "$(realpath --no-symlinks "$name")"; do
+        for mounted in '' "${mounts[@]}" "${binds[@]}"; do [[ $path/ != "${mounted:-/}"/* ]] || continue 2; done
+        mounts+=("$path")
+    done
+}
+add_mount "$PWD"
+add_mount ./outputs create
+container=("$(type -P apptainer || type -P singularity || echo apptainer)" exec --nv)
+for path in "${binds[@]}" "${mounts[@]}"; do container+=(--bind "$path"); done
+container+=(--pwd "$PWD" /images/diloco.sif)
 
 config=$folder/logs/$SLURM_JOB_ID.toml
 cat >"$config" <<'END_OF_TOML' || config=''

@@ -19,7 +19,7 @@ def open_lockstep(
         from torchtitan_diloco.exchange.gloo.ft_manager import ManagedLockstep
     except ImportError as error:
         raise UserError(
-            'semi_sync.method = "sync" needs torchft, which has no wheel for this machine\'s architecture; build it from '
+            'semi_sync.method = "sync" needs torchft, which has no wheel for aarch64 or for Python 3.14; build it from '
             "source or choose another method"
         ) from error
     from torchtitan_diloco.address import advertised, route_to

@@ -1,0 +1,278 @@
+"""The decisions of a Slurm job, given what its script reports and what the island leaves in its folder."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.helpers.fake_slurm import RUN
+from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, Trace
+from torchtitan_diloco.slurm import nodes
+from torchtitan_diloco.slurm.decide import decide
+from torchtitan_diloco.slurm.restarts import node_counts
+from torchtitan_diloco.slurm.supervisor import MAX_HUB_WAITS
+
+ISLAND = Path("outputs/trial/island-0")
+BEGIN, DAY = 1_800_000_000, 86400
+HUB_DOWN = "waited 600 s (lighthouse.patience_s) for the hub: connection refused"
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("trial.toml").write_text(RUN)
+
+
+class Job:
+    """Plays the script of one job of a day on four nodes. ``answer`` maps each command of the latest call to its arguments."""
+
+    def __init__(self, *settings: str, file: str = "trial.toml", **values: str) -> None:
+        self._trainer = ["--job.config_file", file, "--island.id", "0", *settings]
+        flags = ("responding", "launched", "warned", "terminated", "drained", "requeue", "state")
+        self._values = dict.fromkeys(flags, "") | {
+            "job": "7", "cluster": "here", "batch_host": "a", "nodes": "a b c d", "ranks": "4", "tries": "3",
+            "end": str(BEGIN + DAY), **values,
+        }  # fmt: skip
+        self.environment: dict[str, str] = {}
+        self._elapsed_s = 0
+        self._ask()
+
+    def _ask(self, **values: str) -> "Job":
+        values = self._values | {"elapsed": str(self._elapsed_s)} | values
+        commands = decide(values, self._trainer, BEGIN + self._elapsed_s)
+        self.answer = {name: list(arguments) for name, *arguments in commands}
+        self.log = "\n".join(command[1] for command in commands if command[0] == "log")
+        for name, *assignments in commands:
+            if name in ("export", "declare"):
+                self.environment.update(word.split("=", 1) for word in assignments if word != "-g")
+        self._values["state"] = self.environment.get("job_state", "")
+        return self
+
+    def crash(self, saved: int = 0, after_s: int = 60, **values: str) -> "Job":
+        return self.end("running", saved=saved, after_s=after_s, **values)
+
+    def end(
+        self, state: str, reason: str = "", phase: str = "", saved: int = 0, after_s: int = 60, **values: str
+    ) -> "Job":
+        assert "launch" in self.answer, self.answer
+        if saved:
+            (ISLAND / f"checkpoint/step-{saved}").mkdir(parents=True)
+            (ISLAND / f"checkpoint/step-{saved}/complete.json").touch()
+        trace = Trace(ISLAND, 0, self.environment[INCARNATION])
+        trace.state(state, reason, phase)
+        trace.close()
+        self._elapsed_s += after_s
+        return self._ask(launched="1", **values)
+
+    def wait(self, reason: str = "no other island", after_s: int = 60, **values: str) -> "Job":
+        return self.end("resume", reason, "membership wait", after_s=after_s, **values)
+
+
+def once(**values: str) -> Job:
+    """A job that does not restart."""
+    return Job("--slurm.restarts", "0", **values)
+
+
+@pytest.mark.parametrize(
+    "state, phase, last, cancels",
+    [
+        ("done", "", {"exit": ["0"]}, True),
+        ("fatal", "", {"give_up": ["2", "why"]}, False),
+        ("fatal", "guard", {"give_up": ["2", "why"]}, False),
+        ("fatal", "access", {"exit": ["2"]}, False),
+        ("resume", "inner step", {"exit": ["75"]}, False),
+    ],
+)
+def test_an_island_that_ends_by_itself_is_not_restarted(state, phase, last, cancels) -> None:
+    answer = Job().end(state, "why", phase).answer
+    assert last.items() <= answer.items() and "launch" not in answer
+    assert ("cancel_successors" in answer) == cancels
+
+
+def test_restarts_are_bounded_only_without_progress() -> None:
+    job = Job()
+    for step in range(1, 10):
+        assert job.crash(saved=step).answer["pause"] == ["5"] and job.environment["restore_cache"]
+    assert [job.crash().answer["pause"] for _ in range(2)] == [["30"], ["120"]]
+    assert job.answer["launch"] == [*"abcd"] and not job.environment["restore_cache"]
+    assert job.crash().answer["exit"] == ["1"] and "slurm.restarts = 3" in job.log
+
+
+def test_the_state_of_an_earlier_incarnation_does_not_count() -> None:
+    job = Job()
+    first = job.environment[INCARNATION]
+    assert job.crash(after_s=0).environment[INCARNATION] != first
+    job.environment[INCARNATION] = first
+    assert "launch" in job.end("done").answer
+
+
+@pytest.mark.parametrize("walltime_s, left_s", [(DAY, 900), (600, 150)])
+def test_a_restart_needs_enough_walltime(walltime_s: int, left_s: int) -> None:
+    job = Job(end=str(BEGIN + walltime_s)).crash(after_s=walltime_s - left_s)
+    assert job.crash(after_s=1).answer["exit"] == ["1"] and "of walltime are left" in job.log
+
+
+def test_an_extended_job_restarts_with_its_new_end() -> None:
+    job = Job().crash(after_s=DAY - 10, end=f"{BEGIN + 2 * DAY} {BEGIN + DAY}")
+    assert "launch" in job.answer and job.environment["SLURM_JOB_END_TIME"] == str(BEGIN + 2 * DAY)
+
+
+@pytest.mark.parametrize(
+    "signals, after_s, requeued",
+    [("warned", 60, True), ("warned terminated", 60, False), ("warned terminated", DAY - 20, True), ("warned drained", 60, False)],
+)  # fmt: skip
+def test_a_job_that_was_asked_to_end_does_not_restart(signals: str, after_s: int, requeued: bool) -> None:
+    """Slurm reports the present as the end of a cancelled job."""
+    flags = dict.fromkeys(signals.split(), "1") | ({"end": str(BEGIN + after_s)} if "terminated" in signals else {})
+    answer = Job(requeue="yes").crash(after_s=after_s, **flags).answer
+    assert "launch" not in answer and ("requeue_job" in answer) == requeued
+    assert (ISLAND / "stop").exists() == ("cancel_successors" in answer) == ("drained" in signals)
+
+
+def test_a_stop_file_prevents_restarts_and_starts() -> None:
+    job = Job()
+    (ISLAND / "stop").write_text("mine\n")
+    assert job.crash().answer["exit"] == ["1"] and "cancel_successors" in job.answer
+    assert Job().answer["exit"] == ["75"] and Job().log.endswith("mine")
+
+
+def test_by_default_a_job_needs_all_of_its_nodes() -> None:
+    job = Job().crash(responding="a b d")
+    assert job.answer["exit"] == ["1"] and "not responding: c" in job.log and "3 of 4 nodes" in job.log
+    assert "update_successors" not in job.answer  # Slurm returns the node once it is repaired
+
+
+def test_a_job_continues_down_to_min_nodes() -> None:
+    job = Job("--slurm.min_nodes", "2", "--slurm.restarts", "0")
+    assert job.answer["watch_batch_host"] == ["d"] and job.environment[FEWER_NODES] == ""
+    assert job.crash(nodes="a b c").answer["launch"] == [*"abc"] and job.answer["watch_batch_host"] == ["c"]
+    assert "on 3 of 4 nodes, the island's batch is 25% smaller" in job.environment[FEWER_NODES]
+    nodes.note(Path("outputs/bad-nodes"), "a", "damaged memory")
+    assert job.crash().answer["launch"] == [*"bc"] and job.answer["update_successors"][1] == "ExcNodeList=a"
+    assert job.crash(responding="a b").answer["exit"] == ["1"] and "needs 2 (slurm.min_nodes)" in job.log
+
+
+def test_nodes_that_the_layout_cannot_use_are_spares() -> None:
+    job = Job("--slurm.min_nodes", "2", "--parallelism.data_parallel_replicate_degree", "8")
+    assert job.crash(responding="a c d").answer["launch"] == [*"ac"]
+    assert job.crash(responding="a d").answer["launch"] == [*"ad"]
+
+
+def test_no_node_is_blamed_for_a_failed_test_or_for_an_old_fault() -> None:
+    nodes.note(Path("outputs/bad-nodes"), "b", "repaired since")
+    assert Job().crash(responding="c").answer["launch"] == [*"abcd"]
+
+
+@pytest.mark.parametrize(
+    "settings, counts",
+    [
+        ("", (4, 3, 2, 1)),
+        ("--training.global_batch_size 128 --training.local_batch_size 8", (4, 2, 1)),
+        ("--parallelism.data_parallel_shard_degree 16", (4,)),
+        ("--semi_sync.method sync", (4,)),
+        ("--data.sources []", (4,)),
+    ],
+)
+def test_only_sizes_that_can_resume_are_used(settings: str, counts: tuple[int, ...]) -> None:
+    config = load_config("trial.toml", ["--slurm.min_nodes", "1", *settings.split()]).config
+    assert node_counts(config, nodes=4, ranks=4) == counts
+
+
+@pytest.mark.parametrize(
+    "settings, code, words",
+    [
+        ("--slurm.min_nodes 3", 0, "on 3 of 4 nodes, the island's batch is 25% smaller"),
+        ("--slurm.min_nodes 2 --training.global_batch_size 128", 0, "keeps training.global_batch_size"),
+        ("--slurm.min_nodes 3 --training.global_batch_size 128", 2, "on 3, training.global_batch_size (128)"),
+        ("--slurm.min_nodes 5", 2, "more than the island's 4 nodes"),
+        ("--slurm.min_nodes 3 --data.sources []", 2, "unlike [[data.sources]]"),
+    ],
+)
+def test_submit_explains_or_refuses_min_nodes(settings: str, code: int, words: str, capsys) -> None:
+    command = f"slurm submit trial.toml --site clariden --dry-run --slurm.nodes 4 {settings}"
+    assert dispatch(command.split()) == code
+    script, errors = capsys.readouterr()
+    assert words in errors and ("\n#SBATCH --no-kill\n" in script) == (code == 0)
+
+
+def test_jobs_without_progress_are_delayed_and_then_given_up() -> None:
+    assert "update_successors" not in once().crash().answer  # the nodes may have been the cause
+    assert once().crash().answer["update_successors"][1] == "StartTime=now+10minutes"
+    assert once().crash(saved=5).answer["exit"] == ["1"]
+    assert [once().crash().answer["exit"] for _ in range(2)] == [["1"]] * 2
+    code, reason = once().crash().answer["give_up"]
+    assert code == "1" and reason.startswith("3 jobs in a row have left no new checkpoint after step 5")
+    assert "launch" in once().answer
+
+
+def test_jobs_that_slurm_has_killed_count_too() -> None:
+    assert ["launch" in Job().answer for _ in range(4)] == [True, True, True, False]
+
+
+def test_a_missing_file_or_host_is_tried_again_later_and_not_for_ever() -> None:
+    for minutes in (10, 20):
+        answer = Job().end("fatal", "no corpus", "access").answer
+        assert answer["update_successors"][1] == f"StartTime=now+{minutes}minutes"
+    reason = "3 jobs in a row have left no new checkpoint after step 0: no corpus"
+    assert Job().end("fatal", "no corpus", "access").answer["give_up"] == ["2", reason]
+
+
+def test_jobs_that_only_waited_are_not_counted_between_crashes() -> None:
+    once().crash()
+    assert [Job(job=str(number)).wait().answer["exit"] for number in range(3)] == [["75"]] * 3
+    once().crash()
+    assert "give_up" in Job().end("resume", "the job ends", "start-up").answer
+
+
+def test_a_job_waits_for_other_islands_for_one_walltime_in_all() -> None:
+    hour = {"end": str(BEGIN + 3600)}
+    assert Job(**hour).wait(after_s=20).answer["requeue_job"] == ["75", "StartTime=now+10minutes"]
+    assert Job(**hour).wait(after_s=1500).answer["requeue_job"] == ["75"]
+    assert "requeue_job" not in Job(**hour).wait(after_s=1600).answer
+
+
+def test_an_island_that_trained_before_it_had_to_wait_has_not_only_waited() -> None:
+    assert "requeue_job" not in Job().end("resume", "alone", "membership wait", saved=5).answer
+
+
+@pytest.mark.ci
+def test_a_job_outlasts_days_without_the_hub_however_short_it_is() -> None:
+    minutes = []
+    for _ in range(MAX_HUB_WAITS):
+        job = Job(end=str(BEGIN + 900)).wait(HUB_DOWN, after_s=600)
+        assert "the hub is down" in job.log and HUB_DOWN in job.log
+        minutes.append(int(job.answer["requeue_job"][1].removeprefix("StartTime=now+").removesuffix("minutes")))
+    assert minutes[:6] == [10, 20, 40, 80, 160, 160] and sum(minutes) > 5 * 24 * 60
+    job = Job().wait(HUB_DOWN)
+    assert "requeue_job" not in job.answer and "check transport.urls" in job.log
+    assert "requeue_job" in Job(job="8").wait(HUB_DOWN).answer
+
+
+def test_a_job_that_is_refused_leaves_the_other_chain_alone() -> None:
+    ISLAND.mkdir(parents=True)
+    for beat in range(1, 5):
+        job = Job()
+        (ISLAND / "lease.json").write_text(json.dumps({"incarnation": "6-1", "job": "6 of here"}))
+        os.utime(ISLAND / "lease.json", (beat, beat))
+        assert job.crash().answer["exit"] == ["2"] and "another job trains this island" in job.log
+    assert Job().answer["check_lease_holder"] == ["6", "6-1"]
+    assert Job(cluster="elsewhere").answer["check_lease_holder"] == []
+
+
+def test_a_job_that_cannot_be_counted_does_not_train() -> None:
+    """What is written to a full disk may be lost without an error, as it is here."""
+    ISLAND.mkdir(parents=True)
+    (ISLAND / "starts").symlink_to("/dev/null")
+    answer = Job().answer
+    assert answer["wait_for_files"] == [f"cannot write to {ISLAND}/starts"] and "launch" not in answer
+
+
+@pytest.mark.parametrize(
+    "file, command",
+    [("trail.toml", "give_up"), ("{}/trail.toml", "give_up"), ("/not/mounted/trial.toml", "wait_for_files")],
+)
+def test_only_a_missing_file_system_is_waited_for(file: str, command: str, tmp_path: Path) -> None:
+    assert list(Job(file=file.format(tmp_path)).answer) == [command]
