@@ -41,7 +41,9 @@ TRANSFER_S = (1.6, 3.2, 6.4)  # the recipe's fragment of 0.4 GB at 2, 1 and 0.5 
 JOB_S, LONGEST_QUEUE_S, LONGEST_CUT_S = 24 * HOUR_S, 36 * HOUR_S, 2 * HOUR_S
 START_S, SAVE_S, MARGIN_S, HUB_RESTART_S = 300.0, 60.0, 240.0, 300.0
 """A start, or a restart with the script's shortest pause; a save; the walltime margin; a restart of the hub."""
-NOTICE_S = 360.0  # until the script knows of a dead node: Slurm's default SlurmdTimeout, and the test of the nodes
+NOTICE_S = (
+    360.0  # until the script knows of a dead node: Slurm's default SlurmdTimeout, and the test of the nodes
+)
 BATCH_HOST = 0  # the node that runs the script, without which the job ends
 RECIPE = Path(__file__).parents[1] / "train_configs" / "14b_decoupled.toml"
 
@@ -97,7 +99,9 @@ def node_failures(jobs: Jobs, island: int, count: int, seed: int) -> list[NodeFa
 
 def dead_seconds(jobs: Jobs, failures: Sequence[NodeFailure], island: int, until: float) -> float:
     """Return the time of failed nodes up to the end of their allocations, in seconds of the whole island."""
-    spans = (min(end, until) - f.time for begin, end in jobs for f in failures if begin <= f.time < min(end, until))
+    spans = (
+        min(end, until) - f.time for begin, end in jobs for f in failures if begin <= f.time < min(end, until)
+    )
     return sum(spans) / recipe_job(island).nodes
 
 
@@ -137,9 +141,7 @@ def run_jobs(
             clock.sleep(scale * (START_S + restart.pause_s - PAUSES_S[0]))
 
 
-def schedule_faults(
-    site: Site, jobs: Jobs, count: int, rng: random.Random, scale: float = 1.0
-) -> None:
+def schedule_faults(site: Site, jobs: Jobs, count: int, rng: random.Random, scale: float = 1.0) -> None:
     """Every crash and proxy failure begins while the site has a job."""
 
     def change_outages(change: int) -> None:
@@ -186,7 +188,9 @@ def simulate(method: str, weeks: float, seed: int, script: str = "recipe") -> Re
 
 
 def total(results: Sequence[Result]) -> Result:
-    sums = {name: sum(getattr(r, name) for r in results) for name in ("possible", "dead", "trained", "merged")}
+    sums = {
+        name: sum(getattr(r, name) for r in results) for name in ("possible", "dead", "trained", "merged")
+    }
     return Result(**sums, lost=dict(sum((Counter(r.lost) for r in results), Counter())))
 
 

@@ -130,7 +130,9 @@ class Finished:
     repeated: int
 
 
-def simulate(calendar: Calendar, learner_of: Callable[[int], Any], nodes_fail: bool = False, **settings: Any) -> Finished:
+def simulate(
+    calendar: Calendar, learner_of: Callable[[int], Any], nodes_fail: bool = False, **settings: Any
+) -> Finished:
     config = SemiSyncConfig(
         method="decoupled",
         num_islands=len(STEP_S),
@@ -144,7 +146,8 @@ def simulate(calendar: Calendar, learner_of: Callable[[int], Any], nodes_fail: b
     step_tokens, sites = learner_of(0).step_tokens, []
     budget = int(BUDGET * sum(calendar.steps(calendar.end)) * step_tokens)
     failures = [
-        campaign.node_failures(calendar.jobs(i), i, faults * nodes_fail, calendar.seed) for i in range(len(STEP_S))
+        campaign.node_failures(calendar.jobs(i), i, faults * nodes_fail, calendar.seed)
+        for i in range(len(STEP_S))
     ]
     with virtual_network(lease_s=60.0) as network, tempfile.TemporaryDirectory() as folder:
         for i, (step_s, transfer_s) in enumerate(zip(STEP_S, TRANSFER_S, strict=True)):

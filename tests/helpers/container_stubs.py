@@ -26,7 +26,9 @@ IMAGE = "the-image"
 
 
 def enter(mounts: list[str], workdir: str, command: list[str]) -> None:
-    assert all(source == (target or source) for source, _, target in (m.partition(":") for m in mounts)), mounts
+    assert all(source == (target or source) for source, _, target in (m.partition(":") for m in mounts)), (
+        mounts
+    )
     paths = [mount.partition(":")[0] for mount in mounts]
     os.execvp("unshare", ["unshare", "-rm", "bash", "-c", ENTER, "enter", *paths, "--", workdir, *command])
 

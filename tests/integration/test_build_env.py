@@ -1,11 +1,17 @@
 """``scripts/build_env.sh`` downloads packages online and installs them offline."""
 
+import importlib.metadata
 import os
 import subprocess
 import sys
+import tomllib
+import zipfile
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from benchmarks.harness.real_run import offline
 
@@ -62,3 +68,69 @@ def test_a_folder_of_wheels_is_all_that_the_cluster_needs(tmp_path: Path) -> Non
 def test_invalid_arguments_print_usage(words: tuple[str, ...]) -> None:
     ran = run(*words)
     assert ran.returncode == 2 and "build_env.sh install FOLDER VENV" in ran.stderr
+
+
+def publish(index: Path, name: str, version: str) -> None:
+    """Add an empty wheel to a package index in a folder."""
+    folder, stem = index / canonicalize_name(name), f"{name.replace('-', '_')}-{version}"
+    folder.mkdir(parents=True)
+    with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(
+            f"{stem}.dist-info/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+        )
+        wheel.writestr(f"{stem}.dist-info/WHEEL", "Wheel-Version: 1.0\nTag: py3-none-any\n")
+        wheel.writestr(f"{stem}.dist-info/RECORD", "")
+    (folder / "index.html").write_text(f'<!DOCTYPE html><a href="{quote(stem)}-py3-none-any.whl">wheel</a>')
+
+
+def requirements() -> list[Requirement]:
+    project = tomllib.loads((SCRIPT.parents[1] / "pyproject.toml").read_text())["project"]
+    return [Requirement(line) for line in project["dependencies"]]
+
+
+@pytest.mark.parametrize(
+    "variable, index, torch, error",
+    [
+        ("TORCH_INDEX_URL", "rocm7.2", "2.14.1+rocm7.2", ""),
+        ("PIP_EXTRA_INDEX_URL", "cu126", "2.14.1+cu126", ""),
+        ("TORCH_INDEX_URL", "rocm7.1", "2.13.0+rocm7.1", "cannot get torch"),
+    ],
+)
+def test_torch_comes_from_the_chosen_index_or_not_at_all(
+    variable, index, torch, error, tmp_path: Path
+) -> None:
+    for name in (each.name for each in requirements() if not each.marker or each.marker.evaluate()):
+        publish(tmp_path / "default", name, "2.16.0" if name == "torch" else importlib.metadata.version(name))
+    publish(tmp_path / index, "torch", torch)
+    pip = {
+        "PIP_CONFIG_FILE": os.devnull,
+        "PIP_NO_BUILD_ISOLATION": "0",
+        "PIP_FIND_LINKS": "",
+        "PIP_CONSTRAINT": "",
+    }
+    indexes = {
+        "PIP_EXTRA_INDEX_URL": "",
+        "PIP_INDEX_URL": f"file://{tmp_path}/default",
+        variable: f"file://{tmp_path}/{index}",
+    }
+    ran = run("wheels", str(tmp_path / "wheels"), PYTHON=sys.executable, **pip, **indexes)
+    assert ran.returncode == (2 if error else 0) and error in ran.stderr, ran.stderr
+    assert [wheel.name.split("-")[1] for wheel in tmp_path.glob("wheels/torch-*")] == (
+        [] if error else [torch]
+    )
+
+
+def test_an_image_keeps_the_gpu_platform_of_its_base(tmp_path: Path) -> None:
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/bash\ncd {tmp_path}\n[ "$1" = -c ] && cat platform || echo CUDA 13 >platform')
+    python.chmod(0o755)
+    (tmp_path / "platform").write_text("ROCm\n")
+    ran = run("here", PYTHON=str(python), PIP_EXTRA_INDEX_URL="")
+    assert ran.returncode == 2 and "replaced PyTorch for ROCm" in ran.stderr
+    assert run("here", PYTHON=str(python), PIP_EXTRA_INDEX_URL="").returncode == 0
+
+
+def test_torchft_is_required_only_where_it_has_a_wheel() -> None:
+    (marker,) = (each.marker for each in requirements() if each.name == "torchft")
+    pythons = ({"platform_machine": "x86_64", "python_version": version} for version in ("3.13", "3.14"))
+    assert [marker.evaluate(python) for python in pythons] == [True, False]

@@ -35,7 +35,9 @@ def test_a_bad_data_path_ends_the_chain_with_the_reason(login: LoginNode) -> Non
 
 def test_a_python_that_does_not_start_ends_the_chain(login: LoginNode) -> None:
     """After some tries, since it may only not be mounted."""
-    first, second = login.submit("no-python", "--slurm.python", "/nowhere/python", "--slurm.tries", "2", chain=2)
+    first, second = login.submit(
+        "no-python", "--slurm.python", "/nowhere/python", "--slurm.tries", "2", chain=2
+    )
     run = login.run("no-python")
     run.hurry(first)
     assert run.end_of(first) == ("FAILED", "2:0") and run.end_of(second)[0] == "CANCELLED"

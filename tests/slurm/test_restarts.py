@@ -49,8 +49,22 @@ def faults(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[F
         hub.start()  # to get a port
         hub.kill()
         settings = (
-            *("--semi_sync.method", "decoupled", "--semi_sync.num_islands", "1", "--semi_sync.sync_every", "4"),
-            *("--transport.kind", "hub", "--transport.urls", f'["{hub.url}"]', "--lighthouse.patience_s", "5"),
+            *(
+                "--semi_sync.method",
+                "decoupled",
+                "--semi_sync.num_islands",
+                "1",
+                "--semi_sync.sync_every",
+                "4",
+            ),
+            *(
+                "--transport.kind",
+                "hub",
+                "--transport.urls",
+                f'["{hub.url}"]',
+                "--lighthouse.patience_s",
+                "5",
+            ),
             *("--data.assignment", "elastic", "--model.n_layers", "1", *ENDLESS),
             *("--comm.train_timeout_seconds", "10", "--island.stuck_after_s", "20"),
         )
@@ -115,7 +129,9 @@ def test_no_sample_is_merged_twice(faults: Faults) -> None:
     assert report.ok and report.epochs and sum(row.repeated for row in report.epochs) == 0, report.problems
 
 
-def test_a_job_ends_when_the_node_of_its_script_dies(own_cluster: Cluster, corpus: Path, tmp_path: Path) -> None:
+def test_a_job_ends_when_the_node_of_its_script_dies(
+    own_cluster: Cluster, corpus: Path, tmp_path: Path
+) -> None:
     """Slurm would leave the other node idle until the time limit."""
     write_config(tmp_path, corpus)
     login = LoginNode(tmp_path, own_cluster)
@@ -131,15 +147,21 @@ def test_a_job_continues_without_a_node_that_fails_preflight_even_under_export_n
     """The faulty node is the one that runs the script."""
     faulty, smi = own_cluster.nodes[0], tmp_path / "nvidia-smi"
     action = f'$([ "$SLURMD_NODENAME" = {faulty} ] && echo Reset || echo None)'
-    smi.write_text(f'#!/bin/bash\necho "<log><gpu><gpu_recovery_action>{action}</gpu_recovery_action></gpu></log>"')
+    smi.write_text(
+        f'#!/bin/bash\necho "<log><gpu><gpu_recovery_action>{action}</gpu_recovery_action></gpu></log>"'
+    )
     smi.chmod(0o755)
     write_config(tmp_path, corpus)
     login = LoginNode(tmp_path, own_cluster, SBATCH_EXPORT="NONE")
     profile = f"export PATH={tmp_path}:{os.environ['PATH']} SLURM_CONF={own_cluster.conf} PYTHONPATH={REPO}"
-    (job,) = login.submit("faulty", *SHRINKING, "--training.steps", "3", "--slurm.setup", json.dumps([profile]))
+    (job,) = login.submit(
+        "faulty", *SHRINKING, "--training.steps", "3", "--slurm.setup", json.dumps([profile])
+    )
     run = login.run("faulty")
     assert run.end_of(job) == ("COMPLETED", "0:0") and run.steps(job) == [1, 2, 3], run.log(job)
-    assert f"failed preflight: {faulty}" in run.log(job) and (tmp_path / "outputs/bad-nodes" / faulty).exists()
+    assert (
+        f"failed preflight: {faulty}" in run.log(job) and (tmp_path / "outputs/bad-nodes" / faulty).exists()
+    )
 
 
 def test_a_copy_of_the_released_script_still_trains(login: LoginNode) -> None:

@@ -2,6 +2,8 @@
 
 import errno
 import os
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco.durable import InPlaceFile, write_whole
+from torchtitan_diloco.durable import InPlaceFile, lock_file, write_whole
 
 
 def test_a_failed_rewrite_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,3 +70,20 @@ def test_an_in_place_file_that_is_not_closed_releases_its_descriptor(tmp_path):
     assert is_open()
     del file
     assert not is_open()
+
+
+@pytest.mark.parametrize("number", [524, errno.ENOSYS, errno.EACCES])
+def test_without_flock_a_posix_lock_is_taken_or_none(number: int, tmp_path: Path, monkeypatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr("fcntl.flock", refuse)
+    rival = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    with open(tmp_path / "lock", "w") as file:
+        assert lock_file(file.fileno(), wait=False)
+        done = subprocess.run(
+            [sys.executable, "-S", "-c", rival, file.name], capture_output=True, check=False
+        )
+        assert b"BlockingIOError" in done.stderr
+        monkeypatch.setattr("fcntl.lockf", refuse)
+        assert not lock_file(file.fileno(), wait=True)

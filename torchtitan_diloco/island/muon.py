@@ -165,7 +165,9 @@ def create_stage_groups(optimizers: Iterable[torch.optim.Optimizer], island: Isl
     PyTorch 2.16 splits each new NCCL group from the default one, and all ranks must take part in that. A stage that created
     its group alone would wait forever for a stage that has no matrices.
     """
-    groups = (group for optimizer in optimizers if isinstance(optimizer, Muon) for group in optimizer.param_groups)
+    groups = (
+        group for optimizer in optimizers if isinstance(optimizer, Muon) for group in optimizer.param_groups
+    )
     own = {_ranks_of(parameter) for group in groups for parameter in group["params"]}
     for ranks in sorted(set().union(*island.all_gather(own))):
         if 1 < len(ranks) < island.size:
@@ -173,7 +175,9 @@ def create_stage_groups(optimizers: Iterable[torch.optim.Optimizer], island: Isl
 
 
 def _ranks_of(parameter: torch.Tensor) -> tuple[int, ...]:
-    return tuple(sorted(parameter.device_mesh.mesh.flatten().tolist())) if isinstance(parameter, DTensor) else ()
+    return (
+        tuple(sorted(parameter.device_mesh.mesh.flatten().tolist())) if isinstance(parameter, DTensor) else ()
+    )
 
 
 def _group_of(ranks: tuple[int, ...]) -> dist.ProcessGroup | None:

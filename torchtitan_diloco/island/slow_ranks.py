@@ -97,7 +97,9 @@ class SlowRankWatch:
         self._steps, self._steps_s = self._steps + 1, self._steps_s + seconds
         if self._group.size == 1 or self._steps < self._due:
             return
-        own = Sample(self._place, self._time_product(), self._data_s / self._steps, self._steps_s / self._steps)
+        own = Sample(
+            self._place, self._time_product(), self._data_s / self._steps, self._steps_s / self._steps
+        )
         samples = self._group.all_gather(own)
         self._due = max(1, round(INTERVAL_S / samples[0].step_s))  # the same on all ranks
         self._steps, self._data_s, self._steps_s = 0, 0.0, 0.0

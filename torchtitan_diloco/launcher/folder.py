@@ -1,9 +1,9 @@
 """The run folder: locking, detection of a previous run, config.toml and run.json."""
 
-import logging
 import hashlib
 import importlib.metadata
 import json
+import logging
 import os
 import platform
 import shutil
@@ -16,8 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco import __version__
-from torchtitan_diloco.durable import write_whole
-from torchtitan_diloco.durable import lock_file
+from torchtitan_diloco.durable import lock_file, write_whole
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.observe.reading import read_island, read_state
 
@@ -200,7 +199,9 @@ class RunFolder:
             lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
             try:
                 if not lock_file(lock, wait=False):
-                    logger.warning("the file system of %s has no locks: start only one `run` there", self.path)
+                    logger.warning(
+                        "the file system of %s has no locks: start only one `run` there", self.path
+                    )
             except BlockingIOError:
                 holder = os.read(lock, 4096).decode(errors="replace").strip() or "unknown process"
                 os.close(lock)

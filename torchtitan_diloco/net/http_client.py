@@ -168,14 +168,18 @@ def make_client(
         max_connections=connections, max_keepalive_connections=connections, keepalive_expiry=KEPT_S
     )
     direct = {f"all://{host}": None for host in map(host_of, urls) if is_loopback(host)}
-    client = partial(AcyclicClient, headers=headers, verify=trusted, limits=limits, timeout=timeout, transport=transport)
+    client = partial(
+        AcyclicClient, headers=headers, verify=trusted, limits=limits, timeout=timeout, transport=transport
+    )
     unusable = ValueError, ImportError, httpx.InvalidURL
     with suppress(*unusable):
         return client(mounts=direct)
     # httpx rejects any proxy variable that it cannot use, even one that these URLs do not need.
     try:
         needed = {
-            f"{urlsplit(url).scheme}://{host_of(url)}": httpx.HTTPTransport(trusted, limits=limits, proxy=proxy)
+            f"{urlsplit(url).scheme}://{host_of(url)}": httpx.HTTPTransport(
+                trusted, limits=limits, proxy=proxy
+            )
             for url in urls
             if (proxy := _proxy_for(url))
         }

@@ -77,7 +77,9 @@ def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Prof
     built = {"cuda": found["cuda"], "rocm": found["hip"], "none": True}[site.accelerator]
     if found["torch"] and not built:
         seen = f"PyTorch {found['torch']} is not built for {site.accelerator}, which the GPUs of {profile.name} need"
-        rows.append(probe.row("fail", seen, f"{BUILD}, with TORCH_INDEX_URL set to PyTorch's index for these GPUs"))
+        rows.append(
+            probe.row("fail", seen, f"{BUILD}, with TORCH_INDEX_URL set to PyTorch's index for these GPUs")
+        )
     return rows or [probe.row("ok", f"PyTorch {found['torch']} for {site.accelerator}, {site.arch}")]
 
 

@@ -19,8 +19,8 @@ from torchtitan_diloco.config.parsing.shell_words import double_quoted, expand
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.job import Job
 
-ADD_MOUNT = r"""# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well. A missing path may be
-# in the image, or be the prefix of files.
+ADD_MOUNT = r"""# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well.
+# A missing path may be in the image, or be the prefix of files.
 mounts=()
 add_mount() {
     local name=$1 path mounted
@@ -67,7 +67,9 @@ def run_mounts(job: Job, written: Mapping[str, str]) -> Iterator[Mount]:
         if not path or _NOT_LOCAL.match(path) or isinstance(path, Malformed):
             continue
         if re.search("[,:]", _WILDCARD.sub("", path)) and "$" not in path and not _is_below_cwd(path):
-            raise UserError(f'{key}: a container cannot mount "{path}", which has a comma or a colon; rename it')
+            raise UserError(
+                f'{key}: a container cannot mount "{path}", which has a comma or a colon; rename it'
+            )
         # The job expands its paths again, except for the dump folder.
         text = as_written(path) if key == DUMP_FOLDER else written.get(path, as_written(path))
         text = re.sub(r"^~[^/]+", lambda user: as_written(_home_of(user[0])), with_home(text))
@@ -84,14 +86,20 @@ def run_mounts(job: Job, written: Mapping[str, str]) -> Iterator[Mount]:
             yield Mount(shell_word(text), create=key in (DUMP_FOLDER, "transport.dir"))
 
 
+def site_binds(job: Job) -> Iterator[str]:
+    """Yield the line that lists the site's own mounts in ``binds``, if the job has an image."""
+    site = job.site
+    # The node-local folder holds $caches and temporary files. Containers already have /tmp.
+    folders = [*site.binds, *([site.node_local_dir] if site.node_local_dir != "/tmp" else [])]
+    if job.wanted.image:
+        yield f"binds=({' '.join(shell_word(with_home(folder)) for folder in folders)})"
+
+
 def container_lines(job: Job, mounts: Iterable[Mount]) -> Iterator[str]:
     """Yield the lines that set ``container`` or extend ``srun``. They follow all setup lines, which may load the runtime."""
     site, image = job.site, job.wanted.image
     if not image or site.container == "none":
         return
-    # The node-local folder holds $caches and temporary files. Containers already have /tmp.
-    binds = [*site.binds, *([site.node_local_dir] if site.node_local_dir != "/tmp" else [])]
-    yield f"binds=({' '.join(shell_word(with_home(folder)) for folder in binds)})"
     yield ADD_MOUNT
     for word, create in dict.fromkeys([Mount('"$PWD"'), *mounts]):
         yield f"add_mount {word}{' create' * create}"

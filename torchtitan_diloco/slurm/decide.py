@@ -76,9 +76,20 @@ def _first_state(
 
 def _refuse(error: UserError, file: Path | None) -> list[Command]:
     """End the chain for a wrong configuration, but wait for a file system that is not mounted."""
-    if may_pass(error) or (file is not None and not file.parent.is_dir()):
+    if may_pass(error) or (file is not None and _is_unreachable(file)):
         return [("wait_for_files", str(error))]
     return [("give_up", str(EXIT_USAGE), str(error))]
+
+
+def _is_unreachable(file: Path) -> bool:
+    """Return whether the file cannot be read for a reason other than a mistyped name."""
+    try:
+        file.open("rb").close()
+    except (FileNotFoundError, IsADirectoryError):
+        return not file.parent.is_dir()
+    except OSError:
+        return True
+    return False
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -1,6 +1,6 @@
 """Record faulty nodes, one file each, for later jobs to exclude. Delete a node's file to use the node again.
 
-``python -m torchtitan_diloco.slurm.nodes FOLDER`` prints them as a Slurm node list for the job scripts of releases before 0.4.
+``python -m torchtitan_diloco.slurm.nodes FOLDER`` prints them as a Slurm node list for job scripts older than 0.4.
 """
 
 import re

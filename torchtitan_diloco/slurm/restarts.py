@@ -78,7 +78,9 @@ def batch_effect(config: RunConfig) -> str:
     """Describe what losing nodes changes for this run. ``{share}`` stands for the lost share of the nodes."""
     if config.training.global_batch_size > 0:
         return "gradient accumulation keeps training.global_batch_size, and steps take longer"
-    length = "training.tokens takes longer to reach" if config.training.tokens else "the run sees fewer tokens"
+    length = (
+        "training.tokens takes longer to reach" if config.training.tokens else "the run sees fewer tokens"
+    )
     return f"the island's batch is {{share}} smaller at the same learning rate, so its gradients are noisier and {length}"
 
 

@@ -12,7 +12,14 @@ from torchtitan_diloco.config.parsing.shell_words import double_quoted, required
 from torchtitan_diloco.config.parsing.times import seconds
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.slurm.containers import Mount, container_lines, run_mounts, shell_word, with_home
+from torchtitan_diloco.slurm.containers import (
+    Mount,
+    container_lines,
+    run_mounts,
+    shell_word,
+    site_binds,
+    with_home,
+)
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.nodes import folder_of, left_out
@@ -26,7 +33,9 @@ LOG = (
 )
 COMMON = "# ---- From here on the same in every job"
 MODULE = re.compile(r"\b(module|ml)\s")
-LOAD_MODULE_SYSTEM = "type module >/dev/null 2>&1 || . /etc/profile # some sites define it only in login shells"
+LOAD_MODULE_SYSTEM = (
+    "type module >/dev/null 2>&1 || . /etc/profile # some sites define it only in login shells"
+)
 
 
 def common() -> str:
@@ -188,6 +197,7 @@ def _overridable(job: Job) -> Iterator[str]:
     yield f"python={shlex.quote(python)}"
     yield "container=()"
     yield f"srun=({' '.join(map(shell_word, job.site.srun))})"
+    yield from site_binds(job)
 
 
 def caches(job: Job) -> str:

@@ -112,7 +112,9 @@ class Supervisor:
                 self._stop.write_text("drained by its user\n")
             if self._stop.exists() and not self._facts.launched:
                 reason = self._stop.read_text(errors="replace").strip()
-                self._end_chain(EXIT_RESUMABLE, f"not started because of the stop file {self._stop}: {reason}")
+                self._end_chain(
+                    EXIT_RESUMABLE, f"not started because of the stop file {self._stop}: {reason}"
+                )
             elif self._state.waits_for_hub:
                 self._wait_in_job()
             elif self._state.launches:
@@ -254,7 +256,9 @@ class Supervisor:
 
     def _requeue(self, code: int, minutes: int) -> None:
         """Requeue this job. The commands after this one run only if Slurm refuses."""
-        excluded = [f"ExcNodeList={','.join(left_out(self._bad_nodes))}"] if self._state.has_faulty_node else []
+        excluded = (
+            [f"ExcNodeList={','.join(left_out(self._bad_nodes))}"] if self._state.has_faulty_node else []
+        )
         self._do("requeue_job", code, *([_start_time(minutes)] if minutes else []), *excluded)
 
     def _launch(self, size: int, step: int, restore_cache: bool) -> None:

@@ -506,6 +506,7 @@ def test_without_file_locks_the_faster_process_wins(
         raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
 
     monkeypatch.setattr("fcntl.flock", refuse)
+    monkeypatch.setattr("fcntl.lockf", refuse)
     made = prepare([text_file], tokenizer_dir, SEQ_LEN, tmp_path / "other" / "corpus")
     assert "has no locks" in caplog.text
     output = tmp_path / "out" / "corpus"

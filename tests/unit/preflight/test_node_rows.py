@@ -200,3 +200,23 @@ def test_a_file_without_corpora_gets_torchtitans_test_set_which_is_seldom_there(
     assert look().outcome == "ok"
     config.training.dataset = "c4"
     assert (look().outcome, look().seen) == ("warn", "it is downloaded while the island trains")
+
+
+@pytest.mark.parametrize(
+    "product, used, process, outcome",
+    [
+        ("GH200 120GB", 2900, 0, "ok"),
+        ("GH200 120GB", 60000, 0, "warn"),
+        ("GH200 120GB", 2900, 2000, "fail"),
+        ("H100", 2900, 0, "ok"),
+        ("H100", 60000, 0, "fail"),  # a process that this container cannot see
+    ],
+)
+def test_page_cache_is_no_defect(
+    command: Command, product: str, used: int, process: int, outcome: str
+) -> None:
+    listed = f"<process_info><used_memory>{process} MiB</used_memory></process_info>" if process else ""
+    more = f"<product_name>NVIDIA {product}</product_name><processes>{listed}</processes></gpu>"
+    command("nvidia-smi", report(gpu(used).replace("</gpu>", more)))
+    found = rows_of()
+    assert found["GPUs"].outcome == outcome and bool(node.defect([*found.values()])) == (outcome == "fail")

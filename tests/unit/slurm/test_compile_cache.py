@@ -1,7 +1,6 @@
 """Compiled kernels pass from one job to the next."""
 
 import shutil
-import sys
 from pathlib import Path
 
 import pytest

@@ -111,7 +111,9 @@ def test_the_island_continues_on_the_other_node(job: FakeSlurm, fault: dict[str,
     code, said = job.run("trial.toml", "0", "--slurm.min_nodes", "1", rank=rank, **fault)
     assert code == 0 and "batch is 50% smaller" in said and "on 1 of 2 nodes" in job.state()["reason"], said
     last = job.torchruns()[-1]
-    assert (last["--nnodes"], last["--local-addr"]) == ("1", left) and last["--rdzv-endpoint"].startswith(left)
+    assert (last["--nnodes"], last["--local-addr"]) == ("1", left) and last["--rdzv-endpoint"].startswith(
+        left
+    )
 
 
 @pytest.mark.ci

@@ -38,8 +38,10 @@ dir = "$SCRATCH/spool"
 account = "project"
 setup = ["module load mine", "export STAGED=$SCRATCH/staged"]
 """
-INPUTS = "home/tokenizer/file home/island.token ca.pem corpus/file scratch/texts/a.txt scratch/megatron/corpus.bin"
-STUB = f'PYTHONPATH={REPO} exec {sys.executable} -m tests.helpers.container_stubs'
+INPUTS = (
+    "home/tokenizer/file home/island.token ca.pem corpus/file scratch/texts/a.txt scratch/megatron/corpus.bin"
+)
+STUB = f"PYTHONPATH={REPO} exec {sys.executable} -m tests.helpers.container_stubs"
 COMMANDS = {
     "bin/srun": f'{STUB} srun "$@"',
     "bin/podman-hpc": f'{STUB} podman-hpc "$@"',
@@ -57,7 +59,11 @@ IN_CI = ("clariden", "lumi", "perlmutter")
 
 
 @pytest.mark.parametrize(
-    "site", [pytest.param(name, marks=pytest.mark.ci if name in IN_CI else pytest.mark.slow) for name in site_names()]
+    "site",
+    [
+        pytest.param(name, marks=pytest.mark.ci if name in IN_CI else pytest.mark.slow)
+        for name in site_names()
+    ],
 )
 def test_the_step_can_read_and_write_the_paths_of_the_run(
     site: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -66,7 +72,9 @@ def test_the_step_can_read_and_write_the_paths_of_the_run(
         pytest.skip("a container needs mount namespaces, which `unshare -rm` cannot create here")
     host = tmp_path / "host"
     files = {host / name: "content" for name in INPUTS.split()} | {host / "submit/run.toml": RUN}
-    for file, text in (files | {tmp_path / name: f"#!/bin/bash\n{body}\n" for name, body in COMMANDS.items()}).items():
+    for file, text in (
+        files | {tmp_path / name: f"#!/bin/bash\n{body}\n" for name, body in COMMANDS.items()}
+    ).items():
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text)
         file.chmod(0o755)
@@ -74,7 +82,12 @@ def test_the_step_can_read_and_write_the_paths_of_the_run(
         folder.mkdir(parents=True)
     (host / "submit/linked").symlink_to(host / "corpus")
     monkeypatch.chdir(host / "submit")
-    shell = {"HOME": host / "home", "SCRATCH": host / "scratch", "XDG_CONFIG_HOME": tmp_path, "STAGED": "/login"}
+    shell = {
+        "HOME": host / "home",
+        "SCRATCH": host / "scratch",
+        "XDG_CONFIG_HOME": tmp_path,
+        "STAGED": "/login",
+    }
     for name, value in shell.items():
         monkeypatch.setenv(name, str(value))
     environment = {
@@ -92,7 +105,9 @@ def test_the_step_can_read_and_write_the_paths_of_the_run(
     for command in (["slurm", "submit"], ["selftest", f"--folder={host}/scratch/test"]):
         assert dispatch([*command, "run.toml", "--site", site, "--dry-run", "--slurm.image", IMAGE]) == 0
         (tmp_path / "job.sh").write_text(capsys.readouterr().out)
-        code = subprocess.run(["bash", tmp_path / "job.sh"], env=environment, timeout=HANG_S, check=False).returncode
+        code = subprocess.run(
+            ["bash", tmp_path / "job.sh"], env=environment, timeout=HANG_S, check=False
+        ).returncode
         assert code == 0, [log.read_text()[-3000:] for log in host.rglob("*.log")]
     for name in ("it's saved/written", "staged/new/corpus/written", "test/report.json"):
         assert (host / "scratch" / name).exists()

@@ -27,7 +27,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Job:
-    """Plays the script of one job of a day on four nodes. ``answer`` maps each command of the latest call to its arguments."""
+    """Plays the script of one job of a day on four nodes. ``answer`` maps the latest commands to their arguments."""
 
     def __init__(self, *settings: str, file: str = "trial.toml", **values: str) -> None:
         self._trainer = ["--job.config_file", file, "--island.id", "0", *settings]
@@ -122,11 +122,18 @@ def test_an_extended_job_restarts_with_its_new_end() -> None:
 
 @pytest.mark.parametrize(
     "signals, after_s, requeued",
-    [("warned", 60, True), ("warned terminated", 60, False), ("warned terminated", DAY - 20, True), ("warned drained", 60, False)],
-)  # fmt: skip
+    [
+        ("warned", 60, True),
+        ("warned terminated", 60, False),
+        ("warned terminated", DAY - 20, True),
+        ("warned drained", 60, False),
+    ],
+)
 def test_a_job_that_was_asked_to_end_does_not_restart(signals: str, after_s: int, requeued: bool) -> None:
     """Slurm reports the present as the end of a cancelled job."""
-    flags = dict.fromkeys(signals.split(), "1") | ({"end": str(BEGIN + after_s)} if "terminated" in signals else {})
+    flags = dict.fromkeys(signals.split(), "1") | (
+        {"end": str(BEGIN + after_s)} if "terminated" in signals else {}
+    )
     answer = Job(requeue="yes").crash(after_s=after_s, **flags).answer
     assert "launch" not in answer and ("requeue_job" in answer) == requeued
     assert (ISLAND / "stop").exists() == ("cancel_successors" in answer) == ("drained" in signals)
@@ -244,7 +251,9 @@ def test_a_job_outlasts_days_without_the_hub_however_short_it_is() -> None:
     for _ in range(MAX_HUB_WAITS):
         job = Job(end=str(BEGIN + 900)).wait(HUB_DOWN, after_s=600)
         assert "the hub is down" in job.log and HUB_DOWN in job.log
-        minutes.append(int(job.answer["requeue_job"][1].removeprefix("StartTime=now+").removesuffix("minutes")))
+        minutes.append(
+            int(job.answer["requeue_job"][1].removeprefix("StartTime=now+").removesuffix("minutes"))
+        )
     assert minutes[:6] == [10, 20, 40, 80, 160, 160] and sum(minutes) > 5 * 24 * 60
     job = Job().wait(HUB_DOWN)
     assert "requeue_job" not in job.answer and "check transport.urls" in job.log

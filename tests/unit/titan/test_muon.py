@@ -15,7 +15,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from tests.helpers import held_out_run, tiny
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.config.schema.run import ModelConfig, OptimizerConfig, RunConfig
-from torchtitan_diloco.island.muon import Muon
+from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.island.muon import Muon, create_stage_groups
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.translate import trainer_config
 from torchtitan_diloco.titan.version import V04
@@ -163,3 +164,27 @@ def test_every_layout_learns(tmp_path: Path) -> None:
     for name in layouts:
         logged = facts(tmp_path, name)[-1]["logged"]
         assert logged[-1][0] < logged[0][0] - 0.5, name
+
+
+def step_with_matrices_in_one_stage() -> list[list[int]]:
+    """Return the groups that this rank has helped to create."""
+    dist.init_process_group("gloo")
+    mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("pp", "fsdp"))["fsdp"]
+    island, optimizers = IslandGroup(), []
+    if dist.get_rank() >= 2:
+        weight = torch.nn.Parameter(distribute_tensor(torch.ones(4, 4), mesh, [Shard(0)]))
+        weight.grad = torch.ones_like(weight)
+        optimizers.append(Muon([weight]))
+    with mock.patch.object(dist, "new_group", wraps=dist.new_group) as new_group:
+        create_stage_groups(optimizers, island)
+        for optimizer in optimizers:
+            optimizer.step()
+    dist.barrier()
+    return [call.args[0] for call in new_group.call_args_list]
+
+
+@pytest.mark.slow
+def test_all_ranks_create_the_group_of_each_stage(tmp_path: Path) -> None:
+    """PyTorch 2.16 splits NCCL groups from the default one, which hangs unless all ranks take part."""
+    run_cases(tmp_path, {"stages": {"size": 4, "call": f"{__name__}:step_with_matrices_in_one_stage"}})
+    assert facts(tmp_path, "stages") == [[[2, 3]]] * 4

@@ -288,7 +288,7 @@ class SlurmConfig:
     tries: int = 3
     """Consecutive jobs that may end without a new checkpoint before the pending jobs are cancelled."""
     restarts: int = 3
-    """Consecutive restarts inside a job, after a crash or a hang, that may leave no new checkpoint; 0 = a crash ends the job."""
+    """Consecutive restarts inside a job that may leave no new checkpoint; 0 = a crash or a hang ends the job."""
     min_nodes: int | None = None
     """Fewest nodes on which a job continues after nodes die or fail preflight; absent = it needs all of its nodes."""
     keep_compile_cache: bool = True
