@@ -41,9 +41,8 @@ TRANSFER_S = (1.6, 3.2, 6.4)  # the recipe's fragment of 0.4 GB at 2, 1 and 0.5 
 JOB_S, LONGEST_QUEUE_S, LONGEST_CUT_S = 24 * HOUR_S, 36 * HOUR_S, 2 * HOUR_S
 START_S, SAVE_S, MARGIN_S, HUB_RESTART_S = 300.0, 60.0, 240.0, 300.0
 """A start, or a restart with the script's shortest pause; a save; the walltime margin; a restart of the hub."""
-NOTICE_S = (
-    360.0  # until the script knows of a dead node: Slurm's default SlurmdTimeout, and the test of the nodes
-)
+NOTICE_S = 360.0
+"""Until the script knows of a dead node: Slurm's default SlurmdTimeout, and the test of the nodes."""
 BATCH_HOST = 0  # the node that runs the script, without which the job ends
 RECIPE = Path(__file__).parents[1] / "train_configs" / "14b_decoupled.toml"
 

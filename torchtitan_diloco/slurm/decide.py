@@ -41,8 +41,9 @@ def decide(values: Mapping[str, str], trainer: Sequence[str], now: int) -> list[
         tries=int(values["tries"]),
         requeue=bool(values["requeue"]),
     )
+    commands: list[Command] = []
     if values["state"]:
-        state, commands = JobState(**json.loads(values["state"])), []
+        state = JobState(**json.loads(values["state"]))
     else:
         file = None
         try:

@@ -8,11 +8,10 @@ import pytest
 import torch
 
 from benchmarks.harness.events import events
-from tests.helpers import tiny
+from tests.helpers import checkpointed_island, tiny
 from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.island import slow_ranks
 from torchtitan_diloco.island.slow_ranks import CHECKS, Sample, SlowRanks
-from torchtitan_diloco.trainer import DiLoCoTrainer
 
 
 def samples(slow: range = range(0), product_s: float = 1.5, data_s: float = 0.0) -> list[Sample]:
@@ -41,8 +40,7 @@ def train_with_a_slow_device(folder: str) -> None:
     slow_ranks.FIRST_CHECK, slow_ranks.INTERVAL_S = 1, 0.0
     if rank == 1:
         torch.mm = lambda *operands, **options: (time.sleep(0.02), product(*operands, **options))[1]
-    settings = {"dump_folder": folder, "semi_sync.method": "none", "semi_sync.num_islands": 1}
-    trainer = tiny.build_trainer(tiny.tiny_trainer_config(DiLoCoTrainer.Config, steps=CHECKS, **settings))
+    trainer = tiny.build_trainer(checkpointed_island.config_of(Path(folder), CHECKS, "none"))
     trainer.train()
     trainer.close()
 

@@ -30,6 +30,7 @@ exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM
 python=python
 container=()
 srun=(--mpi=none --gpu-bind=none)
+binds=(/p /e)
 caches="/tmp/diloco-$SLURM_JOB_ID"
 export NCCL_SOCKET_IFNAME=ib0
 export GLOO_SOCKET_IFNAME=ib0
@@ -40,9 +41,8 @@ export TRANSFORMERS_OFFLINE=1
 export WANDB_MODE=offline
 export TRITON_CACHE_DIR="$caches/triton"
 export TORCHINDUCTOR_CACHE_DIR="$caches/inductor"
-binds=(/p /e)
-# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well. A missing path may be
-# in the image, or be the prefix of files.
+# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well.
+# A missing path may be in the image, or be the prefix of files.
 mounts=()
 add_mount() {
     local name=$1 path mounted

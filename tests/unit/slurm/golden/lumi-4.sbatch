@@ -31,6 +31,7 @@ exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM
 python=python
 container=()
 srun=()
+binds=(/pfs /scratch /projappl /project /flash)
 caches="/tmp/diloco-$SLURM_JOB_ID"
 export NCCL_SOCKET_IFNAME=hsn0,hsn1,hsn2,hsn3
 export GLOO_SOCKET_IFNAME=hsn0
@@ -43,9 +44,8 @@ export TRITON_CACHE_DIR="$caches/triton"
 export TORCHINDUCTOR_CACHE_DIR="$caches/inductor"
 export MIOPEN_USER_DB_PATH="$caches/miopen"
 export MIOPEN_CUSTOM_CACHE_DIR="$caches/miopen"
-binds=(/pfs /scratch /projappl /project /flash)
-# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well. A missing path may be
-# in the image, or be the prefix of files.
+# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well.
+# A missing path may be in the image, or be the prefix of files.
 mounts=()
 add_mount() {
     local name=$1 path mounted

@@ -35,6 +35,7 @@ module load singularity
 python=python
 container=()
 srun=()
+binds=(/gpfs "${TMPDIR:-/tmp}")
 caches="${TMPDIR:-/tmp}/diloco-$SLURM_JOB_ID"
 export NCCL_SOCKET_IFNAME=ib0,ib1,ib2,ib3
 export NCCL_IB_HCA=mlx5_0,mlx5_1,mlx5_4,mlx5_5
@@ -46,9 +47,8 @@ export TRANSFORMERS_OFFLINE=1
 export WANDB_MODE=offline
 export TRITON_CACHE_DIR="$caches/triton"
 export TORCHINDUCTOR_CACHE_DIR="$caches/inductor"
-binds=(/gpfs "${TMPDIR:-/tmp}")
-# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well. A missing path may be
-# in the image, or be the prefix of files.
+# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well.
+# A missing path may be in the image, or be the prefix of files.
 mounts=()
 add_mount() {
     local name=$1 path mounted
