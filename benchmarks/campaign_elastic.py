@@ -1,4 +1,4 @@
-"""Run the calendar of `benchmarks.campaign` with a token budget, elastic data and sites of speeds 10, 3 and 1.
+"""Run the calendar of `benchmarks.campaign` with a token budget, elastic data, speeds of 10, 3 and 1, and no node failures.
 
     python -m benchmarks.campaign_elastic [tokens] [loss] [--weeks 6] [--seed 0]
 
@@ -130,9 +130,7 @@ class Finished:
     repeated: int
 
 
-def simulate(
-    calendar: Calendar, learner_of: Callable[[int], Any], nodes_fail: bool = False, **settings: Any
-) -> Finished:
+def simulate(calendar: Calendar, learner_of: Callable[[int], Any], **settings: Any) -> Finished:
     config = SemiSyncConfig(
         method="decoupled",
         num_islands=len(STEP_S),
@@ -145,10 +143,6 @@ def simulate(
     rng, scale, faults = random.Random(calendar.seed), calendar.scale, max(1, round(calendar.weeks))
     step_tokens, sites = learner_of(0).step_tokens, []
     budget = int(BUDGET * sum(calendar.steps(calendar.end)) * step_tokens)
-    failures = [
-        campaign.node_failures(calendar.jobs(i), i, faults * nodes_fail, calendar.seed)
-        for i in range(len(STEP_S))
-    ]
     with virtual_network(lease_s=60.0) as network, tempfile.TemporaryDirectory() as folder:
         for i, (step_s, transfer_s) in enumerate(zip(STEP_S, TRANSFER_S, strict=True)):
             site = Site(
@@ -158,7 +152,7 @@ def simulate(
             )  # fmt: skip
             site.learner.position = lambda step, site=site: site.method.schedule_step(step)
             campaign.schedule_faults(site, calendar.jobs(i), faults, rng, scale)
-            network.clock.spawn(partial(campaign.run_jobs, site, calendar.jobs(i), scale, failures[i]))
+            network.clock.spawn(partial(campaign.run_jobs, site, calendar.jobs(i), scale))
             sites.append(site)
         campaign.schedule_hub_restarts(network, calendar.end, faults, scale)
         network.clock.run(calendar.end, lambda: any(site.done for site in sites))
@@ -168,9 +162,9 @@ def simulate(
         assert network.hub is not None and network.hub.run.state is not None and report.ok, report.problems
         merged = fmean(state.tokens for state in network.hub.run.state.states)
     lost = sum((Counter(site.method.token_account.counts().lost) for site in sites if site.method), Counter())
-    possible = sum(calendar.steps(end)) * step_tokens
-    dead = sum(campaign.dead_seconds(calendar.jobs(i), failures[i], i, end) / s for i, s in enumerate(STEP_S))
-    tokens = Result(possible, dead * step_tokens, sum(site.trained for site in sites), merged, dict(lost))
+    tokens = Result(
+        sum(calendar.steps(end)) * step_tokens, 0.0, sum(site.trained for site in sites), merged, dict(lost)
+    )
     return Finished(tokens, end, done[0].learner, sum(row.repeated for row in report.epochs))
 
 
@@ -184,7 +178,7 @@ def train_alone(seed: int, lr: float, batch_size: int, steps: int) -> float:
 
 
 def report_tokens(calendar: Calendar) -> None:
-    run = simulate(calendar, Reader, nodes_fail=True)
+    run = simulate(calendar, Reader)
     print(campaign.describe("decoupled", run.tokens))
     print(
         f"the budget was spent after {run.end / WEEK_S:.2f} weeks; {run.repeated} samples were repeated",

@@ -3,8 +3,6 @@
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
-from os.path import dirname
-from pathlib import Path
 from typing import NamedTuple
 
 from torchtitan_diloco.config.parsing.expansion import (
@@ -16,7 +14,6 @@ from torchtitan_diloco.config.parsing.expansion import (
     path_items,
 )
 from torchtitan_diloco.config.parsing.shell_words import double_quoted, expand
-from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.job import Job
 
 ADD_MOUNT = r"""# add_mount PATH [create]: mount a path of this host under its own name, and a link's target as well.
@@ -29,14 +26,16 @@ add_mount() {
     for path in "$name".*; do [[ -e $name || ! -e $path ]] || name=${name%/*}; done
     [ -e "$name" ] || return 0
     for path in "$(realpath "$name")" "$(realpath --no-symlinks "$name")"; do
-        for mounted in '' "${mounts[@]}" "${binds[@]}"; do [[ $path/ != "${mounted:-/}"/* ]] || continue 2; done
+        while [[ $path == *[,:]* ]]; do path=${path%/*}; done # these separate mounts, so take a parent
+        for mounted in '' "${mounts[@]}" "${binds[@]}"; do [[ ${path:-/}/ != "${mounted:-/}"/* ]] || continue 2; done
         mounts+=("$path")
     done
 }"""
 """The job decides what to mount, because only it knows the values of its variables and the files of its nodes."""
 
 _NOT_LOCAL = re.compile(r"(bundled|hf):|\w+://")
-_WILDCARD = re.compile(r"[^/]*(?<!:)[*?\[].*")
+_WILDCARD = re.compile(r"[^/}]*[*?\[][^}]*$")
+"""A pattern's end, from its first name with a wildcard, outside any ``${...}``."""
 
 
 class Mount(NamedTuple):
@@ -57,33 +56,23 @@ def with_home(folder: str) -> str:
 
 
 def run_mounts(job: Job, written: Mapping[str, str]) -> Iterator[Mount]:
-    """Yield the paths that the island reads and writes. ``written`` is `Resolved.written_paths`.
-
-    Raises:
-        UserError: A path contains a separator of the runtimes' lists of mounts.
-    """
+    """Yield the paths that the island reads and writes. ``written`` is `Resolved.written_paths`."""
     config = job.config
+    # The job creates these in their parent folders.
+    created = {config.job.save_config_file, *(each.path for each in config.data.sources if each.prepare_from)}
     for key, path in path_items(config, [*island_paths(config), "model.hf_config"]):
-        if not path or _NOT_LOCAL.match(path) or isinstance(path, Malformed):
+        is_in_island_folder = key in ISLAND_OUTPUTS and not path.startswith(("/", "$"))
+        if not path or is_in_island_folder or _NOT_LOCAL.match(path) or isinstance(path, Malformed):
             continue
-        if re.search("[,:]", _WILDCARD.sub("", path)) and "$" not in path and not _is_below_cwd(path):
-            raise UserError(
-                f'{key}: a container cannot mount "{path}", which has a comma or a colon; rename it'
-            )
         # The job expands its paths again, except for the dump folder.
         text = as_written(path) if key == DUMP_FOLDER else written.get(path, as_written(path))
         text = re.sub(r"^~[^/]+", lambda user: as_written(_home_of(user[0])), with_home(text))
-        if key in ISLAND_OUTPUTS:
-            if not text.startswith(("/", "$")):  # below the island's folder
-                continue
-            yield Mount(shell_word(dirname(text) if key == "job.save_config_file" else text), create=True)
-        elif key.endswith(".prepare_from"):
+        if key.endswith(".prepare_from"):
             yield Mount(shell_word(_WILDCARD.sub("", text) or "."))
-        elif any(source.prepare_from and source.path == path for source in config.data.sources):
-            # A corpus is prepared beside its path. A variable may hold the whole path, so the job takes its parent.
+        elif path in created:
             yield Mount(f'"$(dirname -- {shell_word(text)})"', create=True)
         else:
-            yield Mount(shell_word(text), create=key in (DUMP_FOLDER, "transport.dir"))
+            yield Mount(shell_word(text), create=key in (DUMP_FOLDER, "transport.dir", *ISLAND_OUTPUTS))
 
 
 def site_binds(job: Job) -> Iterator[str]:
@@ -118,10 +107,6 @@ def container_lines(job: Job, mounts: Iterable[Mount]) -> Iterator[str]:
         yield f"""list=''; {each} list+=,$path:$path; done"""
         chosen = shell_word(f"{option}={as_written(image)}")
         yield f'srun+=({chosen} --container-workdir="$PWD" --container-mounts="${{list#,}}")'
-
-
-def _is_below_cwd(path: str) -> bool:
-    return Path(path).resolve().is_relative_to(Path.cwd())
 
 
 def _home_of(user: str) -> str:

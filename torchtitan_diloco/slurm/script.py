@@ -77,7 +77,7 @@ def script_of(
         expanded, written_paths: Those of `Resolved`.
 
     Raises:
-        UserError: As `head` and `run_mounts` do.
+        UserError: As `head` does.
     """
     if (
         DUMP_FOLDER in expanded

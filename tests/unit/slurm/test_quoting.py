@@ -119,9 +119,11 @@ def test_script_and_trainer_use_the_dump_folder_of_the_submission(tmp_path: Path
     ]
 
 
-def test_a_path_that_no_container_can_mount_is_refused(capsys: Capture) -> None:
-    assert submit({"site.container": "pyxis", "slurm.image": "i", "transport.ca_file": "/a,b/ca.pem"}) == 2
-    assert "transport.ca_file: a container cannot mount" in capsys.readouterr().err
+def test_a_name_with_a_separator_is_mounted_through_its_parent(tmp_path_factory, capsys: Capture) -> None:
+    parent = tmp_path_factory.mktemp("elsewhere")
+    saved = {"checkpoint.folder": f"{parent}/a,b:c/saved"}
+    assert submit({"site.container": "pyxis", "slurm.image": "i", **saved}) == 0
+    assert execute(capsys, 'echo "${srun[-1]}"')[0].endswith(f",{parent}:{parent}")
 
 
 def test_a_data_path_may_use_a_variable_that_only_the_job_has(capsys: Capture) -> None:

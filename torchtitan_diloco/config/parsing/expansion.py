@@ -69,9 +69,9 @@ class Expansion:
 
     changed: set[str] = field(default_factory=set)
     """Settings whose value differs from the written one, for the run or for any island."""
+    notes: list[str] = field(default_factory=list)
     written: dict[str, str] = field(default_factory=dict)
     """Each expanded path -> its written form."""
-    notes: list[str] = field(default_factory=list)
 
 
 def expand_paths(config: RunConfig) -> Expansion:

@@ -51,7 +51,8 @@ add_mount() {
     for path in "$name".*; do [[ -e $name || ! -e $path ]] || name=${name%/*}; done
     [ -e "$name" ] || return 0
     for path in "$(realpath "$name")" "$(realpath --no-symlinks "$name")"; do
-        for mounted in '' "${mounts[@]}" "${binds[@]}"; do [[ $path/ != "${mounted:-/}"/* ]] || continue 2; done
+        while [[ $path == *[,:]* ]]; do path=${path%/*}; done # these separate mounts, so take a parent
+        for mounted in '' "${mounts[@]}" "${binds[@]}"; do [[ ${path:-/}/ != "${mounted:-/}"/* ]] || continue 2; done
         mounts+=("$path")
     done
 }
