@@ -226,7 +226,7 @@ def test_a_warning_reaches_the_rank_whoever_gets_it(job: FakeSlurm, to: str) -> 
     if to.startswith("batch"):
         process.send_signal(signal.SIGUSR1)
     else:
-        pattern = "distributed.run" if to == "torchrun" else "bin/listens"
+        pattern = "bin/python -m torch.distributed.run" if to == "torchrun" else "bin/listens"
         found = subprocess.run(
             ["pgrep", "-s", str(os.getsid(process.pid)), "-f", pattern],
             capture_output=True,
