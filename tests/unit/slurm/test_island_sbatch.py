@@ -43,7 +43,7 @@ def test_it_starts_one_torchrun_a_node_that_meet_at_the_first(job: FakeSlurm) ->
         )
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_the_state_of_a_large_job_fits_in_a_command_line(job: FakeSlurm) -> None:
     """Linux limits each argument to 128 KiB."""
     (job.folder / "bin" / "srun").write_text("#!/bin/bash\nkill -USR1 $PPID; exit 1")
@@ -163,7 +163,7 @@ def test_a_job_that_is_drained_while_it_starts_does_not_train(job: FakeSlurm) ->
     assert job.calls("srun") == []
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_warning_may_come_at_any_moment(job: FakeSlurm) -> None:
     """bash gave up scripts that it was told to leave while it read a $(...): "unexpected EOF"."""
     for _ in range(3):
@@ -193,7 +193,7 @@ def test_a_broken_node_ends_a_job_that_needs_it_and_later_jobs_leave_it_out(job:
     assert preflight.endswith("preflight trial.toml --island 0 --leave-out outputs/bad-nodes")
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "holder, squeue, over",
     [

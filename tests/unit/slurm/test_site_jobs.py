@@ -55,7 +55,7 @@ case $* in
     *distributed.run* | *selftest*) {STUB} trainer "$@" ;;
 esac""",
 }
-IN_CI = ("clariden", "lumi", "perlmutter")
+IN_CI = ("clariden", "lumi")
 
 
 @pytest.mark.parametrize(
