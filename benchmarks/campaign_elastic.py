@@ -1,4 +1,4 @@
-"""Run the calendar of `benchmarks.campaign` with a token budget, elastic data and sites of speeds 10, 3 and 1.
+"""Run the calendar of `benchmarks.campaign` with a token budget, elastic data, speeds of 10, 3 and 1, and no node failures.
 
     python -m benchmarks.campaign_elastic [tokens] [loss] [--weeks 6] [--seed 0]
 
@@ -27,7 +27,7 @@ import torch
 from torch import nn
 
 from benchmarks import campaign
-from benchmarks.campaign import SYNC_EVERY, TRANSFER_S, WEEK_S, Result
+from benchmarks.campaign import SYNC_EVERY, TRANSFER_S, WEEK_S, Jobs, Result
 from benchmarks.harness.virtual_feed import LeasedFeed
 from benchmarks.harness.virtual_network import Route
 from benchmarks.harness.virtual_sites import Site, virtual_network
@@ -44,8 +44,6 @@ STEP_S = (7.5, 25.0, 75.0)
 BUDGET = 0.9  # of the tokens that all allocations could train
 SCHEDULE_STEPS = 1000  # positions of the learning-rate schedule
 SIZE, BATCH = Size(), 8
-
-Jobs = list[tuple[float, float]]
 
 
 @dataclass(frozen=True)
@@ -165,7 +163,7 @@ def simulate(calendar: Calendar, learner_of: Callable[[int], Any], **settings: A
         merged = fmean(state.tokens for state in network.hub.run.state.states)
     lost = sum((Counter(site.method.token_account.counts().lost) for site in sites if site.method), Counter())
     tokens = Result(
-        sum(calendar.steps(end)) * step_tokens, sum(site.trained for site in sites), merged, dict(lost)
+        sum(calendar.steps(end)) * step_tokens, 0.0, sum(site.trained for site in sites), merged, dict(lost)
     )
     return Finished(tokens, end, done[0].learner, sum(row.repeated for row in report.epochs))
 

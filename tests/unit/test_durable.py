@@ -3,6 +3,8 @@
 import errno
 import fcntl
 import os
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +13,7 @@ import pytest
 
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import durable
-from torchtitan_diloco.durable import InPlaceFile, write_whole
+from torchtitan_diloco.durable import InPlaceFile, lock_file, write_whole
 
 
 def test_a_failed_rewrite_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,3 +94,20 @@ def test_a_direct_write_is_whole_also_where_the_file_system_refuses_it(size, ref
     monkeypatch.setattr(os, "write", write)
     write_whole(tmp_path / "state", [data[:3], b"", data[3:20_000], data[20_000:]], direct=True)
     assert (tmp_path / "state").read_bytes() == data
+
+
+@pytest.mark.parametrize("number", [524, errno.ENOSYS, errno.EACCES])
+def test_without_flock_a_posix_lock_is_taken_or_none(number: int, tmp_path: Path, monkeypatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr("fcntl.flock", refuse)
+    rival = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'w'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    with open(tmp_path / "lock", "w") as file:
+        assert lock_file(file.fileno(), wait=False)
+        done = subprocess.run(
+            [sys.executable, "-S", "-c", rival, file.name], capture_output=True, check=False
+        )
+        assert b"BlockingIOError" in done.stderr
+        monkeypatch.setattr("fcntl.lockf", refuse)
+        assert not lock_file(file.fileno(), wait=True)
