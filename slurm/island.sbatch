@@ -243,11 +243,15 @@ ask_supervisor() {
     (
         trap '' USR1 USR2 TERM
         case " ${srun[*]}" in
-            *' --container'* | *' --environment'*) exec_step 1 "$SLURMD_NODENAME" "$@" ;; # only srun can enter the image
+            *' --container'* | *' --environment'*) # only srun can enter the image, and it must not label the answer's lines
+                unset SLURM_LABELIO
+                for i in "${!srun[@]}"; do [[ ${srun[i]} != -l && ${srun[i]} != --label ]] || unset 'srun[i]'; done
+                exec_step 1 "$SLURMD_NODENAME" "$@"
+                ;;
             *) exec "${container[@]}" "$@" ;;
         esac
     ) </dev/null | read -r -d '' commands
-    [[ $commands == *'<diloco-commands>'*'</diloco-commands>'* ]] || return
+    [[ $commands == *$'<diloco-commands>\n'*$'\n</diloco-commands>'* ]] || return
     commands=${commands#*<diloco-commands>}
     commands=${commands%</diloco-commands>*}
 }

@@ -147,6 +147,23 @@ def test_a_python_that_never_starts_ends_the_chain(job: FakeSlurm) -> None:
     assert "check slurm.python" in (job.island / "stop").read_text() and job.calls("scancel") == ["40124"]
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "option, variables, code",
+    [("--label", {}, 0), ("", {"SLURM_LABELIO": "1"}, 0), ("--garble", {}, 1)],
+)
+def test_labels_of_srun_do_not_spoil_the_supervisor_s_answer(
+    job: FakeSlurm, option: str, variables: dict[str, str], code: int
+) -> None:
+    """An answer that is spoiled in another way ends the job, which would otherwise ask again for ever."""
+    srun = job.folder / "bin" / "srun"
+    label = '[[ $* != *--@(label|garble)* && -z $SLURM_LABELIO ]] || exec > >(sed "s/^/0: /")'
+    srun.write_text(srun.read_text().replace("\n", f"\n{label}\n", 1))
+    script = job.folder / "job.sbatch"
+    script.write_text(SCRIPT.read_text().replace("\nsrun=()", f"\nsrun=(--container-image=x {option})"))
+    assert job.run(script=str(script), **variables)[0] == code
+
+
 def requeueing(job: FakeSlurm) -> str:
     """The script of a job that requeues itself."""
     script = job.folder / "requeue.sbatch"
