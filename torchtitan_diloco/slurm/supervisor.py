@@ -141,9 +141,9 @@ class Supervisor:
             self._after_crash()
         elif island.state == "done":
             self._end_chain(EXIT_DONE, "the island has finished")
-        elif island.state == "fatal" and island.phase != "access":
+        elif island.state == "fatal" and not self._may_pass(island):
             self._give_up(EXIT_USAGE, island.reason)
-        elif island.state == "fatal":  # a missing file or host may be available next time
+        elif island.state == "fatal":
             self._do("log", f"ended at step {self._progress().step}: {island.reason}")
             self._end_job(EXIT_USAGE, island.reason)
         elif island.phase == "membership wait" and self._progress().step == self._state.launch_step:
@@ -151,6 +151,11 @@ class Supervisor:
         else:
             self._do("log", f"ended at step {self._progress().step}")
             self._end_job(EXIT_RESUMABLE)
+
+    def _may_pass(self, island: IslandState) -> bool:
+        """Return whether the next job may avoid this error, because a file, a host or a lost node is back."""
+        has_shrunk = len(self._state.healthy) < self._state.node_counts[0]
+        return island.phase == "access" or (has_shrunk and island.phase != "guard")
 
     def _after_crash(self) -> None:
         facts, state, step = self._facts, self._state, self._progress().step

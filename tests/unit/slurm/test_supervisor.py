@@ -162,6 +162,12 @@ def test_a_job_continues_down_to_min_nodes() -> None:
     assert job.crash(responding="a b").answer["exit"] == ["1"] and "needs 2 (slurm.min_nodes)" in job.log
 
 
+@pytest.mark.parametrize("phase, command", [("", "exit"), ("guard", "give_up")])
+def test_a_layout_that_fails_on_fewer_nodes_keeps_the_chain(phase: str, command: str) -> None:
+    job = Job("--slurm.min_nodes", "3").crash(responding="a b c")
+    assert list(job.end("fatal", "12 ranks cannot share the rows", phase).answer)[-1] == command
+
+
 def test_nodes_that_the_layout_cannot_use_are_spares() -> None:
     job = Job("--slurm.min_nodes", "2", "--parallelism.data_parallel_replicate_degree", "8")
     assert job.crash(responding="a c d").answer["launch"] == [*"ac"]
