@@ -21,8 +21,9 @@ from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, island_paths
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.events import RESTARTED
 from torchtitan_diloco.preflight.job import is_first_node, job_rows
-from torchtitan_diloco.preflight.node import defect
+from torchtitan_diloco.preflight.node import await_released_gpus, defect
 from torchtitan_diloco.preflight.rows import Row
 from torchtitan_diloco.preflight.site import site_rows
 from torchtitan_diloco.sites.load import load_site
@@ -80,6 +81,8 @@ def main(argv: Sequence[str]) -> int:
     ]
     require_expanded(config, probed if profile else None)
     console = Console(file=sys.stdout, highlight=False, width=None if sys.stdout.isatty() else WIDTH)
+    if os.environ.get(RESTARTED):  # the island's own exiting ranks must not get a healthy node excluded
+        await_released_gpus()
     until = time.monotonic() + max(LEAST_S, LIMIT_S - (time.time() - psutil.Process().create_time()))
     rows = (
         site_rows(config, run, profile, options.file, until)

@@ -18,6 +18,8 @@ INCARNATION = "TORCHTITAN_DILOCO_INCARNATION"
 """Environment variable with the launcher's incarnation id; if unset, the island generates one."""
 FEWER_NODES = "TORCHTITAN_DILOCO_FEWER_NODES"
 """Environment variable with the message of the `fewer_nodes` alert, set by a Slurm job that has lost nodes."""
+RESTARTED = "TORCHTITAN_DILOCO_RESTARTED"
+"""Environment variable that is not empty if this Slurm job has started the island before."""
 
 
 def write_json(path: Path, value: Any) -> None:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -29,6 +30,8 @@ OUTER_BYTES = {True: 32, False: 18}
 NO_LIBRARY = 12
 """Exit code of nvidia-smi: a container without the driver's library."""
 AGAIN_S = 2.0
+RELEASE_S = 120.0
+"""Seconds in which the ranks of a crashed island must release their GPUs."""
 TAKEN_MIB = 1024
 """The processes on an idle GPU hold less memory than this."""
 UNOWNED_SHARE = 0.2
@@ -56,6 +59,20 @@ def defect(rows: Sequence[Row]) -> str:
     """Describe the node's defects; "" if it is healthy, or possibly just slow or misconfigured."""
     broken = [row for row in rows if row.outcome == "fail" and row.remedy == BAD]
     return "; ".join(row.seen for row in broken if not row.seen.startswith("no answer"))
+
+
+def await_released_gpus() -> None:
+    """Wait until the GPUs are idle, for at most ``RELEASE_S``. The probe reports any that stay busy or do not answer."""
+    until = time.monotonic() + RELEASE_S
+    with suppress(OSError, subprocess.SubprocessError, ElementTree.ParseError):
+        while (left_s := until - time.monotonic()) > 0:
+            report = subprocess.run(
+                ["nvidia-smi", "-q", "-x"], capture_output=True, timeout=left_s, check=True
+            )
+            gpus = ElementTree.fromstring(report.stdout).findall("gpu")
+            if not any(seen for i, gpu in enumerate(gpus) for seen in _taken(i, gpu)):
+                return
+            time.sleep(AGAIN_S)
 
 
 def _gpus(ranks: int, folder: Path) -> Probe:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXIT_USAGE
-from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION
+from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED
 from torchtitan_diloco.observe.reading import IslandState, read_state
 from torchtitan_diloco.slurm.nodes import left_out
 from torchtitan_diloco.slurm.progress import HUB, STARTS, WAITED, Progress, read_progress, record
@@ -275,6 +275,7 @@ class Supervisor:
         if notice:
             self._do("log", notice)
         self._do("export", f"{INCARNATION}={self._incarnation()}", f"{FEWER_NODES}={notice}")
+        self._do("export", f"{RESTARTED}={state.launches or ''}")
         if state.end:  # Slurm before 23.02 does not set it, and no version updates it
             self._do("export", f"SLURM_JOB_END_TIME={state.end}")
         job, holder = self._lease_holder()

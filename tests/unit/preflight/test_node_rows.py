@@ -118,6 +118,20 @@ def test_memory_that_the_job_before_gives_back_is_waited_for(
     assert rows_of()["GPUs"].outcome == "ok"
 
 
+def test_a_restart_waits_for_the_crashed_ranks_but_not_for_ever(
+    command: Command, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(node, "AGAIN_S", 0.01)
+    count = f"echo >>{tmp_path}/asked; if [ $(wc -l <{tmp_path}/asked) -lt 3 ]; then"
+    command("nvidia-smi", f"{count}\n{report(gpu(used=70000))}\nelse\n{report(gpu())}\nfi")
+    node.await_released_gpus()
+    assert (tmp_path / "asked").read_text() == "\n" * 3
+    monkeypatch.setattr(node, "RELEASE_S", 0.1)
+    for body in (report(gpu(used=70000)), "exit 9", "echo no XML"):
+        command("nvidia-smi", body)
+        node.await_released_gpus()
+
+
 def test_a_node_is_not_left_out_for_this_island_s_last_job_which_slurm_has_lost(
     command: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:

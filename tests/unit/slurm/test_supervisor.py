@@ -9,7 +9,7 @@ import pytest
 from tests.helpers.fake_slurm import RUN
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, Trace
+from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED, Trace
 from torchtitan_diloco.slurm import nodes
 from torchtitan_diloco.slurm.decide import decide
 from torchtitan_diloco.slurm.restarts import node_counts
@@ -99,6 +99,11 @@ def test_restarts_are_bounded_only_without_progress() -> None:
     assert [job.crash().answer["pause"] for _ in range(2)] == [["30"], ["120"]]
     assert job.answer["launch"] == [*"abcd"] and not job.environment["restore_cache"]
     assert job.crash().answer["exit"] == ["1"] and "slurm.restarts = 3" in job.log
+
+
+def test_preflight_learns_of_a_restart() -> None:
+    job = Job()
+    assert not job.environment[RESTARTED] and job.crash().environment[RESTARTED]
 
 
 def test_the_state_of_an_earlier_incarnation_does_not_count() -> None:
