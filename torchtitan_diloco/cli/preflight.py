@@ -23,12 +23,13 @@ from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.ownership import folder_of
+from torchtitan_diloco.observe.events import RESTARTED
 from torchtitan_diloco.planning.link import Link
 from torchtitan_diloco.planning.resources import has_hub
 from torchtitan_diloco.planning.scenario import build_scenario
 from torchtitan_diloco.preflight.hub_host import hub_host_rows
 from torchtitan_diloco.preflight.job import is_first_node, job_rows
-from torchtitan_diloco.preflight.node import defect
+from torchtitan_diloco.preflight.node import await_released_gpus, defect
 from torchtitan_diloco.preflight.rows import Row
 from torchtitan_diloco.preflight.site import site_rows
 from torchtitan_diloco.sites.load import load_site
@@ -103,6 +104,8 @@ def main(argv: Sequence[str]) -> int:
     ]
     require_expanded(config, probed if profile else None)
     console = Console(file=sys.stdout, highlight=False, width=None if sys.stdout.isatty() else WIDTH)
+    if os.environ.get(RESTARTED):  # the island's own exiting ranks must not get a healthy node excluded
+        await_released_gpus()
     until = time.monotonic() + max(LEAST_S, LIMIT_S - (time.time() - psutil.Process().create_time()))
     rows = (
         site_rows(config, run, profile, options.file, until)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXIT_USAGE
-from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION
+from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED
 from torchtitan_diloco.observe.reading import IslandState, read_state
 from torchtitan_diloco.slurm.nodes import left_out
 from torchtitan_diloco.slurm.progress import HUB, STARTS, WAITED, Progress, read_progress, record
@@ -141,9 +141,9 @@ class Supervisor:
             self._after_crash()
         elif island.state == "done":
             self._end_chain(EXIT_DONE, "the island has finished")
-        elif island.state == "fatal" and island.phase != "access":
+        elif island.state == "fatal" and not self._may_pass(island):
             self._give_up(EXIT_USAGE, island.reason)
-        elif island.state == "fatal":  # a missing file or host may be available next time
+        elif island.state == "fatal":
             self._do("log", f"ended at step {self._progress().step}: {island.reason}")
             self._end_job(EXIT_USAGE, island.reason)
         elif island.phase == "membership wait" and self._progress().step == self._state.launch_step:
@@ -151,6 +151,11 @@ class Supervisor:
         else:
             self._do("log", f"ended at step {self._progress().step}")
             self._end_job(EXIT_RESUMABLE)
+
+    def _may_pass(self, island: IslandState) -> bool:
+        """Return whether the next job may avoid this error, because a file, a host or a lost node is back."""
+        has_shrunk = len(self._state.healthy) < self._state.node_counts[0]
+        return island.phase == "access" or (has_shrunk and island.phase != "guard")
 
     def _after_crash(self) -> None:
         facts, state, step = self._facts, self._state, self._progress().step
@@ -270,6 +275,7 @@ class Supervisor:
         if notice:
             self._do("log", notice)
         self._do("export", f"{INCARNATION}={self._incarnation()}", f"{FEWER_NODES}={notice}")
+        self._do("export", f"{RESTARTED}={state.launches or ''}")
         if state.end:  # Slurm before 23.02 does not set it, and no version updates it
             self._do("export", f"SLURM_JOB_END_TIME={state.end}")
         job, holder = self._lease_holder()

@@ -9,7 +9,7 @@ import pytest
 from tests.helpers.fake_slurm import RUN
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, Trace
+from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED, Trace
 from torchtitan_diloco.slurm import nodes
 from torchtitan_diloco.slurm.decide import decide
 from torchtitan_diloco.slurm.restarts import node_counts
@@ -101,6 +101,11 @@ def test_restarts_are_bounded_only_without_progress() -> None:
     assert job.crash().answer["exit"] == ["1"] and "slurm.restarts = 3" in job.log
 
 
+def test_preflight_learns_of_a_restart() -> None:
+    job = Job()
+    assert not job.environment[RESTARTED] and job.crash().environment[RESTARTED]
+
+
 def test_the_state_of_an_earlier_incarnation_does_not_count() -> None:
     job = Job()
     first = job.environment[INCARNATION]
@@ -160,6 +165,12 @@ def test_a_job_continues_down_to_min_nodes() -> None:
     nodes.note(Path("outputs/bad-nodes"), "a", "damaged memory")
     assert job.crash().answer["launch"] == [*"bc"] and job.answer["update_successors"][1] == "ExcNodeList=a"
     assert job.crash(responding="a b").answer["exit"] == ["1"] and "needs 2 (slurm.min_nodes)" in job.log
+
+
+@pytest.mark.parametrize("phase, command", [("", "exit"), ("guard", "give_up")])
+def test_a_layout_that_fails_on_fewer_nodes_keeps_the_chain(phase: str, command: str) -> None:
+    job = Job("--slurm.min_nodes", "3").crash(responding="a b c")
+    assert list(job.end("fatal", "12 ranks cannot share the rows", phase).answer)[-1] == command
 
 
 def test_nodes_that_the_layout_cannot_use_are_spares() -> None:
