@@ -233,7 +233,7 @@ wait_for_files() {
 # Set `commands` to the supervisor's answer. Fails if it gives none.
 ask_supervisor() {
     local end='' allocation=''
-    SLURM_TIME_FORMAT=%s squeue -h -t RUNNING -j "$SLURM_JOB_ID" -o '%e %N' 2>/dev/null | read -r end allocation
+    SLURM_TIME_FORMAT=%s squeue -h -t RUNNING -j "$SLURM_JOB_ID" -o '%e %N' 2>/dev/null | tail -n 1 | read -r end allocation
     scontrol show hostnames "${allocation:-$SLURM_JOB_NODELIST}" | read -r -d '' nodes
     [ -n "$nodes" ] || { log "error: scontrol lists no node for SLURM_JOB_NODELIST=$SLURM_JOB_NODELIST"; exit 2; }
     set -- "$python" -m torchtitan_diloco.slurm.decide job="$SLURM_JOB_ID" cluster="${SLURM_CLUSTER_NAME:-}" \

@@ -7,12 +7,11 @@ import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from dataclasses import replace
-from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from typing import NamedTuple
 
+import httpx
 import torch
 import xxhash
 from starlette.applications import Starlette
@@ -27,10 +26,10 @@ from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.http.listener import ListeningSocket, server_of
 from torchtitan_diloco.hub.http.routes import serve_chunk
 from torchtitan_diloco.hub.setup.certificates import issue, new_authority
-from torchtitan_diloco.listening import bind
+from torchtitan_diloco.listening import bind, url_of
 from torchtitan_diloco.net.chunks import CHUNK
 from torchtitan_diloco.net.http_body import take_chunk
-from torchtitan_diloco.net.http_client import CHECKSUM
+from torchtitan_diloco.net.http_client import CHECKSUM, DirectTransport, make_client
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tls import client_context
 from torchtitan_diloco.outer.fragments import TensorSpec, whole_model
@@ -101,36 +100,32 @@ def time_transfers(is_encrypted: bool) -> float:
         await take_chunk(request, lambda: upload)
         return JSONResponse({})
 
-    def transfer(connection: HTTPConnection) -> float:
-        began, room = time.thread_time(), bytearray(CHUNK)
-        with closing(connection):
-            for method, body in CHUNKS * [("PUT", chunk), ("GET", None)]:
-                connection.request(method, f"/?offset=0&size={CHUNK}", body, {CHECKSUM: checksum})
-                with connection.getresponse() as response:
-                    if response.status != 200 or not response.readinto(room):
-                        raise OSError(f"a transfer over loopback failed with status {response.status}")
+    def transfer(client: httpx.Client) -> float:
+        began, where = time.thread_time(), {"offset": 0, "size": CHUNK}
+        try:
+            with client:
+                for method, body in CHUNKS * [("PUT", chunk), ("GET", None)]:
+                    client.request(method, url, params=where, content=body).raise_for_status()
+        except httpx.HTTPError as error:
+            raise OSError(f"a transfer over loopback has failed: {error}") from error
         return time.thread_time() - began
 
     with tempfile.TemporaryDirectory() as folder, ListeningSocket(bind(HOST, 0, HOST)) as listening:
-        cert, ca, authority, port = (
-            Path(folder, "hub.pem"),
-            Path(folder, "ca.pem"),
-            new_authority(),
-            listening.getsockname()[1],
-        )
+        url = url_of(HOST, listening.getsockname()[1], "https" if is_encrypted else "http")
+        cert, ca, authority = Path(folder, "hub.pem"), Path(folder, "ca.pem"), new_authority()
         identity = issue(authority, [HOST], days=1)
         cert.write_bytes(identity.certificate_pem + identity.key_pem)
         ca.write_bytes(authority.certificate_pem)
         app = Starlette(routes=[Route("/", answer, methods=["GET", "PUT"])])
         server, trusted = server_of(app, str(cert) if is_encrypted else "", ""), client_context(str(ca))
-        thread = threading.Thread(target=server.run, args=([listening],), daemon=True)
-        thread.start()
         connections = [
-            HTTPSConnection(HOST, port, timeout=TIMEOUT_S, context=trusted)
-            if is_encrypted
-            else HTTPConnection(HOST, port, timeout=TIMEOUT_S)
+            make_client(
+                [url], {CHECKSUM: checksum}, trusted, 1, httpx.Timeout(TIMEOUT_S), DirectTransport(trusted, 1)
+            )
             for _ in range(STREAMS + 1)
         ]
+        thread = threading.Thread(target=server.run, args=([listening],), daemon=True)
+        thread.start()
         try:
             transfer(connections.pop())  # the server starts meanwhile
             began = time.process_time()

@@ -84,6 +84,19 @@ def site_binds(job: Job) -> Iterator[str]:
         yield f"binds=({' '.join(shell_word(with_home(folder)) for folder in folders)})"
 
 
+_USE_RUNTIME = '[ "${container[0]:-}" != RUNTIME ] || container=("${runtime[@]}" "${container[@]:1}")'
+
+
+def initial_container(job: Job) -> str:
+    """Return the line that precedes the setup lines, which may replace ``container`` or append to it."""
+    has_runtime = job.wanted.image and job.site.container in ("apptainer", "podman-hpc")
+    return (
+        "container=(RUNTIME) # replaced below by the command that enters the image"
+        if has_runtime
+        else "container=()"
+    )
+
+
 def container_lines(job: Job, mounts: Iterable[Mount]) -> Iterator[str]:
     """Yield the lines that set ``container`` or extend ``srun``. They follow all setup lines, which may load the runtime."""
     site, image = job.site, job.wanted.image
@@ -95,13 +108,15 @@ def container_lines(job: Job, mounts: Iterable[Mount]) -> Iterator[str]:
     each = 'for path in "${binds[@]}" "${mounts[@]}"; do'
     if site.container == "apptainer":
         gpu = {"cuda": " --nv", "rocm": " --rocm", "none": ""}[site.accelerator]
-        yield f'container=("$(type -P apptainer || type -P singularity || echo apptainer)" exec{gpu})'
-        yield f'{each} container+=(--bind "$path"); done'
-        yield f'container+=(--pwd "$PWD" {shlex.quote(image)})'
+        yield f'runtime=("$(type -P apptainer || type -P singularity || echo apptainer)" exec{gpu})'
+        yield f'{each} runtime+=(--bind "$path"); done'
+        yield f'runtime+=(--pwd "$PWD" {shlex.quote(image)})'
+        yield _USE_RUNTIME
     elif site.container == "podman-hpc":
-        yield "container=(podman-hpc run --rm --gpu --network host --ipc host --env-host)"
-        yield f'{each} container+=(--volume "$path:$path"); done'
-        yield f'container+=(--workdir "$PWD" {shlex.quote(image)})'
+        yield "runtime=(podman-hpc run --rm --gpu --network host --ipc host --env-host)"
+        yield f'{each} runtime+=(--volume "$path:$path"); done'
+        yield f'runtime+=(--workdir "$PWD" {shlex.quote(image)})'
+        yield _USE_RUNTIME
     else:  # CSCS's Container Engine extends pyxis, and adds these mounts to those of the EDF
         option = "--environment" if site.container == "edf" else "--container-image"
         yield f"""list=''; {each} list+=,$path:$path; done"""

@@ -15,6 +15,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.slurm.containers import (
     Mount,
     container_lines,
+    initial_container,
     run_mounts,
     shell_word,
     site_binds,
@@ -195,7 +196,7 @@ def _overridable(job: Job) -> Iterator[str]:
     """Yield the assignments that ``slurm.setup`` may change."""
     python = job.wanted.python or ("python" if job.wanted.image else sys.executable)
     yield f"python={shlex.quote(python)}"
-    yield "container=()"
+    yield initial_container(job)
     yield f"srun=({' '.join(map(shell_word, job.site.srun))})"
     yield from site_binds(job)
 

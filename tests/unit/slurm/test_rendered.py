@@ -195,3 +195,17 @@ def test_nccl_and_gloo_have_interfaces_of_their_own(render: Render, site: str) -
     profile = load_site(site).site
     assert names.get("NCCL_SOCKET_IFNAME", "") == profile.nccl_ifname
     assert names.get("GLOO_SOCKET_IFNAME", "") == profile.gloo_ifname and "," not in profile.gloo_ifname
+
+
+@pytest.mark.parametrize(
+    ("line", "ending"),
+    [("container=(own)", "\nown"), ("container+=(nice)", " x.sif nice"), ("true", " x.sif")],
+)
+def test_a_setup_line_can_replace_or_extend_the_container_command(
+    render: Render, line: str, ending: str
+) -> None:
+    Path("run.toml").write_text(f'{RUN}image = "x.sif"\nsetup = ["{line}"]\n')
+    lines = render("lumi").removesuffix(common()).splitlines()
+    chosen = [each for each in lines if re.search(r"(container|runtime)\+?=", each)]
+    command = "\n".join([*chosen, 'printf "\\n%s" "${container[*]}"'])
+    assert subprocess.check_output(["bash", "-c", command], text=True).endswith(ending)

@@ -30,7 +30,7 @@ keep_caches=yes
 exec >>"$folder/logs/$SLURM_JOB_ID.log" 2>&1 || exec >>~/"$SLURM_JOB_NAME-$SLURM_JOB_ID.log" 2>&1
 
 python=python
-container=()
+container=(RUNTIME) # replaced below by the command that enters the image
 srun=()
 binds=(/leonardo /leonardo_work /leonardo_scratch)
 caches="/tmp/diloco-$SLURM_JOB_ID"
@@ -58,9 +58,10 @@ add_mount() {
 }
 add_mount "$PWD"
 add_mount ./outputs create
-container=("$(type -P apptainer || type -P singularity || echo apptainer)" exec --nv)
-for path in "${binds[@]}" "${mounts[@]}"; do container+=(--bind "$path"); done
-container+=(--pwd "$PWD" /images/diloco.sif)
+runtime=("$(type -P apptainer || type -P singularity || echo apptainer)" exec --nv)
+for path in "${binds[@]}" "${mounts[@]}"; do runtime+=(--bind "$path"); done
+runtime+=(--pwd "$PWD" /images/diloco.sif)
+[ "${container[0]:-}" != RUNTIME ] || container=("${runtime[@]}" "${container[@]:1}")
 
 config=$folder/logs/$SLURM_JOB_ID.toml
 cat >"$config" <<'END_OF_TOML' || config=''

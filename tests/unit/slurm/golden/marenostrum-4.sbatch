@@ -33,7 +33,7 @@ type module >/dev/null 2>&1 || . /etc/profile # some sites define it only in log
 module load singularity
 (: "${TMPDIR:-}") || undefined=node_local_dir
 python=python
-container=()
+container=(RUNTIME) # replaced below by the command that enters the image
 srun=()
 binds=(/gpfs "${TMPDIR:-/tmp}")
 caches="${TMPDIR:-/tmp}/diloco-$SLURM_JOB_ID"
@@ -64,9 +64,10 @@ add_mount() {
 }
 add_mount "$PWD"
 add_mount ./outputs create
-container=("$(type -P apptainer || type -P singularity || echo apptainer)" exec --nv)
-for path in "${binds[@]}" "${mounts[@]}"; do container+=(--bind "$path"); done
-container+=(--pwd "$PWD" /images/diloco.sif)
+runtime=("$(type -P apptainer || type -P singularity || echo apptainer)" exec --nv)
+for path in "${binds[@]}" "${mounts[@]}"; do runtime+=(--bind "$path"); done
+runtime+=(--pwd "$PWD" /images/diloco.sif)
+[ "${container[0]:-}" != RUNTIME ] || container=("${runtime[@]}" "${container[@]:1}")
 
 config=$folder/logs/$SLURM_JOB_ID.toml
 cat >"$config" <<'END_OF_TOML' || config=''
