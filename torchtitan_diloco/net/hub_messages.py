@@ -26,7 +26,6 @@ from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.features import FEATURES, Requirement, newest_version, require, required_by
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.identity import CHAT_ENCODING, changed, identity_in, with_identities
-from torchtitan_diloco.outer.kernels.jit import want_outer_step
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Weight
@@ -173,7 +172,6 @@ class RunSpec:
 
     def merger(self) -> Merger:
         """The hub merges whole fragments and sends them encoded, with a residual of its own."""
-        want_outer_step(self.sizes)
         codec = self._section("codec", CodecConfig)
         return build_merger(
             codec, *self._merging, self.fragments(), self.run_id, HUB, self.islands, self.hub_clock,

@@ -9,6 +9,7 @@ from torchtitan_diloco.hub.storage.result_files import ResultFiles
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.kernels.jit import want_outer_step
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
@@ -23,6 +24,7 @@ class MergeBackend:
 
     def merger(self, spec: RunSpec) -> Merger:
         """Build the run's merger. Raises ValueError, TypeError or ArithmeticError for invalid settings."""
+        want_outer_step(spec.sizes)
         return spec.merger()
 
     def upload(self, kind: str, fragment: int, nbytes: int, member: Member) -> Upload:

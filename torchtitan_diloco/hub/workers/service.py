@@ -37,6 +37,7 @@ from torchtitan_diloco.net.validation import message
 from torchtitan_diloco.outer.description import amendments_of
 from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.features import FEATURES
+from torchtitan_diloco.outer.kernels.jit import want_outer_step
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
 from torchtitan_diloco.outer.quorum import Member
@@ -301,6 +302,7 @@ class WorkerService:
         """Return the run's merger, and the outer step of the described slot and fragment."""
         if data["terms"] != self._settings or self._spec is None or self._merger is None:
             self._spec = RunSpec.from_json(data["terms"])
+            want_outer_step(self._spec.sizes)
             self._merger, self._settings = self._spec.merger(), data["terms"]
         merger, state, fragment, slot = self._merger, self._spec.blank(), data["fragment"], data["slot"]
         momentum = held.tensors[data["momentum"]] if data["momentum"] else None
