@@ -23,9 +23,9 @@ SHRINKING = ("--slurm.nodes", "2", "--slurm.min_nodes", "1", "--slurm.time", "1:
 
 
 @pytest.fixture
-def own_cluster(tmp_path: Path) -> Iterator[Cluster]:
+def own_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster that notices a dead node within seconds."""
-    cluster = Cluster(tmp_path / "cluster", slurmd_timeout=12)
+    cluster = Cluster(tmp_path_factory.mktemp("c") / "s", slurmd_timeout=12)  # a socket's path must be short
     yield cluster
     cluster.stop()
 
