@@ -57,9 +57,9 @@ USE = [
     Fault("rounding of the settings not used", outer_factory, "density, rounding=config.rounding",
           "density, rounding=\"nearest\"", "int8 with noise"),
     Fault("weighted and added with one rounding less", codec,
-          "decoded, factor)\n            (target.add_ if add else target.copy_)(decoded[:count])",
+          "decoded, factor)\n            (target.add_ if add else target.copy_)(scratch.decoded[:count])",
           "decoded, None if add else factor)\n"
-          "            target.add_(decoded[:count], alpha=share) if add else target.copy_(decoded[:count])",
+          "            target.add_(scratch.decoded[:count], alpha=share) if add else target.copy_(scratch.decoded[:count])",
           "sums"),
 ]  # fmt: skip
 

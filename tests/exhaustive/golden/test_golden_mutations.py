@@ -60,7 +60,7 @@ FAULTS = [
     Fault("a schedule that is a slot late", slots, "min(1.0, self._way(slot) / ", "min(1.0, self._way(slot + 1) / ", FALLING),
     Fault("a schedule that falls to nothing", lr_schedule, "self.least + (1.0 - self.least) * left", "left", FALLING),
     Fault("lr of local SGD", sgd, "delta *= number(self.lr, delta.dtype)", "delta *= self.lr / 2", LOCAL_SGD),
-    Fault("the last piece left out", weighted_mean, "if start < self.delta.numel():", "if False:", PLAIN),
+    Fault("the last piece left out", state, "range(len(tiles))", "range(len(tiles) - 1)", PLAIN),
     Fault("divisor", weighted_mean, "value / total", "value / len(raw)", PLAIN),
     Fault("sum instead of mean", weighted_mean, "value / total", "1.0", LOCAL_SGD),
     Fault("weights swapped", weighted_mean, "    shares = weights_of(ordered, kind)",

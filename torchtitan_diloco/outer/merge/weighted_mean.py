@@ -68,7 +68,7 @@ class Merged:
         return regrouped(jobs, self.whole().numel())
 
     def pieces_of(self, length: int) -> Iterator[slice]:
-        """Regroup the tiles into ``length`` values each. The last may be shorter."""
+        """Regroup the tiles into ``length`` values each. Kept for programs written against earlier versions."""
         start = 0
         for piece in self.pieces:
             while piece.stop - start >= length:
