@@ -44,6 +44,8 @@ NOT_IN_THE_CONFIG = {
     "debug.inject_faults",
     "debug.structured_logs_mb",
     "training.tokens",
+    "training.cooldown_tokens",
+    "training.chat_encoding",
     "validation.sequences",
     "activation_checkpoint.preserve_rng_state",
 }
