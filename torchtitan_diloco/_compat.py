@@ -202,7 +202,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "net.outer_factory": ("outer_factory",),
     "observe.views.tables": ("units",),
     "net.urllib3_transport": ("net.http_client",),
-    "observe.views.status": ("observe.views.states",),
+    "observe.views.status": ("observe.views.states", "observe.views.shares"),
     "outer.account": ("semi_sync.methods.sync.progress",),
     "outer.buffers": ("outer.kernels.buffer_pool",),
     "outer.compiled": ("outer.kernels.jit",),

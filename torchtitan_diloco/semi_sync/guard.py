@@ -147,8 +147,6 @@ def _rounded(norm: float) -> float:
 
 def round_fields(delta: DeltaReport | None) -> dict[str, Any]:
     """Return the fields of a ``round`` event that describe the island's own delta."""
-    return (
-        {"local_delta_norm": delta.norm, "local_steps": delta.steps}
-        if delta and delta.norm and delta.steps
-        else {}
-    )
+    if not (delta and delta.steps):
+        return {}
+    return ({"local_delta_norm": delta.norm} if delta.norm else {}) | {"local_steps": delta.steps}

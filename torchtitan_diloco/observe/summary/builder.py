@@ -230,7 +230,11 @@ class SummaryBuilder:
         summary.merge_t = t
         totals.rounds += 1
         totals.participants += len(event.participants)
-        summary.merges.append(Merge(event.round, event.participants, event.weights))
+        # A gossip island's event has only its own tokens.
+        own = (
+            event.tokens if method_traits(summary.method).gossip else event.local_steps * summary.step_tokens
+        )
+        summary.merges.append(Merge(event.round, event.participants, event.weights, event.tokens, own))
         del summary.merges[:-RECENT]
         summary.digest = (event.round, event.digest) if event.digest else None
         for island in event.participants:

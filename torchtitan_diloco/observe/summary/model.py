@@ -66,11 +66,13 @@ class Sample(Struct, array_like=True, omit_defaults=True, gc=False):
 
 
 class Merge(Struct, array_like=True, gc=False):
-    """A committed slot."""
+    """A committed slot, with the tokens of all its deltas and of the island's own. 0 stands for unknown."""
 
     slot: int
     participants: tuple[int, ...]
     weights: tuple[float, ...]
+    tokens: int = 0
+    own_tokens: int = 0
 
 
 class Fault(Struct):

@@ -76,6 +76,8 @@ class Round(Record):
     digest: str | None = None
     local_delta_norm: float | None = None
     rejected: tuple[int, ...] = ()
+    tokens: int = 0
+    local_steps: int = 0
 
 
 class Outlier(Record):

@@ -31,6 +31,7 @@ METRICS = {
     "mfu": ("mfu_ratio", "Model FLOPs utilization"),
     "merge_share": ("merge_ratio", "Share of the recent merges that included the island"),
     "merge_weight": ("merge_weight_ratio", "Mean weight in the recent merges"),
+    "token_share": ("merge_tokens_ratio", "Mean share of the tokens in the recent merges"),
     "staleness": ("staleness_slots", "Slots since the island's latest merged update"),
     "stall_share": ("stall_ratio", "Share of time blocked on exchanges"),
     "checkpoint_age_s": ("checkpoint_age_seconds", "Age of the latest checkpoint"),

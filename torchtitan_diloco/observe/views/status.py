@@ -1,15 +1,14 @@
 """The current figures of each island."""
 
-from collections import defaultdict
 from copy import deepcopy
-from statistics import fmean
 from typing import Any
 
 from torchtitan_diloco.observe.summary.builder import outage_cause
-from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, IslandReport, Merge, Run
+from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run
 from torchtitan_diloco.observe.summary.series import Timeline
 from torchtitan_diloco.observe.views import budget, held_out, tokens
 from torchtitan_diloco.observe.views.alerts import alerts_of, find_alerts
+from torchtitan_diloco.observe.views.shares import RecentMerges
 from torchtitan_diloco.observe.views.states import state_of
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, percent
 from torchtitan_diloco.units import duration
@@ -23,6 +22,8 @@ COLUMNS = (
     Column("tokens_per_s", "tokens/s", count),
     Column("mfu", "MFU", percent),
     Column("merge_share", "merges", "{:.0%}".format),
+    Column("merge_weight", "weight", "{:.0%}".format),
+    Column("token_share", "token share", "{:.0%}".format),
     Column("staleness", "stale", count),
     Column("stall_share", "stall", percent),
     Column("checkpoint_age_s", "checkpoint age", duration),
@@ -41,16 +42,11 @@ def timeline_of(report: IslandReport, until: float) -> Timeline:
 
 def run_status(run: Run) -> dict[str, Any]:
     """Return the output of `status --json`. Unknown figures are None."""
-    views = defaultdict(list)  # with gossip, each island sees a different merge in the same slot
-    for report in run.islands.values():
-        for merge in report.summary.merges:
-            views[merge.slot].append(merge)
-    recent = dict(sorted(views.items())[-RECENT:])
-    accounts, alerts = tokens.accounts_of(run), find_alerts(run)
+    recent, accounts, alerts = RecentMerges(run), tokens.accounts_of(run), find_alerts(run)
     islands: list[Row] = [
         {"id": i}
         | _figures(report)
-        | _participation(i, report, recent)
+        | recent.fields(i)
         | tokens.token_fields(accounts.get(i))
         | {
             "rejected_deltas": max(
@@ -63,12 +59,12 @@ def run_status(run: Run) -> dict[str, Any]:
         "run": run.name,
         "method": run.method or None,
         "hub_version": run.hub_version,
-        "last_slot": max(recent, default=None),
+        "last_slot": recent.last_slot,
         "tokens": sum(row["tokens"] or 0 for row in islands),
         **tokens.token_fields(*accounts.values()),
         **budget.budget_fields(run, islands),
         "islands": islands,
-        "warnings": _notes(run) + [alert.message for alert in alerts],
+        "warnings": _notes(run, recent) + [alert.message for alert in alerts],
         "alerts": [{"kind": a.kind, "island": a.island, "message": a.message} for a in alerts if a.active],
     }
 
@@ -107,24 +103,8 @@ def _figures(report: IslandReport) -> dict[str, Any]:
     } | (dict.fromkeys(measured) if summary.origin is None else measured)
 
 
-def _participation(island: int, report: IslandReport, recent: dict[int, list[Merge]]) -> dict[str, Any]:
-    if not recent:
-        return dict.fromkeys(("merge_share", "merge_weight", "staleness"))
-
-    def weight(merge: Merge) -> float:
-        return dict(zip(merge.participants, merge.weights, strict=False)).get(island, 0.0)
-
-    slots = [slot for slot, views in recent.items() if any(island in merge.participants for merge in views)]
-    latest = max(slots, default=report.summary.contributed)
-    return {
-        "merge_share": len(slots) / len(recent),
-        "merge_weight": fmean(fmean(map(weight, views)) for views in recent.values()),
-        "staleness": None if latest is None else max(0, max(recent) - latest),
-    }
-
-
 def warnings_of(run: Run) -> list[str]:
-    return _notes(run) + alerts_of(run)
+    return _notes(run, RecentMerges(run)) + alerts_of(run)
 
 
 def remarks(status: Row) -> list[str]:
@@ -133,7 +113,7 @@ def remarks(status: Row) -> list[str]:
     return [warning for warning in status["warnings"] if warning not in active]
 
 
-def _notes(run: Run) -> list[str]:
+def _notes(run: Run, recent: RecentMerges) -> list[str]:
     summaries, found = run.summaries(), []
     if missing := [str(i) for i in run.islands if i not in summaries]:
         found.append(f"no events from island {', '.join(missing)}; totals cover only the other islands")
@@ -141,7 +121,7 @@ def _notes(run: Run) -> list[str]:
         if damaged := report.summary.damaged_lines:
             found.append(f"island {island}: skipped {damaged} damaged line(s) of events.jsonl")
     found += dict.fromkeys(warning for one in summaries.values() for warning in one.branch_warnings)
-    return [*found, *held_out.different_samples(run), *budget.budget_warnings(run)]
+    return [*found, *held_out.different_samples(run), *budget.budget_warnings(run), *recent.warnings()]
 
 
 def headline(status: Row) -> str:
