@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from torchtitan_diloco.config.schema.fields import keys
+from torchtitan_diloco.config.schema.fields import keys, schema_name
 
 BOOLEAN = ("true", "false", "yes", "no", "on", "off", "1", "0")
 """Words treated as boolean values. Only the first two are valid; the others produce an error later."""
@@ -24,7 +24,7 @@ def split_overrides(argv: Sequence[str]) -> tuple[list[str], list[str]]:
             own.append(word)
             continue
         overrides.append(word)
-        kind = keys().get(word[2:].replace("-", "_"))
+        kind = keys().get(schema_name(word[2:].replace("-", "_")))
         alone = kind is not None and kind.base == "bool" and (not words or _is_place(words[0]))
         if not alone and "=" not in word and words and not words[0].startswith("--"):
             overrides.append(words.pop(0))

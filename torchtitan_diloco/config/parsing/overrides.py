@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from torchtitan_diloco.config.parsing.suggestions import unknown_key
-from torchtitan_diloco.config.schema.fields import keys, sections
+from torchtitan_diloco.config.schema.fields import keys, schema_name, sections
 from torchtitan_diloco.config.schema.legacy import (
     FAULT_TOLERANCE_MOVED,
     FAULT_TOLERANCE_RETIRED,
@@ -81,7 +81,7 @@ def parse_overrides(argv: Sequence[str]) -> Iterator[Override]:
 
 def _resolve(name: str) -> tuple[str, bool]:
     """Dotted key meant by an option, and whether it is the negated form of a boolean."""
-    key = name.replace("-", "_")
+    key = schema_name(name.replace("-", "_"))
     if key in keys():
         return key, False
     section, _, leaf = key.rpartition(".")

@@ -9,7 +9,15 @@ from torchtitan_diloco.config.parsing.layers import Layer, Where
 from torchtitan_diloco.config.parsing.suggestions import unknown_item_key, unknown_key, unknown_section
 from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
 from torchtitan_diloco.config.parsing.values import WrongValue, check_value, describe
-from torchtitan_diloco.config.schema.fields import Kind, is_array_of_tables, keys, kinds, required, sections
+from torchtitan_diloco.config.schema.fields import (
+    Kind,
+    is_array_of_tables,
+    keys,
+    kinds,
+    required,
+    schema_name,
+    sections,
+)
 from torchtitan_diloco.config.schema.legacy import (
     HARMLESS,
     MOVED,
@@ -69,20 +77,24 @@ class Reader:
         found = (self.lines[path[:n]] for n in range(len(path), 0, -1) if path[:n] in self.lines)
         return next(found, self.otherwise)
 
+    def key(self, path: KeyPath) -> str:
+        """Return the schema's name for a path of the document."""
+        return schema_name(dotted(path[len(self.root) :]))
+
     def place(self, path: KeyPath) -> str:
         where = self.at(path)
         return f"{self.problems.file}:{where}" if isinstance(where, int) else str(where)
 
     def problem(self, path: KeyPath, message: str) -> None:
         self.problems.add(self.at(path), dotted(path), message)
-        self.layer.bad.add(dotted(path[len(self.root) :]))
+        self.layer.bad.add(self.key(path))
 
     def read(self, written: dict[str, Any], path: KeyPath | None = None) -> None:
         """Recursively read the table at ``path`` (default: the root)."""
         path = self.root if path is None else path
         for name, value in written.items():
             here = (*path, name)
-            key = dotted(here[len(self.root) :])
+            key = self.key(here)
             if key in MOVED:
                 self.moved(here, value, MOVED[key])
             elif key in RETIRED and not isinstance(value, dict):
@@ -93,12 +105,22 @@ class Reader:
                 else:
                     self.problem(here, f"must be a table, written [{key}], got {describe(value)}")
             elif key in keys():
-                self.value(key, here, value)
-            elif key in RETIRED or (path and dotted(path[len(self.root) :]) in RETIRED):
-                remedy = RETIRED.get(key) or RETIRED[dotted(path[len(self.root) :])]
+                self.named_value(key, here, value)
+            elif key in RETIRED or (path and self.key(path) in RETIRED):
+                remedy = RETIRED.get(key) or RETIRED[self.key(path)]
                 self.problem(here, f"gone in TorchTitan 0.3: {remedy}")
             else:
                 self.unknown(key, here, value)
+
+    def named_value(self, key: str, here: KeyPath, value: Any) -> None:
+        """Like ``value``, and remember a name other than the schema's for later messages."""
+        name = dotted(here[len(self.root) :])
+        if name != key and key in self.layer.values:
+            self.problem(here, f"is given a second time, as {key}; keep one of them")
+            return
+        self.value(key, here, value)
+        if name != key:
+            self.renamed[key] = name
 
     def value(self, key: str, here: KeyPath, value: Any) -> None:
         """Validate and store the value of a schema key."""
@@ -141,8 +163,7 @@ class Reader:
             if values is None:
                 # Keep a placeholder, so that later indexes stay correct.
                 values = dict.fromkeys(required(table), "")
-                inside = here[len(self.root) :]
-                self.layer.bad |= {dotted(inside[:-1]), *(dotted((*inside, name)) for name in values)}
+                self.layer.bad |= {self.key(path), *(self.key((*here, name)) for name in values)}
             entries.append(table(**values))
         return entries
 
@@ -156,7 +177,7 @@ class Reader:
                 continue
             where = self.at(here)
             if where is not None:
-                self.layer.where[dotted(here[len(self.root) :])] = where
+                self.layer.where[self.key(here)] = where
             try:
                 values[name] = check_value(kinds(table)[name], value)
             except WrongValue as e:
@@ -167,14 +188,14 @@ class Reader:
             remedy = f"; it must be {allowed.wording}" if allowed else ""
             self.problems.add(self.at(path), dotted((*path, name)), f"is missing{remedy}")
         if missing:
-            self.layer.bad.add(dotted(path[len(self.root) :]))
+            self.layer.bad.add(self.key(path))
         return values if all(name in values for name in required(table)) else None
 
     # ---- settings removed or moved in TorchTitan 0.3
 
     def substitute(self, here: KeyPath, value: Any) -> str | None:
         """Return the equivalent of an unsupported value and note it, or return None."""
-        pattern, used = SUBSTITUTES.get(dotted(here[len(self.root) :]), ("", None))
+        pattern, used = SUBSTITUTES.get(self.key(here), ("", None))
         if not (used and isinstance(value, str) and re.fullmatch(pattern, value)):
             return None
         self.note(here, f'is read as "{used}" instead of "{value}"; speed and memory use may differ')

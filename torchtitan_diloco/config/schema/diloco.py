@@ -148,7 +148,7 @@ class TransportConfig:
 
 @dataclass(kw_only=True, slots=True)
 class SyncerConfig:
-    """[syncer]: the hub that islands with `transport.kind = "hub"` connect to; all times in seconds"""
+    """[syncer]: the hub that islands with `transport.kind = "hub"` connect to; also written [hub]; all times in seconds"""
 
     bind: str = "127.0.0.1:29520"
     """HOST:PORT to listen on; port 0 takes a free one. Beyond loopback, `tokens` is needed."""

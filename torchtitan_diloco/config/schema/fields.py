@@ -85,6 +85,12 @@ def sections() -> dict[str, type]:
     return {path: kind.table for path, kind in _walk(RunConfig, "") if kind.table is not None}
 
 
+def schema_name(path: str) -> str:
+    """Return the schema's name of a dotted key or section. Users may write [hub] for [syncer]."""
+    section, dot, rest = path.partition(".")
+    return f"syncer{dot}{rest}" if section == "hub" else path
+
+
 def get(config: RunConfig, path: str) -> Any:
     """Value of a dotted key; KeyError when there is none."""
     if path not in keys():
