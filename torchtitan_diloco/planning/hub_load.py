@@ -39,8 +39,11 @@ class HubLoad(NamedTuple):
     @property
     def core_s(self) -> float:
         """The CPU time on all threads together."""
-        disk_s = self.logged * LOG_S + self.saved * SAVE_S
-        return self.merge_s + self.rule_s + self.control_s + self.transferred * (TRANSFER_S + LOOP_S) + disk_s
+        return self.merge_s + self.rule_s + self.other_s()
+
+    def other_s(self, transfer_s: float = TRANSFER_S + LOOP_S, save_s: float = SAVE_S) -> float:
+        """The CPU time of everything but merges, given the seconds per byte of a transfer and of a save."""
+        return self.control_s + self.transferred * transfer_s + self.logged * LOG_S + self.saved * save_s
 
 
 def hub_load(scenario: Scenario, interval_s: float) -> HubLoad:

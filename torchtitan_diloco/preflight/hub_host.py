@@ -12,7 +12,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.storage.ownership import STATE, folder_of
 from torchtitan_diloco.outer.merge.cost import merge_s
 from torchtitan_diloco.planning import resources
-from torchtitan_diloco.planning.hub_load import LOG_S, hub_load
+from torchtitan_diloco.planning.hub_load import hub_load
 from torchtitan_diloco.planning.merging import merge_cost
 from torchtitan_diloco.planning.scenario import LEAST_STEP_S, Scenario
 from torchtitan_diloco.planning.traffic import merge_rules
@@ -38,9 +38,15 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
     load, host, folder = hub_load(scenario, interval_s), os.uname().nodename, _existing(folder_of(config))
     threads = speed.merge_threads()
     merge_cpu_s, merge_wall_s = _merge_times(replace(scenario, merge_threads=threads))
-    byte_s = speed.time_transfers(is_encrypted=bool(config.syncer.cert))
     rows = [
-        _row("merge", host, f"{1e9 * merge_wall_s / parameters:.1f} ns per parameter on {threads} thread(s)"),
+        _row("merge", host, f"{1e9 * merge_wall_s / parameters:.1f} ns per parameter on {threads} thread(s)")
+    ]
+    try:
+        byte_s = speed.time_transfers(is_encrypted=bool(config.syncer.cert))
+    except OSError as error:
+        remedy = "allow TCP connections to 127.0.0.1 on this host, and check that TMPDIR is writable"
+        return [*rows, _row("transfers", host, error.strerror or str(error), "fail", remedy)]
+    rows += [
         _row(
             "transfers",
             host,
@@ -65,7 +71,7 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
         unknown = _row("hub keeps up", host, seen, "warn", "give the measured time with --step-s SECONDS")
         return [*rows, unknown, *_capacity(scenario, host, folder)]
     rows.append(_row("step time", host, f"{duration(step_s)} on the fastest island ({source})"))
-    others_s = load.control_s + load.transferred * byte_s + load.logged * LOG_S + load.saved * written.cpu_s
+    others_s = load.other_s(byte_s, written.cpu_s)
     cpu_remedy = (
         "use a host with more or faster cores, a smaller semi_sync.codec.wire or a cheaper merge rule"
     )

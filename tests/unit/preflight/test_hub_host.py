@@ -83,3 +83,12 @@ def test_wrong_options_are_refused_before_anything_is_measured(preflight, words,
     monkeypatch.delattr(speed, "time_merge")
     with pytest.raises(UserError, match=message):
         preflight(*words)
+
+
+def test_a_failed_loopback_transfer_is_a_failed_row(preflight, monkeypatch):
+    def refuse(*_):
+        raise PermissionError(1, "Operation not permitted")
+
+    monkeypatch.setattr(speed, "bind", refuse)
+    code, rows, shown = preflight("hub/hub.toml")
+    assert (code, rows["transfers"]) == (2, "fail") and "127.0.0.1" in shown

@@ -11,7 +11,7 @@ import h11
 from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope, Send
 
-from torchtitan_diloco.hub.http.limits import TimeoutProtocol
+from torchtitan_diloco.hub.http.limits import HEADERS_LIMIT, TimeoutProtocol
 from torchtitan_diloco.net.http_body import BODY_THREADS
 from torchtitan_diloco.net.server_socket import ServerSocket, server_socket
 
@@ -60,7 +60,7 @@ class BodyProtocol(TimeoutProtocol):
         await self._in_thread(receive)
         # h11 cannot skip a body, so continue with a parser that has seen a request without one.
         self.conn = cycle.conn = h11.Connection(
-            h11.SERVER, self.config.h11_max_incomplete_event_size or 1 << 16
+            h11.SERVER, self.config.h11_max_incomplete_event_size or HEADERS_LIMIT
         )
         self.conn.receive_data(b"PUT / HTTP/1.1\r\nhost: hub\r\n\r\n")
         self.conn.next_event()
