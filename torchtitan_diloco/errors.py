@@ -40,6 +40,10 @@ class RunEnded(Resumable):
     """The run has ended without this island, and nothing holds its final state any more."""
 
 
+class Replaced(Resumable):
+    """Another hub has taken over this hub's folder."""
+
+
 def unwritable(path: Path, error: OSError, setting: str = "job.dump_folder") -> UserError:
     """Build the error for an unwritable run, island or hub folder."""
     if error.errno in FULL:

@@ -1,16 +1,23 @@
-"""``torchtitan-diloco hub``: set up a hub, and change its tokens and certificate while it runs."""
+"""``torchtitan-diloco hub``: set up and start a hub, and change its members and certificate while it runs."""
 
 import shlex
+import sys
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
 
 import tyro
 
+from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.sources import SourceOptions
+from torchtitan_diloco.cli.syncer import SyncerOptions, start
 from torchtitan_diloco.config.validation.ranges import FOLDER_NAME
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Replaced, UserError
+from torchtitan_diloco.hub.restarts import EXIT_REPLACED, supervise
 from torchtitan_diloco.hub.setup.certificates import AUTHORITY_DAYS, Identity
 from torchtitan_diloco.hub.setup.folder import CONFIG, HubFolder
+from torchtitan_diloco.observe.logs import log_to_stderr
 
 MAX_ISLANDS = 1024
 Folder = Annotated[Path, tyro.conf.Positional, tyro.conf.arg(metavar="FOLDER")]
@@ -52,6 +59,50 @@ class Init:
         print(f"The hub keeps {kept}; see [milestones] in {CONFIG}. The islands' files do not change that.")
         print(f"Copy the files in {folder.site(0).parent}/island-N to the site of island N, with `scp -p`.")
         print(f"Start the hub with: cd {shlex.quote(str(self.folder))} && torchtitan-diloco syncer {CONFIG}")
+
+
+@dataclass(kw_only=True, slots=True)
+class Serve(SyncerOptions):
+    """Serve the islands of a run until SIGTERM or SIGINT. Needs no GPU or model, only the run's TOML file.
+
+    Any setting of FILE can be overridden with --section.key value. Logs go to stderr. A hub restarted on the same folder
+    resumes from its saved state, and islands reconnect automatically.
+    """
+
+    restart: bool = False
+    """Start the hub again whenever it ends, unless its first start fails or another hub takes over its folder."""
+
+    def run(self, overrides: Sequence[str]) -> int:
+        if self.restart:
+            log_to_stderr()
+            flags = ["--worker"] * self.worker + ["--resume-together"] * self.resume_together
+            serve = [sys.executable, "-m", "torchtitan_diloco", "hub", "serve", str(self.file.absolute())]
+            return supervise([*serve, *flags, *overrides], self.port_file)
+        try:
+            start(self, overrides)
+        except Replaced as error:
+            print(f"stopped: {error}", file=sys.stderr)
+            return EXIT_REPLACED
+        return 0
+
+
+@dataclass(kw_only=True, slots=True)
+class Evict(SourceOptions):
+    """Remove an island from the running hub. The island exits, and can rejoin when it is started again."""
+
+    hub: Annotated[str, tyro.conf.Positional, tyro.conf.arg(metavar="URL")]
+    """The hub's URL."""
+    island: Island
+    """The island's id."""
+    token_file: Path | None = None
+    """File that holds the hub's operator token."""
+
+    def run(self) -> None:
+        from torchtitan_diloco.net.eviction import RemoteEviction
+
+        _require_range("ISLAND", self.island, 0, sys.maxsize)
+        RemoteEviction(self.hub, self.token(), str(self.ca_file or "")).evict(self.island)
+        print(f"Island {self.island} is evicted. It rejoins at its next start, unless you run `hub revoke`.")
 
 
 @dataclass(kw_only=True, slots=True)
@@ -104,6 +155,8 @@ class Renew:
 
 Command = (
     Annotated[Init, tyro.conf.subcommand("init")]
+    | Annotated[Serve, tyro.conf.subcommand("serve")]
+    | Annotated[Evict, tyro.conf.subcommand("evict")]
     | Annotated[Add, tyro.conf.subcommand("add")]
     | Annotated[Revoke, tyro.conf.subcommand("revoke")]
     | Annotated[Renew, tyro.conf.subcommand("renew")]
@@ -111,8 +164,14 @@ Command = (
 
 
 def main(argv: list[str]) -> int:
-    """Returns 0. Raises UserError."""
-    tyro.cli(Command, prog="torchtitan-diloco hub", args=argv).run()  # type: ignore[call-overload]
+    """Run the command and return the exit code. Raises UserError, or Resumable if a serving hub loses a worker."""
+    own, overrides = split_overrides(argv)
+    command = tyro.cli(Command, prog="torchtitan-diloco hub", args=own)  # type: ignore[call-overload]
+    if isinstance(command, Serve):
+        return command.run(overrides)
+    if overrides:
+        raise UserError(f"{overrides[0]}: only `hub serve` takes settings; write this one in the run's file")
+    command.run()
     return 0
 
 

@@ -1,4 +1,4 @@
-"""`torchtitan-diloco syncer`: run the hub on any machine that the islands can connect to."""
+"""`torchtitan-diloco hub serve`, or `syncer`: run the hub on any machine that the islands can connect to."""
 
 import logging
 import os
@@ -14,7 +14,7 @@ from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import Replaced, UserError
 from torchtitan_diloco.hub.storage.ownership import claim, folder_of
 from torchtitan_diloco.launcher.command import RUN_ID
 from torchtitan_diloco.listening import is_loopback
@@ -50,6 +50,12 @@ def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError for wrong usage, Resumable when another hub took over."""
     own, overrides = split_overrides(argv)
     options = tyro.cli(SyncerOptions, args=own, prog="torchtitan-diloco syncer")
+    start(options, overrides)
+    return 0
+
+
+def start(options: SyncerOptions, overrides: Sequence[str]) -> None:
+    """Serve until a stop signal. Raises as `main` does."""
     config = load_config(options.file, overrides).config
     require_expanded(config, hub_paths(config))
     log_to_stderr()
@@ -59,7 +65,6 @@ def main(argv: Sequence[str]) -> int:
         raise UserError("--resume-together does not apply to --worker; pass it to the hub instead")
     else:
         serve_as_worker(config, options.port_file)
-    return 0
 
 
 def serve_as_worker(config: RunConfig, port_file: Path | None) -> None:
@@ -157,4 +162,4 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
     try:
         server.run()
     except Fenced as fenced:
-        raise Resumable(str(fenced)) from None
+        raise Replaced(str(fenced)) from None

@@ -108,6 +108,13 @@ def test_a_running_server_follows_added_and_revoked_tokens(kind):
     assert not Path("hub/sites/island-1/island.token").exists()
 
 
+def test_evict_needs_the_operators_token_and_a_member(capsys):
+    with serving() as server:
+        evict = f"evict {server.url} 1 --ca-file hub/ca.pem --token-file hub/"
+        assert hub(evict + "reader.token") == 2 and "the operator token" in capsys.readouterr().err
+        assert hub(evict + "operator.token") == 2 and "island 1 is not in the run" in capsys.readouterr().err
+
+
 def test_a_running_hub_serves_a_renewed_certificate_that_the_sites_trust():
     with serving() as server:
         old = served_certificate(server)
@@ -212,6 +219,7 @@ def test_an_authority_made_with_openssl_can_renew():
         ("init new --host a --name run --islands 0", "--islands"),
         ("init hub/ca.pem/new --host a --name run --islands 1", "correct the path"),
         ("init new --host a --name run --islands 1 --milestone-interval -1", "--milestone-interval"),
+        ("add hub 3 --hub.workers 2", "only `hub serve` takes settings"),
         ("add hub 1", "already has a token"),
         ("add absent 1", "has no tokens.toml"),
         ("revoke hub 5", "has no token"),

@@ -1,0 +1,95 @@
+"""`hub serve --restart`: run the hub as a child process, and start it again when it ends."""
+
+import logging
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED
+from torchtitan_diloco.net.port_file import write_port
+from torchtitan_diloco.process import die_with_parent
+
+logger = logging.getLogger(__name__)
+
+EXIT_REPLACED = 3
+"""Exit code of `hub serve` when another hub has taken over. A restart would make the two take turns forever."""
+FIRST_DELAY_S, LONGEST_DELAY_S = 1.0, 60.0
+STABLE_S = 600.0
+"""Running time after which the next delay is the shortest again."""
+POLL_S = 0.1
+
+
+def supervise(
+    command: Sequence[str], port_file: Path | None = None, on_change: Callable[[str], None] = lambda why: None
+) -> int:
+    """Run the hub until a stop signal, and return the exit code. Main thread only.
+
+    Args:
+        command: Starts the hub, and accepts ``--port-file``.
+        port_file: Receives the port whenever the hub listens.
+        on_change: Called with the reason when the hub has ended, and with "" when it listens.
+    """
+    stops: list[int] = []
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            signal.signal(number, lambda received, _: stops.append(received))
+    has_served, delay_s = False, FIRST_DELAY_S
+
+    def on_listening(port: int) -> None:
+        nonlocal has_served
+        has_served = True
+        if port_file is not None:
+            write_port(port_file, port)
+        on_change("")
+
+    while not stops:
+        began = time.monotonic()
+        code = _run_once(command, lambda: bool(stops), on_listening)
+        if stops and code == -signal.SIGTERM:  # it was still importing
+            break
+        if stops or code == EXIT_REPLACED or not has_served:
+            return code if code >= 0 else EXIT_FAILED
+        if time.monotonic() - began >= STABLE_S:
+            delay_s = FIRST_DELAY_S
+        why = f"the hub exited with {code}" if code >= 0 else f"the hub was killed by signal {-code}"
+        logger.warning("%s; starting it again in %g s", why, delay_s)
+        on_change(why)
+        restart_at = time.monotonic() + delay_s
+        while not stops and time.monotonic() < restart_at:
+            time.sleep(POLL_S)
+        delay_s = min(2 * delay_s, LONGEST_DELAY_S)
+    return EXIT_DONE
+
+
+def _run_once(
+    command: Sequence[str], should_stop: Callable[[], bool], on_listening: Callable[[int], None]
+) -> int:
+    """Return the hub's exit code, or its negated signal."""
+    with TemporaryDirectory(prefix="diloco-hub-") as folder:
+        port_file = Path(folder, "port")
+        # In a session of its own, the hub gets one signal for Ctrl-C. A second one could interrupt its save.
+        hub = subprocess.Popen(
+            [*command, "--port-file", str(port_file)],
+            stdin=subprocess.DEVNULL,
+            start_new_session=True,
+            preexec_fn=partial(die_with_parent, signal.SIGTERM, os.getpid()),
+        )
+        try:
+            is_listening = False
+            while hub.poll() is None and not should_stop():
+                if not is_listening and port_file.exists():
+                    is_listening = True
+                    on_listening(int(port_file.read_text()))
+                time.sleep(POLL_S)
+        finally:
+            hub.terminate()
+            hub.wait()
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(hub.pid, signal.SIGKILL)  # children of a killed hub could hold its ports and locks
+    return hub.returncode
