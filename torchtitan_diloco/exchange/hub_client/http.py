@@ -13,7 +13,7 @@ import xxhash
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.net.auth_tokens import read_token
 from torchtitan_diloco.net.chunks import Chunks, Unreachable
-from torchtitan_diloco.net.errors import Kind, RequestError
+from torchtitan_diloco.net.errors import OTHER_RUN, Kind, RequestError
 from torchtitan_diloco.net.hedging import LINES, Hedge
 from torchtitan_diloco.net.http_client import (
     CHECKSUM,
@@ -82,6 +82,7 @@ class HubLink:
         self._urls, self._at = list(config.urls), 0
         self._pace, self._ca_file = pace, config.ca_file
         self._epoch = 0
+        self._is_lost = False  # the latest response was not from this run's hub
         self._lock = threading.Lock()
         headers = {RUN: as_header(run_id), ISLAND: str(member.island), INCARNATION: member.incarnation}
         if config.token_file:
@@ -170,7 +171,27 @@ class HubLink:
         return str(response.headers.get(CHECKSUM))
 
     def _send(self, client: httpx.Client, method: str, path: str, **arguments: Any) -> httpx.Response:
-        at, url = self._at, self.url
+        """Send a request to the current address, and to the others if another server has taken that one over."""
+        first, rejections = self._at, []
+        for at in range(first, first + (len(self._urls) if path.startswith("/") else 1)):
+            try:
+                return self._send_to(at, client, method, path, **arguments)
+            except Unreachable:
+                if not rejections:
+                    raise
+            except RequestError as error:
+                if error.kind not in ("untrusted", "forbidden") and not str(error).startswith(OTHER_RUN):
+                    raise
+                rejections.append((error.kind, str(error)))
+        # A trusted hub's reason says more than another server's certificate.
+        raise RequestError(*min(rejections, key=lambda rejection: rejection[0] == "untrusted"))
+
+    def _send_to(
+        self, at: int, client: httpx.Client, method: str, path: str, **arguments: Any
+    ) -> httpx.Response:
+        url = self._urls[at % len(self._urls)]
+        if self._is_lost:  # only a new connection looks up the hub's name again
+            arguments["headers"] = {**arguments.get("headers", {}), "connection": "close"}
         if path.startswith(":"):  # of another process on the hub's machine
             url, path = f"{urlsplit(url).scheme}://{host_of(url)}", path
         elif "://" in path:
@@ -184,9 +205,9 @@ class HubLink:
             response = client.request(method, url + path, **arguments)
         except (httpx.TransportError, httpx.InvalidURL, RuntimeError) as error:
             drop_tracebacks(error)
+            self._leave(at)
             if mistake := distrust(error, url, self._ca_file):
                 raise RequestError("untrusted", str(mistake)) from error
-            self._leave(at)
             raise Unreachable(f"{route_to(url)}: {str(error) or type(error).__name__}") from error
         epoch = response.headers.get(EPOCH, "")
         if not epoch.isdigit():
@@ -204,7 +225,7 @@ class HubLink:
                 f"{url} is an earlier incarnation of the hub, number {epoch}, not {self._epoch}"
             )
         with self._lock:
-            self._epoch = max(self._epoch, int(epoch))
+            self._epoch, self._is_lost = max(self._epoch, int(epoch)), False
         if refusal is not None:
             raise RequestError(*refusal)
         return response
@@ -224,6 +245,7 @@ class HubLink:
     def _leave(self, at: int) -> None:
         """Fail over to the next address, once however many connections failed."""
         with self._lock:
+            self._is_lost = True
             if self._at == at:
                 self._at += 1
 
@@ -238,5 +260,6 @@ def _gateway_link(arguments: tuple[TransportConfig, str, Member, int], at: int, 
             _links[key] = HubLink(*arguments, TokenBucket(0))
             _links[key]._at = at
         link = _links[key]
-        link._epoch = max(link._epoch, epoch)
+        if epoch > link._epoch:  # rank 0 has found a restarted hub, perhaps at another address
+            link._at, link._epoch = at, epoch
     return link
