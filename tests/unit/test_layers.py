@@ -218,6 +218,8 @@ def test_the_parts_of_the_hub_import_downwards():
         "health",
         "spool_folders",
         "reports",
+        "alerts",
+        "amendments",
         "rollbacks",
         "spool_parts",
         "spool",

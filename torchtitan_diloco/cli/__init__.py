@@ -25,6 +25,7 @@ COMMANDS = {
     "hub": "set up, start and manage the hub, which merges updates for islands that cannot reach each other",
     "syncer": "the earlier name of `hub serve`",
     "status": "show the state of a run's islands, or serve its dashboard",
+    "alerts": "send a test message to the webhook or command that receives a run's alerts",
     "report": "compare runs in a self-contained HTML file",
     "sweep": "train a grid of settings and seeds on this machine, and compare them by held-out loss",
     "amend": "change settings of a live run on all islands",

@@ -131,6 +131,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
         config.syncer.save_every,
         access=Access(read_tokens(tokens) if tokens else None),
         name=config.job.name,
+        alerts=config.alerts,
         cert=cert,
         key=config.syncer.key,
         spools=[Path(folder) for folder in config.syncer.spools],

@@ -34,7 +34,7 @@ _INTRODUCTION = """\
 <!-- Generated: python -m torchtitan_diloco.config.reference > docs/config.md -->
 
 One TOML file describes a run. Its sections and keys are those of TorchTitan v0.2.2, the last release that reads TOML,
-and ours: `data`, `island`, `islands`, `lighthouse`, `transport`, `semi_sync`, `syncer`, `walltime`, `slurm`.
+and ours: `data`, `island`, `islands`, `lighthouse`, `transport`, `semi_sync`, `syncer`, `alerts`, `walltime`, `slurm`.
 `torchtitan-diloco validate FILE` checks a file and shows every value with its origin. A value comes from the first of these
 places that sets it:
 

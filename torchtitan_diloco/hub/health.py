@@ -16,11 +16,14 @@ from torchtitan_diloco.hub.backlog import Backlog
 from torchtitan_diloco.hub.core.run import HubRun
 from torchtitan_diloco.observe.summary.model import POINTS, HubReport, Outage
 from torchtitan_diloco.observe.summary.stored import load_hub_report, save_hub_report
+from torchtitan_diloco.units import duration
 
 logger = logging.getLogger(__name__)
 
 EXPIRY_S = 14 * 86400.0
 """Notice of a certificate's expiry; a third of its lifetime if that is less."""
+CRASH_S = 60.0
+"""A crash is an alert until the next hub has committed a slot, or has run for this long."""
 
 
 class HubHealth:
@@ -36,6 +39,7 @@ class HubHealth:
         self._crashes = before.crashes
         if before.running:
             self._crashes = [*before.crashes, Outage(before.at, max(0.0, now() - before.at))][-POINTS:]
+        self._returned_at = now() if before.running else None
         self._merged_at = None if before.merge_age_s is None else before.at - before.merge_age_s
         self._turn = run.state.turn if run.state else 0
         self._alerts: dict[str, str] = {}
@@ -51,12 +55,13 @@ class HubHealth:
         """Look at the disk and the certificate, and store the report. Blocks. Raises OSError."""
         state, failures = self._run.state, self._run.store.failures()
         if state is not None and state.turn != self._turn:
-            self._turn, self._merged_at = state.turn, self._now()
+            self._turn, self._merged_at, self._returned_at = state.turn, self._now(), None
         found = {
             "disk": self._disk(
                 sum(tensor.nbytes for tensor in state.copy().tensors().values()) if state else 0
             ),
             "certificate": self._certificate(),
+            "hub_crashed": self._crash() if running else "",
             "hub_behind": self._backlog.alert if self._backlog and running else "",
             "checkpoint": failures.get("state") and f"its state is not saved: {failures['state']}",
             "milestone": failures.get("milestone"),
@@ -69,6 +74,11 @@ class HubHealth:
             self._closed |= not running
             if self._folder is not None:
                 save_hub_report(self._folder, self.report(not self._closed))
+
+    def _crash(self) -> str:
+        if self._returned_at is None or self._now() - self._returned_at > CRASH_S:
+            return ""
+        return f"it has crashed or was killed, and is back after {duration(self._crashes[-1].seconds)}; see its log"
 
     def _disk(self, state_bytes: int) -> str:
         if self._folder is None:

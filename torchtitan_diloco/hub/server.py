@@ -6,7 +6,9 @@ from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
+from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.alerts import HubAlerts
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.rounds import Script
 from torchtitan_diloco.hub.core.timeouts import ActiveClock, Timeouts
@@ -26,6 +28,7 @@ from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import RemoteTensorFiles, WorkerPool
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, start_pool
 from torchtitan_diloco.listening import bind, url_of
+from torchtitan_diloco.net.alert_receivers import receivers_of
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.tls import check_certificate
 
@@ -40,7 +43,7 @@ class HubServer:
         access: Access | None = None, cert: str = "", key: str = "", spools: Sequence[Path] = (),
         spool_timeout_s: float = 86400.0, pool: PoolConfig | None = None, tokens: str = "",
         log_size: float = 1.0, script: Script | None = None,
-        relay: Inbox | None = None, disk: DiskPolicy | None = None, name: str = "",
+        relay: Inbox | None = None, disk: DiskPolicy | None = None, name: str = "", alerts: AlertsConfig | None = None,
     ) -> None:  # fmt: skip
         """Bind the socket and load the stored state. Raises UserError.
 
@@ -53,12 +56,14 @@ class HubServer:
             tokens: The file of ``access``'s tokens, which is reloaded when it changes. Workers read it too.
             relay: Message store of a gossip run.
             name: The run's name on the dashboard; by default its id.
+            alerts: Where to send the run's alerts.
             log_size: See ``ResultLog``.
             script: The slots of a recorded run to replay.
         """
         access = access or Access()
         access.require_loopback(host)
         check_certificate(cert, key)
+        alerts = alerts if alerts and receivers_of(alerts) else None  # checked before the state is touched
         self._gossip = GossipProgress(folder, run_id, relay) if folder and relay else None
         self._socket = ListeningSocket(bind(host, port, f"syncer.bind = {host}:{port}"))
         self.port: int = self._socket.getsockname()[1]
@@ -97,6 +102,9 @@ class HubServer:
         self.reports = Reports(service, run_id, name or run_id, folder, spools, relay, cert)
         self.reports.serve()
         Rollbacks(service, is_relay=relay is not None)
+        self._alerts = alerts and HubAlerts(alerts, name or run_id, folder, self.reports.run)
+        if self._alerts:
+            service.beside.append(self._alerts.follow)
         if self._gossip:
             service.beside.append(self._gossip.keep_saving)
         self._server = server_of(service.app, cert, key)
@@ -123,6 +131,8 @@ class HubServer:
             finally:
                 if self._pool is not None:
                     self._pool.close()
+        if self._alerts:
+            self._alerts.close(self._fault)
         if self._fault is not None:
             raise self._fault
 

@@ -25,6 +25,7 @@ logger = logging.getLogger(__name__)
 LOCK = ".lock"
 CONFIG = "config.toml"
 RUN = "run.json"
+ALERTS = "alerts.json"
 SERVER_LOGS = ("lighthouse.log", "hub.log")
 HUB_STATE = "syncer"
 
@@ -154,7 +155,7 @@ class RunFolder:
         """Remove the files of a run that never trained. Raise UserError on an I/O error."""
         try:
             for entry in self.path.iterdir():
-                if entry.name in (CONFIG, RUN, *SERVER_LOGS):
+                if entry.name in (CONFIG, RUN, ALERTS, *SERVER_LOGS):
                     entry.unlink()
                 elif entry.name.startswith("island-") or entry.name == HUB_STATE:
                     shutil.rmtree(entry)

@@ -12,6 +12,7 @@ import tomli_w
 from rich.console import Console
 
 from torchtitan_diloco.config.load import to_toml
+from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
@@ -19,6 +20,7 @@ from torchtitan_diloco.config.validation.held_out import held_out_warnings
 from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
 from torchtitan_diloco.hub.storage.ownership import folder_of, set_aside
+from torchtitan_diloco.launcher.alerts import LocalAlerts
 from torchtitan_diloco.launcher.checks import (
     require_chat_files,
     require_free_port,
@@ -41,6 +43,7 @@ from torchtitan_diloco.launcher.resume import Decision, Plan, decide, require_sa
 from torchtitan_diloco.launcher.server import LocalServer, is_loopback
 from torchtitan_diloco.launcher.signals import StopRequests, stop_requests
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S, Island, Phase, Supervisor
+from torchtitan_diloco.net.alert_receivers import WEBHOOK, receivers_of
 from torchtitan_diloco.observe.reading import anchor_agreement
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
@@ -145,6 +148,8 @@ def launch(request: Request, edges: Dependencies) -> int:
     stop.check()
     require_free_port(config)
     require_hub_files(config, request.ranks)
+    require_expanded(config, [WEBHOOK])
+    receivers_of(config.alerts)
     gpus = divide(visible_gpus(os.environ), request.ranks, may_share=config.transport.all_reduce != "nccl")
     meeting = rendezvous_of(config)
     if meeting is not None:
@@ -269,6 +274,7 @@ def _supervise(
     )
     with View(console, islands, header=header, steps=_last_steps(config, request.ranks)) as view:
         alerts = AlertFeed(folder, view.tell)
+        pushed = LocalAlerts(config, folder, islands, view.tell) if config.alerts.has_receiver else None
 
         def each_tick() -> None:
             if server is not None and (news := server.keep_alive()):
@@ -277,6 +283,8 @@ def _supervise(
                 companion.tick()
             view.refresh()
             alerts.refresh()
+            if pushed is not None:
+                pushed.refresh()
 
         supervisor = Supervisor(
             islands,
@@ -296,6 +304,8 @@ def _supervise(
             if companion is not None:
                 companion.end()
             unsaved = server.stop() if server is not None else None
+            if pushed is not None:
+                pushed.close()
     agreement = anchor_agreement({island.number: island.figures for island in islands})
     print_closing(console, islands, agreement, folder)
     if unsaved:

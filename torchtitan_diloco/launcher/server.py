@@ -58,9 +58,10 @@ def hub(folder: Path) -> Kind:
     open_to_all = [
         word for key in ("cert", "key", "tokens", "worker_urls") for word in (f"--syncer.{key}", "")
     ]
+    without_alerts = ["--alerts.webhook_file", "", "--alerts.command", ""]  # `run` sends them
     return Kind(
         "hub",
-        ["syncer", str(folder / CONFIG), *open_to_all],
+        ["syncer", str(folder / CONFIG), *open_to_all, *without_alerts],
         "--syncer.bind",
         "transport.urls",
         True,

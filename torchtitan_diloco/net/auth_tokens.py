@@ -39,7 +39,7 @@ def read_tokens(path: str) -> dict[str, bytes]:
 def read_token_table(path: str) -> dict[str, str]:
     """Like ``read_tokens``, with the tokens themselves."""
     try:
-        entries = tomllib.loads(_read(path, "syncer.tokens"))
+        entries = tomllib.loads(read_private(path, "syncer.tokens"))
     except tomllib.TOMLDecodeError as error:
         where = re.search(r"at (line \d+)|at end", str(error))
         raise UserError(
@@ -85,7 +85,7 @@ def read_secret(path: str) -> str:
 
 
 def _read_one(path: str, setting: str, remedy: str) -> str:
-    token = _read(path, setting).strip()
+    token = read_private(path, setting).strip()
     if not _TOKEN.fullmatch(token):
         raise UserError(f"{setting}: {path} must hold {_rule()}, on one line and alone; {remedy}")
     return token
@@ -95,7 +95,8 @@ def _rule() -> str:
     return f"a token of at least {SHORTEST} visible ASCII characters"
 
 
-def _read(path: str, setting: str) -> str:
+def read_private(path: str, setting: str, holds: str = "the tokens") -> str:
+    """Read a file that only its owner may read. Raises UserError, which never quotes its contents."""
     try:
         with open(path, "rb") as file:
             if os.fstat(file.fileno()).st_mode & 0o066:
@@ -108,4 +109,4 @@ def _read(path: str, setting: str) -> str:
             f"{setting}: {path} cannot be read ({error.strerror}); correct the path or its permissions"
         ) from None
     except UnicodeDecodeError:
-        raise UserError(f"{setting}: {path} is not a text file; give the file with the tokens") from None
+        raise UserError(f"{setting}: {path} is not a text file; give the file with {holds}") from None

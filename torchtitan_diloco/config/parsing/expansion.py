@@ -46,6 +46,7 @@ HUB_PATHS = (
     "syncer.dir",
     "syncer.spools",
     "syncer.worker_secret",
+    "alerts.webhook_file",
 )
 SLURM_PATHS = ("slurm.image", "slurm.python")
 PATHS = (*ISLAND_PATHS, *HUB_PATHS, *SLURM_PATHS, "model.hf_config")

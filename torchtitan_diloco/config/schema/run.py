@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.config.schema.diloco import (
     DataConfig,
     DataSource,
@@ -102,6 +103,7 @@ class RunConfig:
     semi_sync: SemiSyncConfig = field(default_factory=SemiSyncConfig)
     syncer: SyncerConfig = field(default_factory=SyncerConfig)
     milestones: MilestonesConfig = field(default_factory=MilestonesConfig)
+    alerts: AlertsConfig = field(default_factory=AlertsConfig)
     walltime: WalltimeConfig = field(default_factory=WalltimeConfig)
     slurm: SlurmConfig = field(default_factory=SlurmConfig)
     islands: list[IslandTable] = field(default_factory=list)

@@ -90,6 +90,7 @@ _NOT_BY_ISLAND: dict[str, str] = {
     "island.name": _OF_THE_TABLE,
     "island.own_sync_every": "the [[islands]] table sets it as semi_sync.sync_every",
     "islands": _OF_THE_RUN,
+    "alerts": "the hub or `run` sends the alerts of all islands",
     "slurm.nodes": _OF_THE_TABLE,
     "slurm.ranks": _OF_THE_TABLE,
 }

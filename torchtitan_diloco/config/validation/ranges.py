@@ -233,6 +233,7 @@ RANGES: dict[str, Range] = {
     "syncer.worker_urls": URLS,
     "milestones.interval": AT_LEAST_0,
     "milestones.keep": _least(2, 0),
+    "alerts.timeout_s": SECONDS,
     "walltime.end": Range(
         lambda v: not v or epoch_seconds(v) is not None,
         'a date and time such as "2026-03-01T18:00:00", or epoch seconds',
@@ -320,6 +321,12 @@ def broken_ranges(config: RunConfig) -> Iterator[tuple[str, str]]:
         for message in broken_range(get(config, key), allowed):
             yield key, message
     for key, path in path_items(config):
+        if key == "alerts.webhook_file" and "://" in path:  # the message must not quote it
+            yield (
+                key,
+                "must name a file, not the URL, which is a secret; write the URL to a file with mode 600",
+            )
+            continue
         for message in broken_range(path, ONE_LINE):
             yield key, message
         if isinstance(path, Malformed):

@@ -187,6 +187,12 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
         )
     if not c.milestones.interval and not origins["milestones.keep"].startswith(DEFAULT):
         found.append("milestones.keep: has no effect without milestones.interval")
+    if any("://" in word for word in c.alerts.command):
+        found.append(
+            "alerts.command: holds a URL, which is copied with the configuration; if it is a secret, move it into a script"
+        )
+    if c.alerts.has_receiver and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
+        found.append("[alerts]: this run has no hub, so alerts are sent only if `run` starts it")
     found += held_out_warnings(c)
     found += _expert_notes(c)
     found += merging_notes(c)

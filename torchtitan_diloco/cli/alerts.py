@@ -1,0 +1,53 @@
+"""`torchtitan-diloco alerts test`: send a test message to the receivers of a run's alerts."""
+
+import socket
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Literal
+
+import tyro
+
+from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.config.parsing.expansion import require_expanded
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
+from torchtitan_diloco.net.alert_push import ignore_warning, new_message
+from torchtitan_diloco.net.alert_receivers import COMMAND, WEBHOOK, receivers_of
+
+
+@dataclass(kw_only=True, slots=True)
+class AlertsOptions:
+    """Send a test message to the webhook and the command in [alerts]. Exits with 1 if one of them fails.
+
+    Run it where the hub or `run` will run. Any setting of FILE can be overridden with --section.key value.
+    """
+
+    action: Annotated[Literal["test"], tyro.conf.Positional]
+    """What to do."""
+
+    file: Annotated[Path, tyro.conf.Positional]
+    """The TOML file of the hub or the run."""
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the command and return the exit code. Raises UserError."""
+    own, overrides = split_overrides(argv)
+    options = tyro.cli(AlertsOptions, args=own, prog="torchtitan-diloco alerts")
+    config = load_config(options.file, overrides).config
+    if not config.alerts.has_receiver:
+        raise UserError(f"{options.file} names no receiver; set {WEBHOOK} or {COMMAND}")
+    require_expanded(config, [WEBHOOK])
+    if warning := ignore_warning(config.alerts):
+        print(f"warning: {warning}", file=sys.stderr)
+    message = new_message(config.job.name, "test", f"alerts from {socket.gethostname()} arrive here")
+    code = EXIT_DONE
+    for setting, receiver in receivers_of(config.alerts, show_output=True).items():
+        try:
+            receiver(message)
+            print(f"{setting}: the test message was delivered", flush=True)
+        except UserError as error:
+            print(f"error: {error}", file=sys.stderr)
+            code = EXIT_FAILED
+    return code

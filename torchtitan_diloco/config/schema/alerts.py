@@ -1,0 +1,21 @@
+"""The TOML section for pushed alerts."""
+
+from dataclasses import dataclass, field
+
+
+@dataclass(kw_only=True, slots=True)
+class AlertsConfig:
+    """[alerts]: where the hub or `run` sends alerts (docs/alerts.md); islands do not use this section"""
+
+    webhook_file: str = ""
+    """File that holds the URL of a webhook, such as Slack's or Mattermost's. Only its owner may read it."""
+    command: list[str] = field(default_factory=list)
+    """Program and arguments, run without a shell for each message, which arrives on standard input."""
+    ignore: list[str] = field(default_factory=list)
+    """Kinds of alert that are not sent."""
+    timeout_s: float = 30.0
+    """Seconds that the webhook or the command may take before the message is sent again."""
+
+    @property
+    def has_receiver(self) -> bool:
+        return bool(self.webhook_file or self.command)

@@ -1,0 +1,217 @@
+"""Send a message when an alert is raised, when it ends and when the run finishes, for the hub and for `run`.
+
+Each receiver has a queue and a thread of its own. The open alerts and the queues are stored before anything is sent, so a
+restart neither repeats nor loses a message. Only a kill during a delivery repeats that one message, with the same id.
+"""
+
+import logging
+import threading
+import time
+import uuid
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from torchtitan_diloco.config.schema.alerts import AlertsConfig
+from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.net.alert_receivers import Event, Message, Receiver, plain, receivers_of
+from torchtitan_diloco.observe.summary.model import Run
+from torchtitan_diloco.observe.views.alerts import KINDS, Alert, find_alerts
+from torchtitan_diloco.observe.views.states import is_finished, state_of
+
+logger = logging.getLogger(__name__)
+
+FIRST_RETRY_S, LONGEST_RETRY_S = 1.0, 300.0
+LONGEST_QUEUE = 200
+CLOSE_S = 10.0
+"""Time for the last deliveries at exit. The next start sends the rest."""
+RELEARN_S = 900.0
+"""Time after a restart in which the absence of an alert may only mean that its evidence has yet to arrive."""
+OF_RUNNING_ISLANDS = ("diverged", "held_out", "outlier", "optimizer", "no_merge")
+"""The kinds whose rules depend on which islands are running."""
+
+
+class Stored(msgspec.Struct):
+    """The contents of the file.
+
+    Attributes:
+        open: The messages that raised the alerts which have not ended.
+        finish: Identifies the end of the run that was last announced. An extended or rolled-back run has another.
+        queues: The undelivered messages, by the setting of their receiver.
+    """
+
+    open: list[Message] = []
+    finish: str = ""
+    queues: dict[str, list[Message]] = {}
+
+
+def new_message(
+    run: str, event: Event, text: str, kind: str | None = None, island: int | None = None
+) -> Message:
+    return Message(uuid.uuid4().hex, time.time(), plain(run), event, plain(text), kind, island)
+
+
+def ignore_warning(config: AlertsConfig) -> str:
+    """Return a warning for a probable typo. It is no error, because plug-ins have kinds of their own."""
+    unknown = set(config.ignore) - set(KINDS)
+    return f"alerts.ignore: {min(unknown)} is none of {', '.join(KINDS)}" if unknown else ""
+
+
+class AlertPush:
+    """Turns successive views of a run into messages. Its methods may wait for the disk, but not for a receiver."""
+
+    def __init__(
+        self, config: AlertsConfig, name: str, file: Path | None,
+        warn: Callable[[str], None] = logger.warning, now: Callable[[], float] = time.monotonic,
+    ) -> None:  # fmt: skip
+        """Load ``file``, if any, and start sending. ``name`` is the run's. Raises UserError."""
+        receivers = receivers_of(config)
+        self._config, self._name, self._warn, self._now = config, name, warn, now
+        self._file, self._is_unsaved = file, False
+        self._changed, self._closing = threading.Condition(), threading.Event()
+        self._stored = stored = self._load()
+        stored.open = [each for each in stored.open if each.kind not in config.ignore]
+        # A new receiver learns of the open alerts, whose ends it will get.
+        stored.queues = {setting: stored.queues.get(setting, list(stored.open)) for setting in receivers}
+        self._inherited, self._began = {each.id for each in stored.open}, now()
+        if warning := ignore_warning(config):
+            warn(warning)
+        self._threads = [
+            threading.Thread(target=self._deliver, args=item, daemon=True, name="alerts")
+            for item in receivers.items()
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def observe(self, run: Run, others: Sequence[Alert] = ()) -> None:
+        """Queue a message for each change since the last call. ``others`` are alerts that ``run`` does not show."""
+        active: dict[tuple[str | None, int | None], list[str]] = {}
+        for alert in (*find_alerts(run), *others):
+            if alert.active and alert.kind not in self._config.ignore:
+                active.setdefault((plain(alert.kind), alert.island), []).append(alert.message)
+        with self._changed:
+            stored = self._stored
+            known = {(each.kind, each.island): each for each in stored.open}
+            over = [
+                each for key, each in known.items() if key not in active and not self._is_unsure(each, run)
+            ]
+            raised = [
+                new_message(self._name, "raised", "; ".join(texts), *key)
+                for key, texts in active.items()
+                if key not in known
+            ]
+            stored.open = [each for each in stored.open if each not in over] + raised
+            news = [
+                replace(each, id=f"{each.id}-cleared", time=time.time(), event="cleared") for each in over
+            ] + raised
+            if is_finished(run) and (finish := _finish_of(run)) != stored.finish:
+                stored.finish = finish
+                news.append(new_message(self._name, "finished", _describe_finish(run, stored.open)))
+            if news or self._is_unsaved:
+                self._queue(news)
+
+    def stopped(self, why: str) -> None:
+        """Queue the message that the run has stopped before its end."""
+        with self._changed:
+            self._queue([new_message(self._name, "stopped", why)])
+
+    def close(self, wait_s: float = CLOSE_S) -> None:
+        """Try once more to send the queued messages, for at most ``wait_s``."""
+        with self._changed:
+            self._closing.set()
+            self._changed.notify_all()
+        deadline = time.monotonic() + wait_s
+        for thread in self._threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+        with self._changed:
+            for setting, queue in self._stored.queues.items():
+                if queue:
+                    self._warn(f"{setting}: the next start sends the {len(queue)} undelivered messages")
+            self._file = None  # the next process may own it before a slow delivery ends
+
+    def _is_unsure(self, raised: Message, run: Run) -> bool:
+        """Whether an alert from before the restart may still hold, although the run does not show it."""
+        if raised.id not in self._inherited or self._now() - self._began > RELEARN_S or is_finished(run):
+            return False
+        is_unheard = any(state_of(report) == "silent" for report in run.islands.values())
+        return raised.kind == "hub_behind" or (is_unheard and raised.kind in OF_RUNNING_ISLANDS)
+
+    def _queue(self, messages: Sequence[Message]) -> None:
+        for setting, queue in self._stored.queues.items():
+            queue.extend(messages)
+            if len(queue) > LONGEST_QUEUE:
+                self._warn(f"{setting}: over {LONGEST_QUEUE} messages are undelivered; dropping the oldest")
+                del queue[:-LONGEST_QUEUE]
+        self._save()
+        self._changed.notify_all()
+
+    def _deliver(self, setting: str, receiver: Receiver) -> None:
+        queue, pause_s, problem = self._stored.queues[setting], FIRST_RETRY_S, ""
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: queue or self._closing.is_set())
+                if not queue:
+                    return
+                message, is_last_try = queue[0], self._closing.is_set()
+            try:
+                receiver(message)
+            except UserError as error:
+                if str(error) != problem:
+                    self._warn(f"{error}; the message will be sent again")
+                if is_last_try:
+                    return
+                self._closing.wait(pause_s)
+                pause_s, problem = min(2 * pause_s, LONGEST_RETRY_S), str(error)
+                continue
+            pause_s, problem = FIRST_RETRY_S, ""
+            with self._changed:
+                if message in queue:
+                    queue.remove(message)
+                self._save()
+
+    def _load(self) -> Stored:
+        try:
+            return msgspec.json.decode(self._file.read_bytes(), type=Stored) if self._file else Stored()
+        except FileNotFoundError:
+            return Stored()
+        except (OSError, ValueError) as error:
+            self._warn(f"ignoring {self._file}, so open alerts are sent again: {error}")
+            return Stored()
+
+    def _save(self) -> None:
+        """A failure must not hold back the messages, one of which may be about the full disk."""
+        try:
+            if self._file is not None:
+                self._file.parent.mkdir(exist_ok=True)
+                write_whole(self._file, [msgspec.json.encode(self._stored)])
+            self._is_unsaved = False
+        except OSError as error:
+            if not self._is_unsaved:
+                self._warn(f"cannot write {self._file} ({error.strerror}), so a restart may repeat alerts")
+            self._is_unsaved = True
+
+
+def _finish_of(run: Run) -> str:
+    """Identify the end that a run has reached. An island that fetches the final model later does not change it."""
+    done = [one for one in run.summaries().values() if one.state == "done"]
+    generation = max((each for one in done for each in one.rollbacks), default=0)
+    slot = max(one.last_slot for one in done)
+    return f"generation {generation}, " + (
+        f"slot {slot}" if slot >= 0 else f"step {max(one.totals.step for one in done)}"
+    )
+
+
+def _describe_finish(run: Run, alerts: Sequence[Message]) -> str:
+    done = {island: one for island, one in run.summaries().items() if one.state == "done"}
+    parts = [
+        ", ".join(f"island {island} is done at step {one.totals.step:,}" for island, one in done.items())
+    ]
+    scores = [last for one in done.values() if (last := one.held_out.last()) and last.value is not None]
+    if latest := max(scores, key=lambda score: score.step, default=None):
+        parts.append(f"the held-out loss is {latest.value:.4f} at step {latest.step:,}")
+    if alerts:
+        parts.append(f"open alerts: {', '.join(sorted({str(each.kind) for each in alerts}))}")
+    return "; ".join(parts)

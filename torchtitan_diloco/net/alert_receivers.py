@@ -1,0 +1,159 @@
+"""Deliver one message to a webhook or a command. The text may come from any island, so it is never interpreted."""
+
+import html
+import os
+import re
+import shutil
+import signal
+import ssl
+import subprocess
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Literal
+
+import httpx
+import msgspec
+
+from torchtitan_diloco.config.schema.alerts import AlertsConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.net.auth_tokens import read_private
+from torchtitan_diloco.net.http_client import make_client
+from torchtitan_diloco.observe.logs import hush_clients
+from torchtitan_diloco.observe.views.alerts import alert_line
+from torchtitan_diloco.observe.views.tables import printable
+
+WEBHOOK, COMMAND = "alerts.webhook_file", "alerts.command"
+LONGEST_TEXT = 2000
+"""Characters of a message. Chat servers reject or split longer posts."""
+
+Event = Literal["raised", "cleared", "finished", "stopped", "test"]
+
+
+class Message(msgspec.Struct, frozen=True):
+    """A message about a run. ``id`` stays the same if it is sent again, and ``time`` is in epoch seconds."""
+
+    id: str
+    time: float
+    run: str
+    event: Event
+    message: str
+    kind: str | None = None
+    island: int | None = None
+
+    def line(self) -> str:
+        """Return the message as one line. It begins with a bracket, since `mail` would run a line that begins with ~."""
+        text = self.message if self.kind is None else alert_line(self.kind, self.message)
+        return plain(f"[{self.run}] {'' if self.event == 'raised' else f'{self.event}: '}{text}")
+
+
+def plain(text: str) -> str:
+    """Return text without line breaks or control characters, cut to ``LONGEST_TEXT``."""
+    return printable(text if len(text) <= LONGEST_TEXT else text[: LONGEST_TEXT - 3] + "...")
+
+
+Receiver = Callable[[Message], None]
+"""Blocks until the message is delivered. Raises UserError, which never quotes the webhook's URL."""
+
+
+def receivers_of(config: AlertsConfig, show_output: bool = False) -> dict[str, Receiver]:
+    """Return the configured receivers by setting. Raises UserError if the webhook's file or the program is unusable.
+
+    ``show_output`` passes on what the command prints. That may include a secret, so it is not for logs.
+    """
+    found: dict[str, Receiver] = {}
+    if config.webhook_file:
+        _read_url(config.webhook_file)
+        found[WEBHOOK] = partial(_post, config.webhook_file, config.timeout_s)
+    if config.command:
+        program = os.path.expanduser(config.command[0])
+        if shutil.which(program) is None:
+            raise UserError(
+                f"{COMMAND}: its first word is not an executable program on this machine; write the program and each "
+                'argument as a string of its own, such as ["mail", "-s", "training", "you@example.org"]'
+            )
+        found[COMMAND] = partial(_run, [program, *config.command[1:]], config.timeout_s, show_output)
+    return found
+
+
+def chat_text(line: str) -> str:
+    """Quote a line so that Slack and Mattermost make no formatting, labelled link or mention of it."""
+    escaped = html.escape(line, quote=False).replace("```", "'''").replace("@", "@\N{ZERO WIDTH SPACE}")
+    return f"```\n{escaped}\n```"
+
+
+def _read_url(path: str) -> str:
+    url = read_private(path, WEBHOOK, "the webhook's URL").removeprefix("\N{BYTE ORDER MARK}").strip()
+    with suppress(httpx.InvalidURL, ValueError):
+        parts = httpx.URL(url)
+        if re.fullmatch(r"https?://\S+", url) and parts.host and 0 <= (parts.port or 0) <= 65535:
+            return url
+    raise UserError(
+        f"{WEBHOOK}: {path} must hold one URL that begins with https:// or http://, and nothing else"
+    )
+
+
+def _post(path: str, timeout_s: float, message: Message) -> None:
+    url = _read_url(path)  # for each message, so that the URL can be replaced without a restart
+    body = {"text": chat_text(message.line()), **msgspec.structs.asdict(message)}
+    hush_clients()  # httpx logs the URL of each request
+    trusted = (
+        ssl.create_default_context() if url.startswith("https") else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    )
+    try:
+        with (
+            make_client([url], {}, trusted, 1, httpx.Timeout(timeout_s)) as client,
+            client.stream("POST", url, json=body) as response,
+        ):
+            if response.is_success:
+                return
+            problem = f"answered HTTP {response.status_code}"
+    except httpx.TimeoutException:
+        problem = f"did not answer within {timeout_s:g} s (alerts.timeout_s)"
+    except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:
+        problem = f"cannot be reached ({_cause(error)})"
+    raise UserError(f"{WEBHOOK}: the webhook {problem}; check the URL in {path}, and https_proxy")
+
+
+def _cause(error: BaseException) -> str:
+    """Describe a failed request without the error's own text, which may quote the URL."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return "its certificate is not trusted; set SSL_CERT_FILE to its authority's file"
+        if isinstance(cause, OSError) and cause.strerror:
+            return cause.strerror
+        cause = cause.__cause__ or cause.__context__
+    return type(error).__name__
+
+
+def _run(command: list[str], timeout_s: float, show_output: bool, message: Message) -> None:
+    fields = {name: getattr(message, name) for name in ("id", "run", "event", "kind", "island")}
+    environment = os.environ | {
+        f"DILOCO_ALERT_{name.upper()}": "" if value is None else plain(str(value))
+        for name, value in fields.items()
+    }
+    output = None if show_output else subprocess.DEVNULL
+    try:
+        with subprocess.Popen(
+            command,
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            env=environment,
+            start_new_session=True,
+        ) as process:
+            try:
+                process.communicate(f"{message.line()}\n".encode(), timeout_s)
+            finally:
+                if process.returncode is None:
+                    os.killpg(process.pid, signal.SIGKILL)
+        if process.returncode == 0:
+            return
+        problem = f"ended with code {process.returncode}"
+    except subprocess.TimeoutExpired:
+        problem = f"was killed after {timeout_s:g} s (alerts.timeout_s)"
+    except (OSError, ValueError) as error:
+        problem = f"cannot be started ({_cause(error)})"
+    remedy = "" if show_output else "; `torchtitan-diloco alerts test` shows its output"
+    raise UserError(f"{COMMAND}: {command[0]} {problem}{remedy}")
