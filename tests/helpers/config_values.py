@@ -4,6 +4,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
+from torchtitan_diloco.config.schema.diloco import MirrorConfig
 from torchtitan_diloco.config.schema.fields import Kind, get, keys, kinds, put
 from torchtitan_diloco.config.schema.outer import MergeGroup
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
@@ -64,6 +65,8 @@ def changed(key: str) -> Any:
         assert kind.item is not None
         if key == "islands":
             return [IslandTable(id=0, name="n", site="s", nodes=2, ranks=4, settings={"training.gc_freq": 9})]
+        if kind.item.table is MirrorConfig:
+            return [MirrorConfig(remote="host:/spool", dir="d", every_s=1.5)]
         if kind.item.table is MergeGroup:
             return [MergeGroup(match="m", method="rda")]
         if kind.item.base == "choice":

@@ -1,11 +1,13 @@
-"""``scripts/build_env.sh`` downloads packages online and installs them offline."""
+"""`build-env` and ``scripts/build_env.sh`` download packages online and install them offline."""
 
 import importlib.metadata
 import os
+import shlex
 import subprocess
 import sys
 import tomllib
 import zipfile
+from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import quote
 
@@ -18,10 +20,13 @@ from benchmarks.harness.real_run import offline
 SCRIPT = Path(__file__).parents[2] / "scripts" / "build_env.sh"
 
 
-def run(*words: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def run(
+    *words: str, program: Sequence[str | Path] = (SCRIPT,), **environment: str
+) -> subprocess.CompletedProcess[str]:
     without_network = {name: value for name, value in offline().items() if name != "PYTHONPATH"}
     return subprocess.run(
-        [str(SCRIPT), *words],
+        [*program, *words],
+        cwd="/",
         env={**without_network, "PIP_DISABLE_PIP_VERSION_CHECK": "1", **environment},
         capture_output=True,
         text=True,
@@ -49,8 +54,7 @@ def test_a_folder_of_wheels_is_all_that_the_cluster_needs(tmp_path: Path) -> Non
     assert asked[-2:] == ["torchtitan_diloco", "wandb"]
     # Leonardo's glibc is 2.28.
     assert f"manylinux_2_28_{machine}" in asked and f"manylinux_2_29_{machine}" not in asked
-    (wheel,) = wheels.iterdir()
-    assert wheel.suffix == ".whl"
+    (wheel,) = wheels.glob("*.whl")
 
     venv = tmp_path / "venv"
     installed = run("install", str(wheels), str(venv), PYTHON=sys.executable, PIP_NO_DEPS="1")
@@ -62,6 +66,48 @@ def test_a_folder_of_wheels_is_all_that_the_cluster_needs(tmp_path: Path) -> Non
     )
     assert "usage: torchtitan-diloco" in said.stdout, said.stderr
     assert list(venv.rglob("sites/leonardo.toml"))
+
+    # The installed package, which has no dependencies here, does the same without the checkout.
+    installed_command, again = [venv / "bin" / "torchtitan-diloco"], tmp_path / "wheels again"
+    for name in ("mirror", "forward", "build-env"):
+        assert f"usage: torchtitan-diloco {name}" in run(name, "--help", program=installed_command).stdout
+    fetched = run("build-env", "wheels", str(again), program=installed_command, PYTHON=str(python))
+    assert fetched.returncode == 0, fetched.stderr
+    assert files_of(again / wheel.name) == files_of(wheel)
+    printed = shlex.split(fetched.stdout.partition("run there: ")[2].replace("VENV", str(tmp_path / "venv2")))
+    installed = run(program=printed, PYTHON=sys.executable, PIP_NO_DEPS="1")
+    assert installed.returncode == 0, installed.stderr
+    assert run("--version", program=[tmp_path / "venv2" / "bin" / "torchtitan-diloco"]).returncode == 0
+
+    # Apptainer cannot run here. Its stand-in copies the recipe's %files and runs its %post, below another root.
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin" / "apptainer").write_text(APPTAINER.format(root=tmp_path / "image"))
+    (tmp_path / "bin" / "apptainer").chmod(0o755)
+    python.write_text(f'#!/bin/bash\n[ "$3" != install ] || cp -r "$4" {tmp_path}/in-image\n')
+    environment = {
+        "PYTHON": str(python),
+        "PATH": f"{tmp_path}/bin:{os.environ['PATH']}",
+        "PIP_EXTRA_INDEX_URL": "",
+    }
+    built = run("build-env", "image", str(tmp_path / "a.sif"), program=installed_command, **environment)
+    assert built.returncode == 0, built.stderr
+    assert files_of(tmp_path / "in-image") == files_of(wheel)
+    (tmp_path / "in-image").unlink()
+    built = run("image", str(tmp_path / "a.sif"), **environment)
+    assert built.returncode == 0 and (tmp_path / "in-image" / "pyproject.toml").exists(), built.stderr
+
+
+APPTAINER = """#!/bin/bash
+set -e
+rm -rf {root} && mkdir -p {root}/opt/torchtitan_diloco
+sed -n '/^%files/,/^$/s/^ //p' "${{@: -1}}" | while read -r from to; do cp -rL "$from" "{root}$to"; done
+sed -n '/^%post/,$s/^ //p' "${{@: -1}}" | sed 's|/opt/|{root}/opt/|; s/{{{{ [a-z_]* }}}}//g' | sh -e
+"""
+
+
+def files_of(wheel: Path) -> dict[str, bytes]:
+    with zipfile.ZipFile(wheel) as archive:
+        return {name: archive.read(name) for name in archive.namelist() if not name.endswith("/RECORD")}
 
 
 @pytest.mark.parametrize("words", [(), ("wheels",), ("install", "wheels"), ("other", "a", "b")])

@@ -24,6 +24,9 @@ COMMANDS = {
     "lighthouse": "start the Lighthouse, which tracks membership for the gloo transport",
     "hub": "set up, start and manage the hub, which merges updates for islands that cannot reach each other",
     "syncer": "the earlier name of `hub serve`",
+    "mirror": "copy a spool between the hub and a site, over ssh or through a bucket",
+    "forward": "let jobs without outbound access reach the hub through a login node",
+    "build-env": "build the Python environment or an image for a cluster without internet access",
     "status": "show the state of a run's islands, or serve its dashboard",
     "alerts": "send a test message to the webhook or command that receives a run's alerts",
     "report": "compare runs in a self-contained HTML file",
@@ -95,7 +98,7 @@ def dispatch(argv: list[str]) -> int:
 
 def _command(argv: list[str]) -> int:
     try:
-        command = importlib.import_module(f"torchtitan_diloco.cli.{argv[0]}")
+        command = importlib.import_module(f"torchtitan_diloco.cli.{argv[0].replace('-', '_')}")
         return int(command.main(argv[1:]))
     except UserError as e:
         print("\n".join(f"error: {line}" for line in str(e).splitlines()), file=sys.stderr)

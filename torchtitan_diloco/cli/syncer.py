@@ -103,6 +103,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
         from torchtitan_diloco.hub.core.timeouts import HOUR_S, WINDOWS, Timeouts
         from torchtitan_diloco.hub.http.auth import Access
         from torchtitan_diloco.hub.server import HubServer
+        from torchtitan_diloco.hub.spool_mirrors import Mirrors
         from torchtitan_diloco.hub.storage.policy import DiskPolicy
         from torchtitan_diloco.hub.storage.store import Fenced
         from torchtitan_diloco.hub.workers.process import PoolConfig
@@ -120,6 +121,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
     )
     tokens, cert = config.syncer.tokens, config.syncer.cert
     run_id = os.environ.get(RUN_ID, config.job.name)
+    mirrors = Mirrors(config.syncer, folder_of(config))
     claim(folder_of(config), run_id, config.job.name)
     limits = config.syncer.relay_quota_mb << 20, config.syncer.relay_expiry_s
     server = HubServer(
@@ -134,7 +136,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
         alerts=config.alerts,
         cert=cert,
         key=config.syncer.key,
-        spools=[Path(folder) for folder in config.syncer.spools],
+        spools=mirrors.spools,
         spool_timeout_s=config.syncer.spool_timeout_s,
         pool=PoolConfig(
             config.syncer.workers,
@@ -161,6 +163,7 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: server.stop())
     try:
-        server.run()
+        with mirrors.running():
+            server.run()
     except Fenced as fenced:
         raise Replaced(str(fenced)) from None

@@ -59,9 +59,10 @@ def hub(folder: Path) -> Kind:
         word for key in ("cert", "key", "tokens", "worker_urls") for word in (f"--syncer.{key}", "")
     ]
     without_alerts = ["--alerts.webhook_file", "", "--alerts.command", ""]  # `run` sends them
+    without_mirrors = ["--syncer.mirrors", "[]"]  # they would delete the real hub's replies at the sites
     return Kind(
         "hub",
-        ["syncer", str(folder / CONFIG), *open_to_all, *without_alerts],
+        ["syncer", str(folder / CONFIG), *open_to_all, *without_alerts, *without_mirrors],
         "--syncer.bind",
         "transport.urls",
         True,

@@ -7,8 +7,9 @@
 A folder that is deleted meanwhile, by a site or by the mirror, is made again.
 
 A message is a manifest, ``KIND.ISLAND.INCARNATION.SEQUENCE.SHA256.json``, and the parts that it names: files of raw bytes,
-``.bin``, that are there before it. No file is ever changed, and no two have the same name. Files that begin with a dot are
-incomplete. If an island has a token, it authenticates its manifests, so that no site can impersonate another.
+``.bin``, that are there before it. No file is ever changed, and no two have the same name. Files that begin with a dot, or
+end in rclone's ``.partial``, are incomplete. If an island has a token, it authenticates its manifests, so that no site can
+impersonate another.
 """
 
 import contextlib
@@ -217,7 +218,7 @@ class Inbox:
 
     def scan(self) -> list[Message]:
         """Return newly completed messages in their writers' order. Raises OSError."""
-        self.listed = {name for name in listed(self._folder) if not name.startswith(".")}
+        self.listed = {name for name in listed(self._folder) if not is_incomplete(name)}
         self._taken &= self.listed
         self._verified &= self.listed
         found = []
@@ -313,6 +314,11 @@ class Inbox:
 def signed_data(folder: Path, kind: str, member: Member, sequence: int, content: Mapping[str, Any]) -> bytes:
     """Return the data that a proof covers: the manifest's content, its name and the run."""
     return json.dumps([folder.name, kind, member.island, member.incarnation, sequence, content]).encode()
+
+
+def is_incomplete(name: str) -> bool:
+    """Return whether a writer or a mirror is still writing a file, and will rename it."""
+    return name.startswith(".") or name.endswith(".partial")
 
 
 def listed(folder: Path) -> list[str]:

@@ -75,7 +75,7 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
         return [transport.row("ok", f"compatible with the outbound network access of {profile.name}")]
 
     kind = kind_at(config, profile)
-    forward = "run scripts/login_forward.sh on one of them, and follow its instructions"
+    forward = "run `torchtitan-diloco forward HUB:PORT` on one of them, and set HTTPS_PROXY as it prints (docs/hub.md)"
     transport = Probe("transport", "out", kind, forward, joins)
     yield transport
     if not needs_hub(config):

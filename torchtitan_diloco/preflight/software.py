@@ -29,7 +29,7 @@ print(json.dumps({
 }))
 """
 """Script that reads PyTorch's build information from version.py, avoiding heavy imports."""
-BUILD = "make the environment with scripts/build_env.sh (docs/offline.md)"
+BUILD = "make the environment with `torchtitan-diloco build-env` (docs/offline.md)"
 
 
 def software_probes(config: RunConfig, profile: Profile) -> list[Probe]:
@@ -85,7 +85,7 @@ def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Prof
 
 def _image(config: RunConfig, profile: Profile) -> Probe:
     image, site = config.slurm.image, profile.site
-    remedy = "make it with scripts/build_env.sh (docs/offline.md), or correct slurm.image"
+    remedy = "make it with `torchtitan-diloco build-env image` (docs/offline.md), or correct slurm.image"
 
     def look(until: float) -> list[Row]:
         if site.container == "podman-hpc":

@@ -26,7 +26,7 @@ def spool_probes(config: RunConfig) -> list[Probe]:
     down = folder / "down"
     mirror = Probe(
         "spool: mirror", "in", str(down),
-        "start scripts/spool_mirror.sh on the machine of the hub, and check its output",
+        "start `torchtitan-diloco mirror` on the hub's host, and for a bucket here too; check its output (docs/spool.md)",
         lambda until: [_mirror(mirror, down)],
     )  # fmt: skip
     return [writes, mirror]

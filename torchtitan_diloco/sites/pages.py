@@ -105,12 +105,12 @@ def _network(profile: Profile) -> str:
         "outbound": "Compute nodes allow outbound connections: islands exchange over a [hub](../hub.md).",
         "proxy": f"Compute nodes reach the [hub](../hub.md) through {site.proxy}, which the job script sets.",
         "login": (
-            "Compute nodes reach login nodes only. For the [hub](../hub.md), run `scripts/login_forward.sh HUB:PORT` on one, "
-            f"and write the address that it prints as `proxy` into a `{profile.name}.toml` of your own."
+            "Compute nodes reach login nodes only. For the [hub](../hub.md), run `torchtitan-diloco forward HUB:PORT` "
+            f"on one, and write the address that it prints as `proxy` into a `{profile.name}.toml` of your own."
         ),
         "closed": (
             "There is no outbound network: the island exchanges files with the hub, whose host mirrors them with "
-            '`scripts/spool_mirror.sh` ([spool.md](../spool.md)). For a large model, set `island.gateways = "per_node"` '
+            '`torchtitan-diloco mirror` ([spool.md](../spool.md)). For a large model, set `island.gateways = "per_node"` '
             "([scaling.md](../scaling.md#gateways))."
         ),
     }[site.network]

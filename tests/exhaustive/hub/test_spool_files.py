@@ -67,6 +67,16 @@ def test_a_manifest_waits_for_its_parts(folders):
     assert len(inbox.scan()) == 1 and inbox.refused == []
 
 
+def test_a_file_that_rclone_is_still_writing_is_left_alone(folders):
+    send(folders[0])
+    part = part_of(folders[0])
+    unfinished = part.rename(f"{part}.4f2a9c1e.partial")
+    inbox = Inbox(*folders)
+    assert inbox.scan() == [] and inbox.refused == []
+    unfinished.rename(part)
+    assert len(inbox.scan()) == 1
+
+
 def test_an_undamaged_copy_takes_the_place_of_a_damaged_one(folders):
     send(folders[0])
     part = part_of(folders[0])

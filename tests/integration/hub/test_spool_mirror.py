@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -149,3 +150,20 @@ def test_what_is_no_number_is_refused_before_anything_is_copied(spools, wrong):
     done = mirror(*wrong, "--once", site, hub)
     assert done.returncode == 2 and done.stderr.startswith(f"{wrong[0]} {wrong[1]}: not a number")
     assert not (hub / ".mirror.lock").exists()
+
+
+def test_at_the_site_the_directions_are_reversed(spools):
+    site, hub = spools
+    write(site / "up" / "run" / "slot-1.json")
+    write(hub / "down" / "run" / "slot-0.json")
+    assert mirror(*ONCE, "--at", "site", hub, site).returncode == 0
+    for folder in spools:
+        assert sorted(path.name for path in folder.rglob("*.json")) == ["slot-0.json", "slot-1.json"]
+
+
+def test_a_copy_of_the_script_calls_the_installed_command(spools, tmp_path):
+    site, hub = spools
+    write(site / "up" / "run" / "slot-1.json")
+    command = [shutil.copy(SCRIPT, tmp_path), *ONCE, site, hub]
+    subprocess.run(command, env=os.environ | {"PYTHON": sys.executable}, timeout=HANG_S, check=True)
+    assert (hub / "up" / "run" / "slot-1.json").exists()

@@ -78,6 +78,7 @@ def test_the_contracted_sections_are_there() -> None:
         "syncer.hang_timeout_s": 600.0,
         "syncer.wait_s": None,
         "syncer.spools": [],
+        "syncer.mirrors": [],
         "syncer.spool_timeout_s": 86400.0,
         "syncer.workers": 0,
         "syncer.worker_port": 0,

@@ -217,7 +217,7 @@ def test_where_jobs_reach_login_nodes_only_the_forwarder_is_named(
     rows: Callable[..., dict[str, Row]],
 ) -> None:
     row = rows(network="login")["transport"]
-    assert row.outcome == "warn" and "scripts/login_forward.sh" in row.remedy
+    assert row.outcome == "warn" and "torchtitan-diloco forward" in row.remedy
 
 
 def test_where_nothing_gets_out_a_hub_is_met_through_files(

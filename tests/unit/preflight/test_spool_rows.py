@@ -24,7 +24,7 @@ def test_a_folder_that_can_be_written_is_left_as_it_was(tmp_path: Path) -> None:
     rows = rows_of(tmp_path / "spool")
     assert rows["spool"].outcome == "ok" and list((tmp_path / "spool").iterdir()) == []
     assert rows["spool: mirror"].outcome == "warn" and "no files received yet" in rows["spool: mirror"].seen
-    assert "scripts/spool_mirror.sh" in rows["spool: mirror"].remedy
+    assert "torchtitan-diloco mirror" in rows["spool: mirror"].remedy
 
 
 def test_last_mirror_activity_is_reported(tmp_path: Path) -> None:

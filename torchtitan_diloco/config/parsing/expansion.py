@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.parsing.shell_words import Undefined, UnsupportedSyntax, escape, expand
+from torchtitan_diloco.config.schema.diloco import MirrorConfig
 from torchtitan_diloco.config.schema.fields import get, put
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.validation.errors import ConfigError, without_secrets
@@ -45,6 +46,7 @@ HUB_PATHS = (
     "syncer.tokens",
     "syncer.dir",
     "syncer.spools",
+    "syncer.mirrors",
     "syncer.worker_secret",
     "alerts.webhook_file",
 )
@@ -117,6 +119,8 @@ def path_items(config: RunConfig, keys: Collection[str] = PATHS) -> Iterator[tup
         for i, item in enumerate(value if isinstance(value, list) else [value]):
             if isinstance(item, DataSource):
                 yield from ((f"{key}[{i}].{name}", getattr(item, name)) for name in _SOURCE_PATHS)
+            elif isinstance(item, MirrorConfig):
+                yield f"{key}[{i}].dir", item.dir
             elif item is not None:
                 yield key, item
 
@@ -188,4 +192,6 @@ def _map(convert: Callable[[str], str], value: Any) -> Any:
         return [_map(convert, item) for item in value]
     if isinstance(value, DataSource):
         return replace(value, path=convert(value.path), prepare_from=convert(value.prepare_from))
+    if isinstance(value, MirrorConfig):
+        return replace(value, dir=_map(convert, value.dir))
     return value and convert(value)

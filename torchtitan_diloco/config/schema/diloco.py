@@ -147,6 +147,22 @@ class TransportConfig:
 
 
 @dataclass(kw_only=True, slots=True)
+class MirrorConfig:
+    """One [[syncer.mirrors]] table: a site's spool that the hub mirrors and serves (docs/spool.md)."""
+
+    remote: str
+    """The site's `transport.dir` as "HOST:FOLDER" for rsync, or the site's bucket as "rclone:NAME:BUCKET/FOLDER"."""
+    dir: str = ""
+    """The hub's copy of the spool; "" = a folder below `spools` in the hub's folder."""
+    every_s: float = 10.0
+    """Seconds between rounds."""
+    bwlimit: str = ""
+    """Bandwidth limit, for instance "20m" for 20 MiB/s; "" = none."""
+    rsh: str = ""
+    """The command by which rsync reaches HOST; "" = ssh with a time-out."""
+
+
+@dataclass(kw_only=True, slots=True)
 class SyncerConfig:
     """[syncer]: the hub that islands with `transport.kind = "hub"` connect to; also written [hub]; all times in seconds"""
 
@@ -183,6 +199,8 @@ class SyncerConfig:
     spools: list[str] = field(default_factory=list)
     """Folders, mirrored from and to the `transport.dir` of islands with `transport.kind = "spool"`. "FOLDER/*" stands for all
     subfolders, including those made while the hub runs."""
+    mirrors: list[MirrorConfig] = field(default_factory=list)
+    """Spools whose mirrors the hub runs and restarts. They need no entry in `spools`."""
     spool_timeout_s: float = 86400.0
     """Time without contact before a spool island is evicted: the longest tolerated mirror outage."""
     relay_quota_mb: int = 1024

@@ -25,6 +25,7 @@ UNSUPPORTED = (
     "debug.dump_sends",
     "syncer.worker",
     "syncer.spool",
+    "syncer.mirrors",
     "syncer.wait_s",
     "syncer.hang_timeout_s",
     "syncer.save_",

@@ -11,6 +11,7 @@ from torchtitan_diloco.config.parsing import times
 from torchtitan_diloco.config.parsing.expansion import Malformed, path_items
 from torchtitan_diloco.config.parsing.suggestions import nearest_choice
 from torchtitan_diloco.config.parsing.times import epoch_seconds
+from torchtitan_diloco.config.schema.diloco import MirrorConfig
 from torchtitan_diloco.config.schema.fields import get, is_array_of_tables, keys
 from torchtitan_diloco.config.schema.outer import MergeGroup
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
@@ -310,6 +311,7 @@ TABLE_RANGES: dict[type, dict[str, Range]] = {
         "method": _name(registry.MERGE),
         "lr_factor": OUTER_LR,
     },
+    MirrorConfig: {"remote": NOT_EMPTY, "every_s": SECONDS, "bwlimit": ONE_LINE, "rsh": ONE_LINE},
     IslandTable: {"id": AT_LEAST_0, "nodes": AT_LEAST_1, "ranks": AT_LEAST_1},
 }
 """Ranges for the keys of the entries of arrays of tables."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.ranges import shards
+from torchtitan_diloco.standalone import mirror
 
 Broken = tuple[tuple[str, ...], str]
 """(keys, the one to blame first; message)"""
@@ -16,6 +17,21 @@ def broken_tables(config: RunConfig) -> Iterator[Broken]:
     yield from _present_beyond_the_shards(config)
     yield from _twice("data.sources", "path", [source.path for source in config.data.sources], _place)
     yield from _twice("islands", "name", [table.name for table in config.islands])
+    yield from _broken_mirrors(config)
+
+
+def _broken_mirrors(config: RunConfig) -> Iterator[Broken]:
+    key, entries, valid = "syncer.mirrors", config.syncer.mirrors, []
+    for i, entry in enumerate(entries):
+        try:
+            mirror.check_settings(entry.remote, entry.bwlimit, entry.rsh)
+            valid.append(entry.remote)
+        except mirror.UsageError as error:
+            valid.append("")  # it may hold a key, which no message quotes
+            yield (f"{key}[{i}].remote",), str(error)
+    # Two mirrors of one folder would delete each other's files.
+    yield from _twice(key, "remote", valid, lambda remote: remote.rstrip("/"))
+    yield from _twice(key, "dir", [entry.dir for entry in entries], _place)
 
 
 def _present_beyond_the_shards(config: RunConfig) -> Iterator[Broken]:

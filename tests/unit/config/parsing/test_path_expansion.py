@@ -46,7 +46,11 @@ def load(*overrides: str, text: str = "") -> Resolved:
 
 
 def setting(key: str, path: str) -> list[str]:
-    lists = {"data.sources": [{"path": path, "prepare_from": path}], "syncer.spools": [path]}
+    lists = {
+        "data.sources": [{"path": path, "prepare_from": path}],
+        "syncer.spools": [path],
+        "syncer.mirrors": [{"remote": "site:/spool", "dir": path}],
+    }
     return [f"--{key}", json.dumps(lists[key]) if key in lists else path]
 
 

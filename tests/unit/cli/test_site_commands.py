@@ -1,0 +1,68 @@
+"""`mirror`, `forward` and `build-env` refuse wrong usage, and need nothing but an old Python."""
+
+import ast
+import sys
+from pathlib import Path
+
+import pytest
+
+from torchtitan_diloco import cli
+from torchtitan_diloco.standalone import build_env, forward, mirror
+
+
+@pytest.mark.parametrize("module", [build_env, forward, mirror])
+def test_a_program_has_the_syntax_of_python_3_6_and_imports_only_the_standard_library(module):
+    tree = ast.parse(Path(module.__file__).read_text(), feature_version=(3, 6))
+    imported = {node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
+    imported |= {name.name for node in ast.walk(tree) if isinstance(node, ast.Import) for name in node.names}
+    assert imported <= sys.stdlib_module_names - {"__future__", "dataclasses", "tomllib"}
+
+
+@pytest.mark.parametrize(
+    "words, remedy",
+    [
+        ("mirror rclone:store:bucket/a spool", "add --at hub"),
+        ("mirror --at hub rclone:bucket/a spool", "rclone:NAME:BUCKET/FOLDER"),
+        ("mirror --at hub rclone::s3,secret_access_key=SECRET:bucket spool", "`rclone config`"),
+        ("mirror s3://key:SECRET@bucket/a spool", "rclone:NAME:BUCKET/FOLDER"),
+        ("mirror --at hub --rsh ssh rclone:store:bucket/a spool", "rsh applies only to rsync"),
+        ("mirror --at hub --bwlimit fast rclone:store:bucket/a spool", "20m for 20 MiB/s"),
+        ("mirror --at site rclone:store:bucket/a spool", "rclone is not installed"),
+        ("mirror --every nan site spool", "not a number"),
+        ("mirror site spool", "rsync is not installed"),
+        ("build-env install wheels venv", "wheels has no wheel of torchtitan_diloco"),
+        ("build-env wheels --dest wheels", "takes paths, and no options"),
+        ("build-env image a.sif", "cannot run apptainer"),
+    ],
+)
+def test_wrong_usage_names_the_remedy_and_writes_nothing(words, remedy, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert cli.dispatch(words.split()) == 2
+    said = capsys.readouterr().err
+    assert said.startswith("error: ") and remedy in said and "SECRET" not in said
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("rsync, rclone", [("20m", "20M"), ("500", "500K"), ("1.5GiB", "1.5G")])
+def test_a_bandwidth_limit_means_the_same_for_rclone(rsync, rclone):
+    assert mirror.rclone_rate(rsync) == rclone
+
+
+@pytest.mark.parametrize(
+    "text, address",
+    [
+        ("Hub.Example:29520", ("hub.example", 29520)),
+        ("https://hub/", ("hub", 443)),
+        ("[::1]:80", ("::1", 80)),
+    ],
+)
+def test_the_forwarder_takes_addresses_as_transport_urls_has_them(text, address):
+    assert forward.parse_address(text) == address
+
+
+@pytest.mark.parametrize(
+    "name", ["up/../a.bin", "up/run/../../a.bin", "/up/run/a.bin", "up/run/a\n.bin", "a/b/c.json"]
+)
+def test_an_object_s_name_cannot_lead_out_of_the_spool(name):
+    assert mirror.SPOOL_FILE.fullmatch("up/run/a.bin") and not mirror.SPOOL_FILE.fullmatch(name)

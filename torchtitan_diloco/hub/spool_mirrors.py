@@ -1,0 +1,111 @@
+"""Run the mirrors of [[syncer.mirrors]] as child processes of the hub, and start them again when they end."""
+
+import hashlib
+import logging
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from torchtitan_diloco.config.schema.diloco import MirrorConfig, SyncerConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.standalone import mirror
+
+logger = logging.getLogger(__name__)
+
+RESTART_S = 2.0
+STOP_S = 5.0
+POLL_S = 0.1
+
+
+def spool_of(entry: MirrorConfig, hub_folder: Path) -> Path:
+    """Return the hub's copy of a mirrored spool. The default depends only on the remote, so entries can be reordered."""
+    if entry.dir:
+        return Path(entry.dir)
+    remote = entry.remote.rstrip("/")
+    label = re.sub(r"[^A-Za-z0-9]+", "-", remote)[-60:].strip("-")
+    return hub_folder / "spools" / f"{label}-{hashlib.sha256(remote.encode()).hexdigest()[:8]}"
+
+
+class Mirrors:
+    """The hub's mirrors.
+
+    Attributes:
+        spools: All folders that the hub serves: ``syncer.spools``, and those of the mirrors.
+    """
+
+    def __init__(self, syncer: SyncerConfig, hub_folder: Path) -> None:
+        """Raises UserError if a mirror cannot work on this machine."""
+        self._mirrors = [(entry, spool_of(entry, hub_folder)) for entry in syncer.mirrors]
+        for i, entry in enumerate(syncer.mirrors):
+            try:
+                mirror.check_program(entry.remote, entry.bwlimit)
+            except mirror.UsageError as error:
+                raise UserError(f"syncer.mirrors[{i}]: {error}") from None
+        self.spools = [Path(folder) for folder in syncer.spools]
+        listed = {spool.resolve() for spool in self.spools}
+        self.spools += [spool for _, spool in self._mirrors if spool.resolve() not in listed]
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Keep the mirrors running within this context. They also end if this process is killed."""
+        stop = threading.Event()
+        threads = [
+            threading.Thread(target=_supervise, args=(entry, spool, stop), daemon=True, name="mirror")
+            for entry, spool in self._mirrors
+        ]
+        for thread in threads:
+            thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            for thread in threads:
+                thread.join()
+
+
+def _supervise(entry: MirrorConfig, spool: Path, stop: threading.Event) -> None:
+    options = [
+        "--at=hub",
+        "--until-eof",
+        f"--every={entry.every_s:f}",
+        f"--bwlimit={entry.bwlimit}",
+        f"--rsh={entry.rsh}",
+    ]
+    command = [sys.executable, mirror.__file__, *options, "--", entry.remote, str(spool)]
+    logger.info("mirroring %s in %s", entry.remote, spool)
+    last = ""
+    while not stop.is_set():
+        try:
+            # Wait for a mirror that was started by hand, or by a hub that has just been killed.
+            mirror.lock(spool).close()
+            last = ""
+            problem = f"ended with exit code {_run(command, stop)}; starting it again"
+        except BlockingIOError:
+            problem = f"waits until the other mirror of {spool} ends"
+        except (OSError, mirror.UsageError) as error:
+            problem = f"cannot start: {error}"
+        if problem != last and not stop.is_set():
+            logger.warning("the mirror of %s %s", entry.remote, problem)
+        last = problem
+        stop.wait(RESTART_S)
+
+
+def _run(command: Sequence[str], stop: threading.Event) -> int:
+    """Run a mirror until it ends or ``stop`` is set, and return its exit code. Raises OSError."""
+    with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as process:
+        while process.poll() is None and not stop.wait(POLL_S):
+            pass
+        process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(STOP_S)
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(
+                process.pid, signal.SIGKILL
+            )  # the transfer of a killed mirror would race with the next one's
+    return process.returncode

@@ -1,0 +1,276 @@
+"""Build the Python environment for a cluster without internet access: download packages elsewhere, then install offline.
+
+    wheels    on a machine with internet and the cluster's processors
+    install   on the cluster, which needs no network for it. `wheels` puts this program into FOLDER as build_env.py.
+    image     or all in one Apptainer image, built with internet on such processors
+    here      or into PYTHON's own environment, as in the recipe of an image
+
+The variable PYTHON selects the interpreter (default: the one that runs this command); for `wheels` its version must match the
+cluster's. Wheels need glibc 2.28 or newer. PACKAGEs are extra requirements, such as wandb. PyTorch's default build is for
+CUDA 13; for ROCm or CUDA 12 set, for example, TORCH_INDEX_URL=https://download.pytorch.org/whl/rocm7.2 (see
+https://pytorch.org). BASE is a base image with Python 3.11 or newer, such as the centre's image with its network libraries
+(docs/offline.md).
+"""
+
+import base64
+import csv
+import hashlib
+import io
+import os
+import platform
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import zipfile
+from pathlib import Path
+from typing import Dict, List, Optional, Sequence
+
+USAGE = """usage: torchtitan-diloco build-env wheels FOLDER [PACKAGE...]
+       python3 FOLDER/build_env.py install FOLDER VENV [PACKAGE...]
+       torchtitan-diloco build-env image FILE.sif [BASE]
+       torchtitan-diloco build-env here
+
+Every action also works as `torchtitan-diloco build-env ACTION` and, in a checkout, as in
+`scripts/build_env.sh install FOLDER VENV`."""
+PACKAGE = "torchtitan_diloco"
+CHECKOUT_FILES = ("pyproject.toml", "README.md", "LICENSE")
+INSTALLER_FILES = ("RECORD", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json")
+TORCH_BUILD = re.compile(r"/(cu[0-9]+|rocm[0-9.]+|xpu|cpu)/*$")
+GPU_PLATFORM = """from torch.version import cuda, hip
+print("ROCm" if hip else "CUDA " + cuda.split(".")[0] if cuda else "")"""
+
+
+class UsageError(Exception):
+    """The arguments or the environment are wrong. The message gives the remedy."""
+
+
+class Source:
+    """The copy of the package that this program belongs to: a checkout, or an installed wheel.
+
+    Attributes:
+        root: The folder that holds the package.
+        metadata: The .dist-info folder of an installed wheel; None in a checkout.
+    """
+
+    def __init__(self) -> None:
+        """Raises UsageError if this file was copied out of the package."""
+        package = Path(__file__).resolve().parent.parent
+        self.root = package.parent
+        installed = sorted(self.root.glob(f"{PACKAGE}-*.dist-info"))
+        self.metadata: Optional[Path] = installed[0] if len(installed) == 1 else None
+        if package.name != PACKAGE or not (self.metadata or (self.root / "pyproject.toml").exists()):
+            raise UsageError(
+                "only `install` works without the package; run this action in a checkout, or where the package's wheel "
+                "is installed"
+            )
+
+    def torch_requirement(self) -> str:
+        file = self.metadata / "METADATA" if self.metadata else self.root / "pyproject.toml"
+        pattern = r'^(?:Requires-Dist: | *")(torch[<>=][^"\n]*)'
+        return str(re.findall(pattern, file.read_text(encoding="utf-8"), re.MULTILINE)[0])
+
+    def copy_to(self, folder: Path) -> List[str]:
+        """Copy what a build needs, so that leftovers of one build do not end up in the next. Return the names."""
+        names = [PACKAGE, *([self.metadata.name] if self.metadata else CHECKOUT_FILES)]
+        for name in names:
+            if (self.root / name).is_dir():
+                shutil.copytree(self.root / name, folder / name, ignore=shutil.ignore_patterns("__pycache__"))
+            else:
+                shutil.copy(self.root / name, folder / name)
+        return names
+
+    def repack(self, folder: Path) -> Path:
+        """Write the installed files to a wheel in ``folder``, and return it. The package is pure Python."""
+        assert self.metadata is not None
+        wheel, record = folder / f"{self.metadata.stem}-py3-none-any.whl", io.StringIO()
+        rows = csv.writer(record, lineterminator="\n")
+        with zipfile.ZipFile(wheel, "w", zipfile.ZIP_DEFLATED) as archive:
+            for path in sorted([*(self.root / PACKAGE).rglob("*"), *self.metadata.rglob("*")]):
+                relative = path.relative_to(self.root)
+                if path.is_dir() or "__pycache__" in relative.parts:
+                    continue
+                if path.parent == self.metadata and path.name in INSTALLER_FILES:
+                    continue
+                data, entry = path.read_bytes(), zipfile.ZipInfo(relative.as_posix())
+                entry.external_attr = path.stat().st_mode << 16
+                archive.writestr(entry, data, zipfile.ZIP_DEFLATED)
+                digest = base64.urlsafe_b64encode(hashlib.sha256(data).digest()).rstrip(b"=").decode()
+                rows.writerow([entry.filename, f"sha256={digest}", len(data)])
+            rows.writerow([f"{self.metadata.name}/RECORD", "", ""])
+            archive.writestr(f"{self.metadata.name}/RECORD", record.getvalue())
+        return wheel
+
+
+def call(*command: object, env: Optional[Dict[str, str]] = None, cwd: Optional[Path] = None) -> None:
+    """Raises CalledProcessError, or UsageError if the program is missing."""
+    try:
+        subprocess.run([str(word) for word in command], env=env, cwd=cwd, check=True)
+    except OSError as error:
+        raise UsageError(
+            f"cannot run {command[0]}: {error.strerror}; install it, or load its module"
+        ) from None
+
+
+def python() -> str:
+    return os.environ.get("PYTHON") or sys.executable
+
+
+def torch_index() -> str:
+    """Return the index of the chosen PyTorch build, or "" for the default build."""
+    extra = [url for url in os.environ.get("PIP_EXTRA_INDEX_URL", "").split() if TORCH_BUILD.search(url)]
+    return os.environ.get("TORCH_INDEX_URL") or (extra[0] if extra else "")
+
+
+def torch_wheels(folder: Path) -> List[str]:
+    """Return the name of the PyTorch wheel in a folder, if any. Raises UsageError if there are several."""
+    names = sorted(path.name for path in folder.glob("torch-*.whl"))
+    if len(names) > 1:
+        raise UsageError(f"{folder} has several builds of PyTorch ({' '.join(names)}); use an empty folder")
+    return names
+
+
+def pin_torch(source: Source, folder: Path, options: Sequence[str] = ()) -> List[str]:
+    """Download PyTorch from its chosen index alone, and return the arguments that make pip keep that build.
+
+    pip takes the newest version of all indexes, so PyTorch's index cannot be just an extra one.
+    """
+    index = torch_index()
+    if not index:
+        return []
+    wanted = source.torch_requirement()
+    env = {
+        key: value
+        for key, value in os.environ.items()
+        if key not in ("PIP_EXTRA_INDEX_URL", "PIP_FIND_LINKS")
+    }
+    download = ["-m", "pip", "download", "--no-deps", "--only-binary", ":all:", *options]
+    try:
+        call(python(), *download, "--index-url", index, "--dest", folder, wanted, env=env)
+    except subprocess.CalledProcessError:
+        raise UsageError(
+            f"cannot get {wanted} from {index}; set TORCH_INDEX_URL to an index that has it for this Python"
+        ) from None
+    version, build = torch_wheels(folder)[0].split("-")[1], TORCH_BUILD.search(index)
+    if build and f"+{build[1]}" not in version:
+        raise UsageError(
+            f"pip took torch {version}, which is not the build of {index}; remove other indexes from pip's configuration"
+        )
+    return ["--extra-index-url", index, "--find-links", str(folder), f"torch=={version}"]
+
+
+def wheels(name: str, *packages: str) -> None:
+    source, folder = Source(), Path(name)
+    folder.mkdir(parents=True, exist_ok=True)
+    if source.metadata:
+        source.repack(folder)
+    else:
+        with tempfile.TemporaryDirectory() as copy:
+            source.copy_to(Path(copy))
+            call(python(), "-m", "pip", "wheel", "--no-deps", "--wheel-dir", folder, copy)
+    # Wheels for this machine's glibc may be too new for the cluster.
+    tags = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 29))]
+    platforms = [word for tag in tags for word in ("--platform", f"{tag}_{platform.machine()}")]
+    pinned = pin_torch(source, folder, platforms)
+    download = ["-m", "pip", "download", "--only-binary", ":all:", *platforms]
+    call(python(), *download, "--dest", folder, "--find-links", folder, *pinned, PACKAGE, *packages)
+    torch_wheels(folder)
+    shutil.copyfile(__file__, folder / "build_env.py")
+    command = ["python3", str(folder / "build_env.py"), "install", str(folder), "VENV", *packages]
+    print(f"copy {folder} to the cluster, and run there: {' '.join(map(shlex.quote, command))}")
+
+
+def install(folder: str, venv: str, *packages: str) -> None:
+    if not any(Path(folder).glob(f"{PACKAGE}-*")):
+        raise UsageError(
+            f"{folder} has no wheel of {PACKAGE}; give the folder that `build-env wheels` has filled"
+        )
+    torch_wheels(Path(folder))
+    try:
+        call(python(), "-c", "import sys; sys.exit(sys.version_info < (3, 11))")
+    except subprocess.CalledProcessError:
+        raise UsageError(
+            f"{python()} is older than Python 3.11; load a newer one's module, or set PYTHON"
+        ) from None
+    call(python(), "-m", "venv", venv)
+    interpreter = os.path.abspath(os.path.join(venv, "bin", "python"))
+    call(interpreter, "-m", "pip", "install", "--no-index", "--find-links", folder, PACKAGE, *packages)
+    print(
+        f'installed; source {venv}/bin/activate, or name it in the run\'s file: slurm.python = "{interpreter}"'
+    )
+
+
+def image(file: str, base: str = "") -> None:
+    source = Source()
+    arguments = {
+        "base": base or "python:3.12",
+        "index": os.environ.get("PIP_EXTRA_INDEX_URL", ""),
+        "torch_index": torch_index(),
+    }
+    options = [word for key, value in arguments.items() for word in ("--build-arg", f"{key}={value}")]
+    build = ["apptainer", "build", *options, os.path.realpath(file)]
+    if source.metadata is None:
+        call(*build, "slurm/image.def", cwd=source.root)
+        return
+    with tempfile.TemporaryDirectory() as copy:
+        # An installed package has its metadata in place of the checkout's files.
+        files = "".join(f"    {name} /opt/{PACKAGE}/\n" for name in source.copy_to(Path(copy)))
+        recipe = (source.root / PACKAGE / "assets" / "slurm" / "image.def").read_text(encoding="utf-8")
+        recipe = re.sub(r"(?m)^%files\n(?: .*\n)+", lambda _: "%files\n" + files, recipe)
+        Path(copy, "image.def").write_text(recipe, encoding="utf-8")
+        call(*build, "image.def", cwd=Path(copy))
+
+
+def gpu_platform() -> str:
+    """Return the GPU platform of the installed PyTorch, if any."""
+    command = [python(), "-c", GPU_PLATFORM]
+    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL).stdout.decode().strip()
+
+
+def here() -> None:
+    source, before = Source(), gpu_platform()
+    with tempfile.TemporaryDirectory() as download:
+        pinned = pin_torch(source, Path(download))
+        package = source.repack(Path(download)) if source.metadata else source.root
+        call(python(), "-m", "pip", "install", *pinned, package)
+    if before and not torch_index() and before != gpu_platform():
+        raise UsageError(
+            f"pip has replaced PyTorch for {before} with its default build; set TORCH_INDEX_URL to the index for your GPUs"
+        )
+
+
+def run(argv: Sequence[str]) -> int:
+    if "-h" in argv or "--help" in argv:
+        print(f"{USAGE}\n\n{__doc__}")
+        return 0
+    action, words = argv[0] if argv else "", argv[1:]
+    paths = words[: 2 if action == "install" else 1]
+    try:
+        if any(not path or path.startswith("-") for path in paths):
+            raise UsageError(f"build-env {action} takes paths, and no options; see --help")
+        if action == "wheels" and words:
+            wheels(*words)
+        elif action == "install" and len(words) >= 2:
+            install(*words)
+        elif action == "image" and len(words) in (1, 2):
+            image(*words)
+        elif action == "here" and not words:
+            here()
+        else:
+            print(f"{USAGE}\n\n{__doc__}", file=sys.stderr)
+            return 2
+    except subprocess.CalledProcessError as error:
+        return max(error.returncode, 1)  # the program has printed the reason
+    except OSError as error:
+        raise UsageError(f"{error.filename}: {error.strerror}; check the path and its permissions") from None
+    return 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(run(sys.argv[1:]))
+    except UsageError as error:
+        print(f"error: {error}", file=sys.stderr)
+        sys.exit(2)

@@ -1,0 +1,208 @@
+"""Let jobs without outbound network access reach a hub through this login node.
+
+Runs an HTTP proxy that tunnels only to the given addresses. Set HTTPS_PROXY to the printed value, with `proxy` in the site
+profile or a line in `slurm.setup`. The hub's certificate and the islands' tokens are verified end to end; the proxy does
+not inspect traffic. It is stateless: after a restart, here or on another login node, islands only need to retry.
+
+Leave it running in tmux. Forwarding 100 GB takes under a minute of CPU time, and the proxy is restarted if the site's CPU
+limit kills it. Ask the centre first: jobs can reach login node ports on Leonardo, JUWELS and JUPITER, but many centres
+object to long-running programs there, and we know of no rule that allows this one. To avoid such a program, exchange
+through files: docs/spool.md.
+"""
+
+import argparse
+import contextlib
+import os
+import re
+import signal
+import socket
+import sys
+import threading
+import time
+from typing import List, NoReturn, Sequence, Set, Tuple
+
+USAGE = """torchtitan-diloco forward [--port 29520] [--bind ADDRESS] HUB[,HUB...]
+       scripts/login_forward.sh [--port 29520] hub.example.org:443"""
+ADDRESS = re.compile(r"(https://)?(\[[0-9a-f:.]+\]|[^][:/@,\s]+)(?::([0-9]{1,5}))?/?")
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+CHUNK_BYTES = 1 << 20
+HEADER_LIMIT = 1 << 16
+CONNECT_TIMEOUT_S = 30.0
+
+Address = Tuple[str, int]
+
+
+class UsageError(Exception):
+    """The arguments are wrong. The message gives the remedy."""
+
+
+def parse_address(text: str) -> Address:
+    """Parse HOST:PORT or https://HOST[:PORT]. Raises ValueError."""
+    match = ADDRESS.fullmatch(text.lower())
+    if match is None or not (match[1] or match[3]) or not 0 < int(match[3] or 443) < 65536:
+        raise ValueError(f"{text!r} is neither HOST:PORT nor https://HOST:PORT")
+    return match[2].strip("[]"), int(match[3] or 443)
+
+
+def pump(source: socket.socket, sink: socket.socket) -> None:
+    """Copy one direction of a tunnel until it ends."""
+    try:
+        if hasattr(os, "splice"):
+            _splice(source, sink)
+        else:
+            for data in iter(lambda: source.recv(CHUNK_BYTES), b""):
+                sink.sendall(data)
+        sink.shutdown(socket.SHUT_WR)
+    except OSError:
+        for side in (source, sink):
+            with contextlib.suppress(OSError):
+                side.shutdown(socket.SHUT_RDWR)
+
+
+def _splice(source: socket.socket, sink: socket.socket) -> None:
+    """Let the kernel move the bytes, which saves this process most of its CPU time. Needs Linux and Python 3.10."""
+    reader, writer = os.pipe()
+    try:
+        for count in iter(lambda: os.splice(source.fileno(), writer, CHUNK_BYTES), 0):
+            while count:
+                count -= os.splice(reader, sink.fileno(), count)
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+def _read_request(client: socket.socket) -> List[str]:
+    """Return the words of the request line, or none if the header is incomplete. Raises OSError."""
+    header = b""
+    while b"\r\n\r\n" not in header:
+        data = client.recv(4096)
+        if not data or len(header) > HEADER_LIMIT:
+            return []
+        header += data
+    return header.split(b"\r\n")[0].decode("latin-1").split()
+
+
+def _refuse(client: socket.socket, status: str) -> None:
+    client.sendall(f"HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n".encode())
+
+
+def tunnel(client: socket.socket, hubs: Set[Address]) -> None:
+    """Serve one connection."""
+    with client, contextlib.suppress(OSError):  # a client that hangs up or stays silent needs no message
+        client.settimeout(CONNECT_TIMEOUT_S)
+        request, target = _read_request(client), None
+        if len(request) == 3 and request[0] == "CONNECT":
+            host, _, port = request[1].lower().rpartition(":")
+            target = next((hub for hub in hubs if (hub[0], str(hub[1])) == (host.strip("[]"), port)), None)
+        if target is None:
+            _refuse(client, "403 Forbidden")
+            return
+        try:
+            hub = socket.create_connection(target, timeout=CONNECT_TIMEOUT_S)
+        except OSError as error:
+            print(f"{target[0]}:{target[1]}: {error}", file=sys.stderr, flush=True)
+            _refuse(client, "502 Bad Gateway")
+            return
+        with hub:
+            client.sendall(b"HTTP/1.1 200 Connection established\r\n\r\n")
+            for side in (client, hub):
+                side.settimeout(None)
+                side.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            back = threading.Thread(target=pump, args=(hub, client), daemon=True)
+            back.start()
+            pump(client, hub)
+            back.join()
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Raises UsageError."""
+    listener = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((host, port))
+        listener.listen(256)
+    except OSError as error:
+        listener.close()
+        place = f"{host}, port {port}" if host else f"port {port}"
+        raise UsageError(f"{place}: {error.strerror}; take another with --port or --bind") from None
+    return listener
+
+
+def _proxy(listener: socket.socket, hubs: Set[Address], announcement: str) -> NoReturn:
+    """The forked process, which never returns to the supervisor's code."""
+    try:
+        with contextlib.suppress(OSError):  # the terminal may be gone by the time of a restart
+            print(announcement, flush=True)
+        while True:
+            threading.Thread(target=tunnel, args=(listener.accept()[0], hubs), daemon=True).start()
+    except (OSError, RuntimeError) as error:  # the site's limit on open files or threads
+        print(f"the proxy has failed: {error}", file=sys.stderr, flush=True)
+    finally:
+        os._exit(1)
+
+
+def supervise(listener: socket.socket, hubs: Set[Address], announcement: str) -> None:
+    """Keep a proxy process running until a stop signal arrives. A new process has a new allowance of CPU time."""
+    stops = {
+        number for number in STOP_SIGNALS if signal.getsignal(number) != signal.SIG_IGN
+    }  # as under nohup
+    awaited = stops | {signal.SIGCHLD}
+    signal.signal(signal.SIGCHLD, lambda *_: None)
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+    while True:
+        child = os.fork()
+        if child == 0:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            _proxy(listener, hubs, announcement)
+        ended = status = 0
+        while not ended:
+            if signal.sigwait(awaited) in stops:
+                os.kill(child, signal.SIGKILL)
+                os.waitpid(child, 0)
+                return
+            ended, status = os.waitpid(child, os.WNOHANG)
+        cause = f"by signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else "with an error"
+        with contextlib.suppress(OSError):
+            print(f"ended {cause}, started again", file=sys.stderr, flush=True)
+        time.sleep(1)
+
+
+def run(argv: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(
+        prog="torchtitan-diloco forward",
+        usage=USAGE,
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    parser.add_argument(
+        "hubs",
+        metavar="HUB",
+        help="HOST:PORT or https://HOST:PORT. List all of transport.urls and the hub's workers, separated by commas.",
+    )
+    parser.add_argument(
+        "--port", type=int, default=29520, help="port to listen on; 0 takes a free one (29520)"
+    )
+    parser.add_argument(
+        "--bind", default="", metavar="ADDRESS", help="address to listen on (all of this node)"
+    )
+    options = parser.parse_args(argv)
+    try:
+        hubs = {parse_address(text) for text in options.hubs.split(",")}
+    except ValueError as error:
+        parser.error(str(error))
+    if not 0 <= options.port < 65536:
+        parser.error(f"--port {options.port}: give a port from 0 to 65535")
+    with listen(options.bind, options.port) as listener:
+        host = socket.getfqdn() if options.bind in ("", "0.0.0.0", "::") else options.bind
+        host = f"[{host}]" if ":" in host else host
+        supervise(listener, hubs, f"HTTPS_PROXY=http://{host}:{listener.getsockname()[1]}")
+    return 0
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(run(sys.argv[1:]))
+    except UsageError as error:
+        print(f"error: {error}", file=sys.stderr)
+        sys.exit(2)

@@ -1,0 +1,479 @@
+"""Mirror one site's spool: carry the islands' messages (up) to the hub, and the hub's (down) to the site.
+
+Over ssh, run it on the hub's host:
+
+    torchtitan-diloco mirror HOST:/shared/fs/spool /srv/spool/mn5
+
+Through a bucket, or any other remote that `rclone config` has set up, run one mirror at each end:
+
+    torchtitan-diloco mirror --at hub rclone:NAME:bucket/mn5 /srv/spool/mn5
+    torchtitan-diloco mirror --at site rclone:NAME:bucket/mn5 /shared/fs/spool
+
+A hub runs its own mirrors if they are listed in [[syncer.mirrors]] (docs/spool.md).
+
+Long outages are tolerated, and logged once at their start and end. A second mirror of the same folder exits with code 3.
+Parts are copied before their manifests, temporary files (.*) are skipped, and deletions are propagated.
+"""
+
+import argparse
+import contextlib
+import fcntl
+import hashlib
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from functools import partial
+from pathlib import Path
+from typing import IO, Callable, Dict, List, Optional, Sequence, Union
+
+USAGE = """torchtitan-diloco mirror [options] REMOTE FOLDER
+       scripts/spool_mirror.sh [options] REMOTE FOLDER"""
+EXIT_LOCKED = 3
+RCLONE = "rclone:"
+SSH = "ssh -o BatchMode=yes -o ConnectTimeout=20 -o ServerAliveInterval=15"
+SUFFIXES = ("bin", "json")
+"""Parts, then the manifests that name them."""
+DIRECTIONS = {"hub": ("up", "down"), "site": ("down", "up")}
+"""Where the mirror runs -> the subfolder that it pulls, and the one that it pushes."""
+LONGEST_WAIT_S = 86400.0
+OUTAGE_FILE = ".mirror.outage"
+"""Exists in the folder during an outage. It holds the reason, and its modification time is the outage's start."""
+
+RCLONE_REMOTE = re.compile(r"rclone:(\w[\w.+@ -]*):[^\x00-\x1f]+")
+RATE = re.compile(r"([0-9]+(?:\.[0-9]+)?)(?:([kmg])(?:ib)?)?", re.IGNORECASE)
+SPOOL_FILE = re.compile(r"(up|down)(/[\w%+~-][\w%+~.-]*){2}\.(bin|json)", re.ASCII)
+DIGEST = re.compile(r"\.([0-9a-f]{64})\.(bin|json)$")
+
+Sizes = Dict[str, int]
+"""Path of a file below the spool -> its bytes."""
+Step = Callable[[], None]
+
+
+class UsageError(Exception):
+    """The arguments are wrong, or a program is missing. The message gives the remedy."""
+
+
+class TransferError(Exception):
+    """rsync or rclone has failed with the exit code ``code``."""
+
+    def __init__(self, code: int, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class Stopped(BaseException):
+    """A signal asks the mirror to stop. The argument is its number."""
+
+
+def log(message: str) -> None:
+    with contextlib.suppress(OSError):  # a closed terminal must not end the mirror
+        print(time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), message, file=sys.stderr, flush=True)
+
+
+def call(command: Sequence[str], lines: Sequence[str] = ()) -> bytes:
+    """Run a program with ``lines`` as its input, and return its output. Raises TransferError or OSError."""
+    # Not a pipe, which a persistent ssh connection would keep open.
+    with tempfile.TemporaryFile() as errors:
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors)
+        try:
+            output = process.communicate("".join(line + "\n" for line in lines).encode())[0]
+        except BaseException:
+            process.terminate()
+            process.wait()
+            raise
+        if process.returncode != 0:
+            errors.seek(0)
+            first = errors.read(2000).decode(errors="replace").strip().splitlines()[:3]
+            raise TransferError(
+                process.returncode, f"{command[0]} exited with {process.returncode}: {' '.join(first)}"
+            )
+    return output
+
+
+class Rsync:
+    """A spool that rsync reaches. Published files never change, so existing files are not compared."""
+
+    VANISHED = 24  # the exit code if the writer deleted a file during the transfer
+
+    def __init__(self, remote: str, folder: Path, at: str, bwlimit: str, rsh: str) -> None:
+        self._command = [
+            "rsync",
+            "--recursive",
+            "--times",
+            "--ignore-existing",
+            "--delete",
+            "--partial-dir=.partial",
+        ]
+        self._command += [
+            "--timeout=120",
+            f"--rsh={rsh or SSH}",
+            *([f"--bwlimit={bwlimit}"] if bwlimit else []),
+        ]
+        pulled, pushed = DIRECTIONS[at]
+        routes = [
+            (f"{remote}/{pulled}/", f"{folder}/{pulled}/"),
+            (f"{folder}/{pushed}/", f"{remote}/{pushed}/"),
+        ]
+        self.steps: List[Step] = [
+            partial(self._copy, suffix, *route) for route in routes for suffix in SUFFIXES
+        ]
+
+    def _copy(self, suffix: str, source: str, target: str) -> None:
+        filters = ["--exclude=.*", "--include=*/", f"--include=*.{suffix}", "--exclude=*"]
+        try:
+            call([*self._command, *filters, "--", source, target])
+        except TransferError as error:
+            if error.code != self.VANISHED:
+                raise
+
+
+class Rclone:
+    """A spool in an rclone remote.
+
+    The mirror compares the listings itself, where `rclone sync` would list the remote four times a round. Object stores
+    charge for each request, and most rounds have little or nothing to copy.
+    """
+
+    NOT_FOUND = 3  # the exit code for a missing folder
+
+    def __init__(self, remote: str, folder: Path, at: str, bwlimit: str) -> None:
+        self._remote, self._folder, self._staging = remote[len(RCLONE) :], folder, folder / ".incoming"
+        self._pulled, self._pushed = DIRECTIONS[at]
+        self._options = ["--ask-password=false", "--retries=1", "--low-level-retries=2", "--contimeout=20s"]
+        self._options += ["--timeout=120s", *([f"--bwlimit={rclone_rate(bwlimit)}"] if bwlimit else [])]
+        self.steps: List[Step] = [self._exchange]
+
+    def _exchange(self) -> None:
+        """Pull and push. A failure in one direction, such as a full disk, does not hold up the other."""
+        listing = self._list_remote()
+        try:
+            if listing is not None:
+                self._pull(listing)
+        finally:
+            self._push(listing or {})
+
+    def _pull(self, listing: Sizes) -> None:
+        here = self._list_folder(self._folder, self._pulled)
+        list_source = lambda: below(self._pulled, self._list_remote() or {})
+        source = self._copy_missing(below(self._pulled, listing), here, list_source, self._download)
+        for name in sorted(here.keys() - source.keys(), key=lambda name: not name.endswith(".json")):
+            with contextlib.suppress(FileNotFoundError):
+                (self._folder / name).unlink()
+
+    def _push(self, listing: Sizes) -> None:
+        there = below(self._pushed, listing)
+        list_source = partial(self._list_folder, self._folder, self._pushed)
+        upload = partial(self._copy, str(self._folder), self._remote)
+        source = self._copy_missing(list_source(), there, list_source, upload)
+        self._delete(sorted(there.keys() - source.keys()))
+
+    @staticmethod
+    def _copy_missing(
+        source: Sizes, target: Sizes, list_source: Callable[[], Sizes], copy: Callable[[List[str]], None]
+    ) -> Sizes:
+        """Copy the files that the target lacks or holds with another size, and return the source's latest listing."""
+        for suffix in SUFFIXES:
+            names = sorted(n for n, size in source.items() if n.endswith(suffix) and target.get(n) != size)
+            if not names:
+                continue
+            try:
+                copy(names)
+            except TransferError:
+                source = list_source()
+                if all(
+                    name in source for name in names
+                ):  # otherwise the writer deleted one during the transfer
+                    raise
+            else:
+                if (
+                    suffix == "bin"
+                ):  # parts can take minutes, in which newer heartbeats replace the listed ones
+                    source = list_source()
+        return source
+
+    def _download(self, names: List[str]) -> None:
+        """Download beside the spool, so that its reader sees only whole files, whatever the version of rclone."""
+        shutil.rmtree(str(self._staging), ignore_errors=True)
+        damaged = []
+        try:
+            self._copy(self._remote, str(self._staging), names)
+        except TransferError:
+            self._deliver([name for name in names if is_intact(self._staging / name)])
+            raise
+        else:
+            arrived = [name for name in names if (self._staging / name).exists()]
+            damaged = [name for name in arrived if not is_intact(self._staging / name)]
+            # The reader reports a damaged file to its writer, which sends it again if the original is damaged too.
+            self._deliver(arrived)
+        finally:
+            shutil.rmtree(str(self._staging), ignore_errors=True)
+        for name in damaged:
+            log(f"{self._remote}/{name} is damaged; deleting it, so that the other mirror uploads it again")
+        self._delete(damaged)
+
+    def _deliver(self, names: List[str]) -> None:
+        for name in names:
+            (self._folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (self._staging / name).replace(self._folder / name)
+
+    def _copy(self, source: str, target: str, names: List[str]) -> None:
+        self._rclone(
+            ["copy", "--files-from-raw=-", "--no-traverse", "--no-check-dest", "--", source, target], names
+        )
+
+    def _delete(self, names: List[str]) -> None:
+        if names:
+            self._rclone(["delete", "--files-from-raw=-", "--", self._remote], names)
+
+    def _list_remote(self) -> Optional[Sizes]:
+        """Return None if the remote folder does not exist yet."""
+        try:
+            output = self._rclone(
+                ["lsjson", "-R", "--files-only", "--no-modtime", "--no-mimetype", "--", self._remote]
+            )
+            return {
+                f["Path"]: f["Size"] for f in json.loads(output.decode()) if SPOOL_FILE.fullmatch(f["Path"])
+            }
+        except ValueError:
+            raise TransferError(1, "rclone's listing is not JSON; unset RCLONE_PROGRESS") from None
+        except TransferError as error:
+            if error.code != self.NOT_FOUND:
+                raise
+            return None
+
+    @staticmethod
+    def _list_folder(root: Path, direction: str) -> Sizes:
+        sizes = {}
+        for path in (root / direction).glob("*/*"):
+            name = path.relative_to(root).as_posix()
+            if SPOOL_FILE.fullmatch(name) and path.is_file() and not path.is_symlink():
+                with contextlib.suppress(FileNotFoundError):
+                    sizes[name] = path.stat().st_size
+        return sizes
+
+    def _rclone(self, arguments: List[str], names: Sequence[str] = ()) -> bytes:
+        return call(["rclone", *self._options, *arguments], names)
+
+
+def below(direction: str, sizes: Sizes) -> Sizes:
+    return {name: size for name, size in sizes.items() if name.startswith(direction + "/")}
+
+
+def is_intact(path: Path) -> bool:
+    """Return whether a file exists and matches the SHA-256 digest in its name, if it has one."""
+    expected, digest = DIGEST.search(path.name), hashlib.sha256()
+    if expected is None or not path.exists():
+        return path.exists()
+    with path.open("rb") as file:
+        for data in iter(lambda: file.read(1 << 20), b""):
+            digest.update(data)
+    return digest.hexdigest() == expected[1]
+
+
+def rclone_rate(bwlimit: str) -> str:
+    """Convert a rate from rsync's format. Raises UsageError."""
+    match = RATE.fullmatch(bwlimit)
+    if match is None:
+        raise UsageError(f"bwlimit {bwlimit!r} is not a rate; give for instance 20m for 20 MiB/s")
+    return match[1] + (match[2] or "k").upper()
+
+
+def check_settings(remote: str, bwlimit: str, rsh: str) -> None:
+    """Check what does not depend on the machine. Raises UsageError."""
+    if not remote.strip():
+        raise UsageError("the remote is empty; give HOST:FOLDER or rclone:NAME:BUCKET/FOLDER")
+    if remote.startswith(("s3://", "gs://", "http://", "https://")) or (
+        remote.startswith(RCLONE) and not RCLONE_REMOTE.fullmatch(remote)
+    ):
+        # The remote is not quoted, because a connection string or a URL can hold a key.
+        raise UsageError(
+            "write a bucket as rclone:NAME:BUCKET/FOLDER, and set up NAME with its endpoint and keys in `rclone config`"
+        )
+    if remote.startswith(RCLONE) and rsh:
+        raise UsageError("rsh applies only to rsync; remove it, and set up the remote in `rclone config`")
+    if remote.startswith(RCLONE) and bwlimit:
+        rclone_rate(bwlimit)
+
+
+def check_program(remote: str, bwlimit: str) -> None:
+    """Check that rsync or rclone is installed and accepts the settings, without using the network. Raises UsageError."""
+    match = RCLONE_REMOTE.fullmatch(remote)
+    program = "rclone" if match else "rsync"
+    if shutil.which(program) is None:
+        raise UsageError(f"{program} is not installed; install it, or add its folder to PATH")
+    try:
+        if match:
+            names = call(["rclone", "--ask-password=false", "listremotes"]).decode().lower().splitlines()
+            if match[1].lower() + ":" not in names:
+                raise UsageError(f"rclone has no remote named {match[1]!r}; set it up with `rclone config`")
+        elif bwlimit:
+            call(["rsync", f"--bwlimit={bwlimit}", "--version"])
+    except (TransferError, OSError) as error:
+        raise UsageError(str(error)) from None
+
+
+def lock(folder: Path) -> IO[str]:
+    """Lock the folder until the returned file is closed. Raises BlockingIOError if it is locked, or UsageError."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        file = (folder / ".mirror.lock").open("w")
+    except OSError as error:
+        raise UsageError(f"{folder} cannot be written: {error.strerror}; give another folder") from None
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        file.close()
+        raise
+    except OSError:
+        log(f"warning: the file system of {folder} has no flock; start only one mirror there")
+    return file
+
+
+def attempt(step: Step, retries: int, wait_s: float) -> None:
+    """Run a step up to ``retries`` times, with exponential backoff. Raises TransferError or OSError."""
+    for _ in range(retries - 1):
+        with contextlib.suppress(TransferError, OSError):
+            return step()
+        time.sleep(wait_s)
+        wait_s = min(2 * wait_s, LONGEST_WAIT_S)
+    return step()
+
+
+def mirror(transfer: Union[Rsync, Rclone], folder: Path, options: argparse.Namespace) -> int:
+    """Run rounds forever, or one with ``options.once``, and return its exit code."""
+    away, outage = False, folder / OUTAGE_FILE
+    while True:
+        try:
+            # The folder that rclone pulls appears with its first file, which preflight takes as proof of a working mirror.
+            for direction in DIRECTIONS[options.at][isinstance(transfer, Rclone) :]:
+                (folder / direction).mkdir(parents=True, exist_ok=True)
+            for step in transfer.steps:
+                attempt(step, int(options.retries), float(options.wait))
+        except (TransferError, OSError) as error:
+            if not away:
+                log(
+                    f"{options.remote} is out of reach, or no island has made its folders yet; "
+                    f"trying again every {options.every} s ({error})"
+                )
+            away = True
+            with contextlib.suppress(OSError), outage.open("x", encoding="utf-8") as file:
+                file.write(f"{options.remote}: {error}\n")
+        else:
+            if away:
+                log(f"{options.remote} is back")
+            away = False
+            with contextlib.suppress(OSError):
+                outage.unlink()
+        if options.once:
+            return int(away)
+        time.sleep(float(options.every))
+
+
+def parse(argv: Sequence[str]) -> argparse.Namespace:
+    """Raises UsageError."""
+    parser = argparse.ArgumentParser(
+        prog="torchtitan-diloco mirror",
+        usage=USAGE,
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    add = parser.add_argument
+    add(
+        "remote",
+        metavar="REMOTE",
+        help="HOST:FOLDER or a folder of this machine, or rclone:NAME:BUCKET/FOLDER",
+    )
+    add(
+        "folder",
+        metavar="FOLDER",
+        help="the spool on this machine: in syncer.spools, or a site's transport.dir",
+    )
+    add("--at", choices=sorted(DIRECTIONS), help="where this mirror runs; required with rclone (hub)")
+    add("--once", action="store_true", help="run one round; exit with 0 on success, 1 on failure")
+    add("--every", default="10", metavar="SECONDS", help="delay between rounds (10)")
+    add("--retries", default="3", metavar="N", help="attempts per transfer in each round (3)")
+    add("--wait", default="2", metavar="SECONDS", help="initial retry delay, doubled each time (2)")
+    add("--bwlimit", default="", metavar="RATE", help="bandwidth limit: 20m = 20 MiB/s (no limit)")
+    add("--rsh", default="", metavar="COMMAND", help="how rsync reaches HOST (ssh with a time-out)")
+    add(
+        "--until-eof",
+        action="store_true",
+        help="stop when standard input is closed, as when a supervisor dies",
+    )
+    options, unknown = parser.parse_known_args(argv)
+    if unknown:
+        flags = [word for word in unknown if word.startswith("-")]
+        parser.error(f"unknown option {flags[0]}" if flags else "give one REMOTE and one FOLDER")
+    for name in ("every", "retries", "wait"):
+        value = getattr(options, name)
+        pattern = r"[0-9]{1,9}" if name == "retries" else r"[0-9]{1,9}(\.[0-9]+)?"
+        if not re.fullmatch(pattern, value):
+            raise UsageError(
+                f"--{name} {value}: not a number of seconds or tries; for instance --every 10, --retries 3, --wait 2"
+            )
+    check_settings(options.remote, options.bwlimit, options.rsh)
+    if not options.folder:
+        raise UsageError("FOLDER is empty; give the spool's folder on this machine")
+    if options.at is None and options.remote.startswith(RCLONE):
+        # A wrong guess would delete the messages that this end has written.
+        raise UsageError(
+            "a bucket has a mirror at each end; add --at hub on the hub's host, or --at site at the site"
+        )
+    options.at = options.at or "hub"
+    options.remote = options.remote[:-1] if options.remote.endswith("/") else options.remote
+    return options
+
+
+def _stop(number: int, _frame: object) -> None:
+    raise Stopped(number)
+
+
+def _stop_at_eof() -> None:
+    while os.read(0, 4096):
+        pass
+    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+
+def run(argv: Sequence[str]) -> int:
+    options = parse(argv)
+    check_program(options.remote, options.bwlimit)
+    folder = Path(options.folder).absolute()
+    transfer: Union[Rsync, Rclone]
+    if options.remote.startswith(RCLONE):
+        transfer = Rclone(options.remote, folder, options.at, options.bwlimit)
+    else:
+        transfer = Rsync(options.remote, folder, options.at, options.bwlimit, options.rsh)
+    try:
+        held = lock(folder)
+    except BlockingIOError:
+        print(f"another mirror of {folder} is running", file=sys.stderr)
+        return EXIT_LOCKED
+    try:
+        with held:
+            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+                if number == signal.SIGTERM or signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+                    signal.signal(number, _stop)
+            if options.until_eof:
+                threading.Thread(target=_stop_at_eof, daemon=True).start()
+            return mirror(transfer, folder, options)
+    except Stopped as stopped:
+        # The transfer has ended. Dying of the signal tells systemd and shells that this was no failure.
+        signal.signal(stopped.args[0], signal.SIG_DFL)
+        os.kill(os.getpid(), stopped.args[0])
+        return 1
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(run(sys.argv[1:]))
+    except UsageError as error:
+        print(error, file=sys.stderr)
+        sys.exit(2)
