@@ -58,6 +58,7 @@ def test_there_are_files_of_every_kind() -> None:
     for model in ("llama3", "qwen3", "deepseek_v3", "gpt_oss"):
         assert any(f'name = "{model}"' in text for text in texts)
     old = {s for s in sections() if "." not in s} - {
+        "alerts",
         "data",
         "island",
         "lighthouse",
