@@ -1,4 +1,4 @@
-"""The Weights & Biases identity of an island: one W&B run across restarts, in one group with the other islands."""
+"""The Weights & Biases identity of an island: one W&B run across restarts, and a new one after each rollback."""
 
 import json
 import logging
@@ -6,6 +6,7 @@ import os
 import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from torchtitan_diloco.durable import write_whole
@@ -13,61 +14,105 @@ from torchtitan_diloco.durable import write_whole
 logger = logging.getLogger(__name__)
 
 RUN_ID = "TORCHTITAN_DILOCO_RUN_ID"
+SELECTORS = ("WANDB_RESUME_FROM", "WANDB_FORK_FROM")
+"""Variables that select a W&B run by themselves."""
+
+
+@dataclass(slots=True)
+class WandbWriter:
+    """A process that logs to W&B. Its runs are in one group with those of the other islands.
+
+    Attributes:
+        folder: The island's folder, which stores the identity.
+        rank: This rank, if every rank logs.
+        rollbacks: The number of W&B runs that it has left after a rollback.
+    """
+
+    folder: Path
+    run_name: str
+    island: int
+    islands: int
+    rank: int | None = None
+    rollbacks: int = 0
+
+    @property
+    def path(self) -> Path:
+        return self.folder / ("wandb.json" if self.rank is None else f"wandb-rank-{self.rank}.json")
+
+    def variables(self) -> dict[str, str]:
+        """Return the environment variables for TorchTitan's W&B logger. An empty one is to be unset.
+
+        The user's own variables take precedence. An id or a name that several runs would share gets a suffix.
+        """
+        env, (token, group) = os.environ, self._identity()
+        writer = f"island-{self.island}" + ("" if self.rank is None else f"-rank-{self.rank}")
+        suffix = f"-{writer}" if self.islands > 1 or self.island > 0 or self.rank is not None else ""
+        later = f"-rollback-{self.rollbacks}" if self.rollbacks else ""
+        name, run_id = env.get("WANDB_RUN_NAME") or env.get("WANDB_NAME"), env.get("WANDB_RUN_ID")
+        variables = {
+            "WANDB_RUN_GROUP": env.get("WANDB_RUN_GROUP") or group,
+            "WANDB_RUN_NAME": (name + suffix if name else f"{self.run_name}-{writer}") + later,
+        }
+        if later or not any(map(env.get, SELECTORS)):
+            variables["WANDB_RUN_ID"] = (run_id + suffix if run_id else f"{token}-{writer}") + later
+            variables["WANDB_RESUME"] = env.get("WANDB_RESUME") or "allow"
+        if later:  # the user's variables describe the first run
+            variables |= dict.fromkeys(SELECTORS, "") | {"WANDB_RESUME": "allow"}
+        return variables
+
+    def count_rollback(self) -> None:
+        """Move on to a new W&B run, also for later restarts."""
+        token, group = self._identity()
+        self.rollbacks += 1
+        self._store(token, group)
+
+    def _identity(self) -> tuple[str, str]:
+        """Return the id prefix and the group. Job names are reused, so an id derived from one would resume another run."""
+        with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
+            stored = json.loads(self.path.read_text())
+            self.rollbacks = max(self.rollbacks, int(stored.get("rollbacks", 0)))
+            return str(stored["token"]), str(stored["group"])
+        run_id = os.environ.get(RUN_ID, self.run_name)
+        if run_id == self.run_name:
+            token, group = uuid.uuid4().hex[:12], self.run_name
+        else:
+            token = uuid.uuid5(uuid.NAMESPACE_OID, run_id).hex[:12]
+            group = f"{self.run_name}-{run_id[:8]}"
+        self._store(token, group)
+        return token, group
+
+    def _store(self, token: str, group: str) -> None:
+        identity = {
+            "token": token,
+            "group": group,
+            **({"rollbacks": self.rollbacks} if self.rollbacks else {}),
+        }
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)
+            write_whole(self.path, [json.dumps(identity).encode()])
+        except OSError as error:
+            logger.warning(
+                "%s cannot be written (%s); a restart may open another W&B run", self.path, error.strerror
+            )
 
 
 def wandb_variables(
     folder: Path, run_name: str, island: int, islands: int, rank: int | None = None
 ) -> dict[str, str]:
-    """The environment variables for TorchTitan's W&B logger.
-
-    The user's own variables take precedence. An id or a name that several writers would share gets a suffix.
-
-    Args:
-        folder: The island's folder, which stores the identity.
-        rank: This rank, if every rank logs.
-    """
-    env = os.environ
-    writer = f"island-{island}" + ("" if rank is None else f"-rank-{rank}")
-    suffix = f"-{writer}" if islands > 1 or island > 0 or rank is not None else ""
-    token, group = _identity(folder / ("wandb.json" if rank is None else f"wandb-rank-{rank}.json"), run_name)
-    name, run_id = env.get("WANDB_RUN_NAME") or env.get("WANDB_NAME"), env.get("WANDB_RUN_ID")
-    variables = {
-        "WANDB_RUN_GROUP": env.get("WANDB_RUN_GROUP") or group,
-        "WANDB_RUN_NAME": name + suffix if name else f"{run_name}-{writer}",
-    }
-    if not (env.get("WANDB_RESUME_FROM") or env.get("WANDB_FORK_FROM")):  # these select a W&B run themselves
-        variables["WANDB_RUN_ID"] = run_id + suffix if run_id else f"{token}-{writer}"
-        variables["WANDB_RESUME"] = env.get("WANDB_RESUME") or "allow"
-    return variables
+    """Return ``WandbWriter.variables``."""
+    return WandbWriter(folder, run_name, island, islands, rank).variables()
 
 
 @contextmanager
 def exported(variables: Mapping[str, str]) -> Iterator[None]:
-    """Set environment variables for the duration of the block."""
+    """Set environment variables, and unset the empty ones, for the duration of the block."""
     before = {name: os.environ[name] for name in variables if name in os.environ}
     os.environ.update(variables)
+    for name in (name for name, value in variables.items() if not value):
+        del os.environ[name]
     try:
         yield
     finally:
         for name in variables:
             os.environ.pop(name, None)
         os.environ.update(before)
-
-
-def _identity(path: Path, run_name: str) -> tuple[str, str]:
-    """The id prefix and the group. Job names are reused, so an id derived from the name would resume another run."""
-    with suppress(OSError, ValueError, KeyError, TypeError):
-        stored = json.loads(path.read_text())
-        return str(stored["token"]), str(stored["group"])
-    run_id = os.environ.get(RUN_ID, run_name)
-    if run_id == run_name:
-        token, group = uuid.uuid4().hex[:12], run_name
-    else:
-        token = uuid.uuid5(uuid.NAMESPACE_OID, run_id).hex[:12]
-        group = f"{run_name}-{run_id[:8]}"
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        write_whole(path, [json.dumps({"token": token, "group": group}).encode()])
-    except OSError as error:
-        logger.warning("%s cannot be written (%s); a restart may open a new W&B run", path, error.strerror)
-    return token, group

@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +17,11 @@ from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.outer_metrics import OuterMetrics
 from torchtitan_diloco.observe.scores import Score, scores, source_fields
-from torchtitan_diloco.observe.wandb_run import exported, wandb_variables
+from torchtitan_diloco.observe.wandb_run import WandbWriter
 from torchtitan_diloco.titan.api import DIMS, MetricsProcessor, metrics
 from torchtitan_diloco.titan.curves import Curves
 from torchtitan_diloco.titan.pipeline import last_stage_loss
+from torchtitan_diloco.titan.wandb_curves import WandbCurves
 
 
 class IslandMetrics(MetricsProcessor):
@@ -45,6 +47,8 @@ class IslandMetrics(MetricsProcessor):
         self.validation_sample: Callable[[], dict[str, int]] = dict  # a collective, set by the validator
         self._withheld: list[float] | None = None
         self._curves: Curves | None = None
+        self._wandb: WandbCurves | None = None
+        self._load_step = -1  # checkpoint.load_step, until the first step
         self._outer = OuterMetrics()
         self._group: IslandGroup | None = None
         self._islands = 1
@@ -80,23 +84,26 @@ class IslandMetrics(MetricsProcessor):
         chosen = metrics._get_metrics_rank(**{name: arguments[name] for name in (DIMS, "pp_schedule")})
         writes = config.save_for_all_ranks or rank == chosen
         self._other_rank_writes = chosen != 0 and (config.enable_tensorboard or config.enable_wandb)
-        variables, run = {}, arguments.get("config_dict") or {}
+        build = partial(super()._build_metric_logger, config=quiet, **arguments)
+        run = arguments.get("config_dict") or {}
         if config.enable_wandb and writes and "island" in run:
-            variables = wandb_variables(
+            writer = WandbWriter(
                 Path(arguments["dump_folder"]),
                 run["run_name"],
                 run["island"]["id"],
                 run["semi_sync"]["num_islands"],
                 rank if config.save_for_all_ranks else None,
             )
-        with exported(variables):
-            logger = super()._build_metric_logger(config=quiet, **arguments)
+            checkpoint = run.get("checkpoint") or run.get("checkpointer") or {}  # TorchTitan 0.3 and 0.4
+            self._wandb, self._load_step = WandbCurves(writer, build), checkpoint.get("load_step", -1)
+        logger = self._wandb or build()
         if not (config.enable_tensorboard and writes):
             return logger
         folder = os.path.join(arguments["dump_folder"], config.save_tb_folder)
         if config.save_for_all_ranks:
             folder = os.path.join(folder, f"rank_{rank}")
-        container = logger if isinstance(logger, metrics.LoggerContainer) else metrics.LoggerContainer()
+        container = metrics.LoggerContainer()
+        container.add_logger(logger)
         self._curves = Curves(folder, arguments.get("tag"))
         container.add_logger(self._curves)
         return container
@@ -155,11 +162,17 @@ class IslandMetrics(MetricsProcessor):
         self._in_step = True
         if self._curves is not None:
             self._curves.begin_step(step)
+        # Under a method without an outer state, nothing else reports this rollback.
+        if self._wandb is not None and step - 1 == self._load_step:
+            self._wandb.roll_back(self._load_step)
+        self._load_step = -1
 
     def roll_back(self, step: int) -> None:
         """Forget the steps after ``step`` that have no event yet, including the one under way."""
         self._pending, self._seconds, self._reported_step = None, 0.0, step
         self._steps, self._in_step = -1 if self._in_step else 0, False
+        if self._wandb is not None:
+            self._wandb.roll_back(step)
 
     def end_step(self, seconds: float) -> None:
         """Write the event of an inner step that took ``seconds`` of wall time, including its exchange."""

@@ -1,4 +1,4 @@
-"""TensorBoard curves and the W&B identity survive validations, restarts and heals."""
+"""TensorBoard curves and the W&B identity survive validations, restarts, heals and rollbacks."""
 
 import os
 import shutil
@@ -12,10 +12,13 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tests.helpers import islands, tiny
 from tests.helpers.checkpointed_island import config_of, train
 from tests.helpers.text_data import numbered, text_loader, text_options
-from torchtitan_diloco.observe.wandb_run import RUN_ID, wandb_variables
+from torchtitan_diloco.observe.metric_history import POINTS, thinned
+from torchtitan_diloco.observe.wandb_run import RUN_ID, WandbWriter, wandb_variables
 from torchtitan_diloco.semi_sync.methods.none import NoSync
 from torchtitan_diloco.titan import method_setup
+from torchtitan_diloco.titan.api import metrics
 from torchtitan_diloco.titan.validation import IslandValidator
+from torchtitan_diloco.titan.wandb_curves import WandbCurves
 
 
 @pytest.fixture(autouse=True)
@@ -94,3 +97,69 @@ def test_a_restart_reopens_the_same_offline_wandb_run(
         finally:
             wandb.teardown()
     assert opened == 2 * [(opened[0][0], "job", "job-island-0")]
+
+
+def recorded_wandb_runs(opened: dict[str, dict[int, Any]]) -> Any:
+    """Replace TorchTitan's W&B logger with one that drops earlier steps, as W&B does."""
+
+    def open_run(*_: Any, **__: Any) -> Any:
+        steps = opened.setdefault(os.environ["WANDB_RUN_NAME"], {})
+        log = lambda metrics, step: (
+            step >= max(steps, default=0) and steps.setdefault(step, {}).update(metrics)
+        )
+        return mock.Mock(log=log)
+
+    return mock.patch("torchtitan.components.metrics.WandBLogger", open_run)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("method", [pytest.param("none", marks=pytest.mark.slow), "diloco"])
+def test_after_a_rollback_a_new_wandb_run_has_the_surviving_and_the_retrained_steps(
+    tmp_path: Path, method: str
+) -> None:
+    def job(steps: int, **settings: Any) -> None:
+        logging = {"metrics.enable_wandb": True, "metrics.log_freq": 1, "checkpoint.interval": 2}
+        train(tmp_path / "island-0", steps, method, run_name="job", **logging, **settings)
+
+    with recorded_wandb_runs(runs := {}):
+        job(6)
+        job(5, **{"checkpoint.load_step": 4})
+        job(7)
+    assert list(runs) == ["job-island-0", "job-island-0-rollback-1"]
+    first, second = runs.values()
+    assert (list(first), list(second)) == ([*range(1, 7)], [*range(1, 8)])
+    assert first[4].items() >= second[4].items() and second[4]["loss_metrics/global_avg_loss"]
+    assert first[5] != second[5]
+
+
+def test_a_long_history_is_thinned_but_keeps_its_last_step_and_its_validations() -> None:
+    steps = {step: {"loss": 1.0} | ({} if step % 1000 else {"held-out": 1.0}) for step in range(1, 20_002)}
+    kept = thinned(steps)
+    assert len(kept) <= POINTS + 20 and {*range(1000, 20_001, 1000), 20_001} <= kept.keys()
+
+
+@pytest.mark.slow
+def test_the_real_wandb_stores_the_steps_after_a_rollback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    for name in ("WANDB_CACHE_DIR", "WANDB_CONFIG_DIR", "WANDB_DATA_DIR"):
+        monkeypatch.setenv(name, str(tmp_path / "home"))
+    wandb, runs = pytest.importorskip("wandb"), []
+    curves = WandbCurves(WandbWriter(tmp_path, "job", 0, 1), lambda: metrics.WandBLogger(str(tmp_path)))
+    try:
+        for steps, loss in ((range(1, 6), 9.0), (range(3, 5), 1.0)):
+            curves.roll_back(steps[0] - 1)
+            for step in steps:
+                curves.log({"loss": loss}, step)
+            runs.append((wandb.run.name, wandb.run.group, wandb.run.step))
+        curves.close()
+    finally:
+        wandb.teardown()
+    assert runs == [("job-island-0", "job", 5), ("job-island-0-rollback-1", "job", 4)]
+    tagged = {
+        file.stem.endswith("rollback-1"): b"rolled-back" in file.read_bytes()
+        for file in tmp_path.glob("wandb/offline-*/*.wandb")
+    }
+    assert tagged == {False: True, True: False}
