@@ -65,7 +65,7 @@ class Sample(Struct, array_like=True, omit_defaults=True, gc=False):
     slot: int | None = None
 
 
-class Merge(Struct, array_like=True, gc=False):
+class Merge(Struct, array_like=True, omit_defaults=True, gc=False):
     """A committed slot, with the tokens of all its deltas and of the island's own. 0 stands for unknown."""
 
     slot: int
