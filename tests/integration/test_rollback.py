@@ -258,8 +258,14 @@ def test_only_the_operator_can_roll_back_and_only_to_a_listed_step(stopped_run, 
             assert "give a file with the operator token" in capsys.readouterr().err
         operator = partial(rollback, server.url, "--token-file", tmp_path / "operator")
         assert operator("--to", 17) == 2 and "can return to steps 8, 16, 24, 32" in capsys.readouterr().err
-        (stopped_run[0] / "milestones" / "step-8" / "anchor.0.safetensors").write_bytes(b"damaged")
+        anchor = lambda step: stopped_run[0] / "milestones" / f"step-{step}" / "anchor.0.safetensors"
+        anchor(8).write_bytes(bytes(anchor(8).stat().st_size))
         assert operator("--to", 8) == 2 and "cannot be used" in capsys.readouterr().err
+        anchor(24).unlink()
+        assert operator("--list") == 0
+        *targets, last = capsys.readouterr().out.splitlines()[1:]
+        assert [line.split()[0] for line in targets] == ["8", "16", "32"]
+        assert last == "not usable: the milestone of the hub at step 24: anchor.0.safetensors is missing"
         assert not server._hub.run.state.rollbacks
         assert operator("--to", 16) == operator("--to", 16) == 0
         assert operator("--to", 24) == 2 and "can return to steps 8, 16" in capsys.readouterr().err

@@ -106,13 +106,22 @@ def _checksum(content: Mapping[str, Any]) -> str:
 def broken(folder: Path, files: Files, names: Collection[str]) -> str:
     """Describe the first missing or damaged file in ``names``; return "" if all are intact."""
     for name in names:
-        size, digest = files[name]
+        if why := incomplete(folder, {name: files[name]}):
+            return why
         try:
-            there = os.stat(folder / name).st_size
-            if there != size:
-                return f"{name} has {there} of {size} bytes"
-            if hashed(folder / name)[1] != digest:
+            if hashed(folder / name)[1] != files[name][1]:
                 return f"{name} does not match its hash"
+        except OSError as error:
+            return f"{name} cannot be read ({error.strerror})"
+    return ""
+
+
+def incomplete(folder: Path, files: Files) -> str:
+    """Like ``broken`` for all ``files``, but without reading them, which takes minutes for a large model."""
+    for name, (size, _) in files.items():
+        try:
+            if (there := os.stat(folder / name).st_size) != size:
+                return f"{name} has {there} of {size} bytes"
         except FileNotFoundError:
             return f"{name} is missing"
         except OSError as error:

@@ -74,6 +74,7 @@ def describe(history: History) -> str:
     lines += [f"{one.step:>10} {one.slot:>8} {one.tokens:>18,}  {one.kept_as}" for one in history.targets]
     if not history.targets:
         lines = [history.remedy]
+    lines += [f"not usable: the {one.kept_as} at step {one.step}: {why}" for one, why in history.damaged]
     for rollback in history.rollbacks:
         # Those of checkpoint.load_step only count up.
         when = time.strftime(" on %Y-%m-%d %H:%M UTC", time.gmtime(rollback.generation))

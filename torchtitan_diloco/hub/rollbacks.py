@@ -8,6 +8,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
+from torchtitan_diloco.checkpoint.commit_marker import incomplete
 from torchtitan_diloco.checkpoint.milestones import Milestone
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.http.auth import OPERATORS, READERS
@@ -21,7 +22,7 @@ from torchtitan_diloco.outer.rollback import is_discarded, rollbacks_of, rolled_
 
 logger = logging.getLogger(__name__)
 
-REMEDY = "the hub has no milestone (milestones.interval); give the run folder of any site, which has its checkpoints"
+REMEDY = "the hub has no usable milestone (milestones.interval); give the run folder of any site, which has its checkpoints"
 
 
 class Rollbacks:
@@ -39,12 +40,17 @@ class Rollbacks:
         found, state = await asyncio.to_thread(self._hub.run.store.milestones), self._hub.run.state
         return [m for m in found if state and m.outer and not is_discarded(m.outer, state.rollbacks, m.step)]
 
-    def _history(self, milestones: list[Milestone]) -> History:
-        targets = [Target.of(m.step, m.outer, "milestone of the hub") for m in milestones if m.outer]
-        return History(targets, self._hub.run.state.rollbacks if self._hub.run.state else (), REMEDY)
+    async def _history(self, milestones: list[Milestone]) -> History:
+        damage = await asyncio.to_thread(lambda: [_damage(m) for m in milestones])
+        found = [
+            (Target.of(m.step, m.outer, "milestone of the hub", m.files), why)
+            for m, why in zip(milestones, damage, strict=True)
+            if m.outer
+        ]
+        return History.of(found, self._hub.run.state.rollbacks if self._hub.run.state else (), REMEDY)
 
     async def _list(self, request: Request) -> Response:
-        return JSONResponse(msgspec.to_builtins(self._history(await self._milestones())))
+        return JSONResponse(msgspec.to_builtins(await self._history(await self._milestones())))
 
     async def _roll_back(self, request: Request) -> Response:
         try:
@@ -54,7 +60,7 @@ class Rollbacks:
         async with self._lock:
             milestones = await self._milestones()
             try:
-                self._history(milestones).require(asked.step)
+                (await self._history(milestones)).require(asked.step)
                 await self._return_to(next(m for m in milestones if m.step == asked.step), asked.skip_data)
             except UserError as error:  # it would otherwise stop the hub
                 raise RequestError("gone", str(error)) from None
@@ -83,3 +89,11 @@ class Rollbacks:
         logger.warning("an operator has rolled the run back to step %d", milestone.step)
         if why := await asyncio.to_thread(run.store.wait_for_save):
             raise UserError(f"the run is rolled back, but a restart of the hub may undo that: {why}")
+
+
+def _damage(milestone: Milestone) -> str:
+    """Describe a missing or truncated tensor file. Those on a worker's own disk cannot be seen from here."""
+    if milestone.hub and milestone.hub["remote"]:
+        return ""
+    tensors = {name: entry for name, entry in milestone.files.items() if name.endswith(".safetensors")}
+    return incomplete(milestone.path, tensors)

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from torchtitan_diloco.checkpoint import milestones
-from torchtitan_diloco.checkpoint.commit_marker import SEAL, broken
+from torchtitan_diloco.checkpoint.commit_marker import SEAL, broken, incomplete
 from torchtitan_diloco.checkpoint.rollbacks import (
     Snapshot,
     milestone_snapshots,
@@ -78,12 +78,15 @@ class LocalRollback:
         return [(one, kind) for one, kind in self._found if not one.is_discarded_by(self._rollbacks)]
 
     def history(self) -> History:
-        targets = [Target.of(one.step, one.outer, kind) for one, kind in self._surviving()]
+        found = [
+            (Target.of(one.step, one.outer, kind, one.files), incomplete(one.path, one.files))
+            for one, kind in self._surviving()
+        ]
         remedy = (
-            f"{self._run} holds no checkpoint or milestone; give another site's run folder, the hub's URL, or the run's "
-            "TOML file if checkpoint.folder lies elsewhere"
+            f"{self._run} holds no usable checkpoint or milestone; give another site's run folder, the hub's URL, or "
+            "the run's TOML file if checkpoint.folder lies elsewhere"
         )
-        return History(sorted(targets, key=lambda target: target.step), self._rollbacks, remedy)
+        return History.of(found, self._rollbacks, remedy)
 
     def roll_back(self, request: RollbackRequest) -> None:
         """Publish the request, with the first intact snapshot of the step."""

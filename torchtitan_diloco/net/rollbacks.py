@@ -1,14 +1,16 @@
 """The messages of `torchtitan-diloco rollback`, and its client for a hub."""
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
 import httpx
 import msgspec
 
+from torchtitan_diloco.checkpoint.commit_marker import Files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reports import RemoteRun
-from torchtitan_diloco.outer.lineage import tokens_of
+from torchtitan_diloco.outer.budget import merged_tokens
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.outer.schema import Natural
 
@@ -25,7 +27,7 @@ class RollbackRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Target(msgspec.Struct, frozen=True):
-    """A step that the run can return to. ``tokens`` is the mean of the fragments' committed tokens."""
+    """A step that the run can return to, with the run's merged tokens at that step."""
 
     step: int
     slot: int
@@ -33,23 +35,45 @@ class Target(msgspec.Struct, frozen=True):
     kept_as: str
 
     @classmethod
-    def of(cls, step: int, state: Mapping[str, Any], kept_as: str) -> "Target":
-        return cls(step, state["slot"], tokens_of(state) // len(state["fragments"]), kept_as)
+    def of(cls, step: int, state: Mapping[str, Any], kept_as: str, files: Files | None = None) -> "Target":
+        """The fragments count by the size of their anchors in ``files``, as in `status`; without those, equally."""
+        counts = [fragment["tokens"] for fragment in state["fragments"]]
+        sizes = Counter[str]()
+        for name, (size, _) in (files or {}).items():
+            sizes[name.removesuffix(".safetensors").partition("@")[0]] += size
+        tokens = merged_tokens(counts, [sizes[f"anchor.{i}"] or 1 for i in range(len(counts))])
+        return cls(step, state["slot"], tokens, kept_as)
 
 
 class History(msgspec.Struct, frozen=True):
-    """A run's targets, oldest first, and its rollbacks so far. ``remedy`` says what to do if there is no target."""
+    """A run's targets, oldest first, and its rollbacks so far.
+
+    Attributes:
+        remedy: What to do if there is no target.
+        damaged: The checkpoints and milestones whose files are missing or truncated, each with the reason.
+    """
 
     targets: list[Target]
     rollbacks: tuple[Rollback, ...]
     remedy: str
+    damaged: list[tuple[Target, str]] = []
 
     def require(self, step: int) -> None:
         """Raise UserError unless the run can return to ``step``."""
         steps = sorted({target.step for target in self.targets})
         if step not in steps:
             choices = f"the run can return to steps {', '.join(map(str, steps))}" if steps else self.remedy
-            raise UserError(f"--to {step}: there is no milestone or checkpoint of that step; {choices}")
+            damage = ", ".join(f"{one.kept_as} ({why})" for one, why in self.damaged if one.step == step)
+            problem = f"damaged: {damage}" if damage else "there is no milestone or checkpoint of that step"
+            raise UserError(f"--to {step}: {problem}; {choices}")
+
+    @classmethod
+    def of(cls, found: list[tuple[Target, str]], rollbacks: tuple[Rollback, ...], remedy: str) -> "History":
+        """``found`` has each target with its damage, or with ""."""
+        found = sorted(found, key=lambda pair: pair[0].step)
+        return cls(
+            [one for one, why in found if not why], rollbacks, remedy, [pair for pair in found if pair[1]]
+        )
 
 
 class RemoteRollback(RemoteRun):

@@ -14,6 +14,7 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import newest
+from torchtitan_diloco.net.rollbacks import Target
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -95,6 +96,27 @@ def test_a_damaged_checkpoint_is_passed_over_and_a_damaged_request_is_reported(r
     anchor(1, 16).write_bytes(b"")
     with pytest.raises(UserError, match="remove that folder and repeat"):
         RollbackRequests(run / "island-0").load(after(4))
+
+
+@pytest.mark.parametrize(
+    "damage", [os.unlink, lambda path: os.truncate(path, 1)], ids=["purged", "truncated"]
+)
+def test_a_snapshot_without_its_files_is_not_offered(run, capsys, damage):
+    damage(run / "island-0/checkpoint/step-12/anchor.0.safetensors")
+    *targets, last = listed(run, capsys)
+    assert [line.split()[0] for line in targets] == ["4", "4", "8", "8", "16"]
+    assert last.startswith("not usable: the checkpoint of island 0 at step 12: anchor.0.safetensors")
+    assert rollback(run, "--to", 12) == 2 and "can return to steps 4, 8, 16" in capsys.readouterr().err
+
+
+def test_the_list_weighs_the_fragments_by_size_as_status_does():
+    state = {"slot": 3, "fragments": [{"tokens": 200}, {"tokens": 100}]}
+    files = {
+        "anchor.0@0.safetensors": (5, ""),
+        "anchor.0@5.safetensors": (4, ""),
+        "anchor.1.safetensors": (1, ""),
+    }
+    assert Target.of(8, state, "", files).tokens == 190
 
 
 def test_a_kill_at_any_write_leaves_the_whole_request_or_none(run, monkeypatch):
