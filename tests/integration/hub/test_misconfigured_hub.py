@@ -92,7 +92,8 @@ def test_islands_in_the_run_wait_for_a_hub_to_be_put_right(hubs: Hubs, tmp_path:
     while MISTAKES[mistake] not in str(islands[1].transport.waiting()):
         assert not errors and time.monotonic() < deadline, (errors, islands[1].transport.waiting())
         time.sleep(0.05)
-    assert "restart the hub with its previous settings" in str(islands[1].transport.waiting())
+    advice = "restore the token" if "token" in mistake else "restart the hub with its previous settings"
+    assert advice in str(islands[1].transport.waiting())
     hubs.start()
     going.join(60)
     assert not errors and not going.is_alive()

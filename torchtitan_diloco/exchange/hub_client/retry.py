@@ -13,6 +13,11 @@ from torchtitan_diloco.net.errors import OTHER_RUN, RequestError
 
 logger = logging.getLogger(__name__)
 
+REVOKED = (
+    ", so its token has been revoked or replaced. If this site is retired, cancel its jobs. Otherwise, have the hub's "
+    "operator restore the token, or restart this island with a new one"
+)
+
 
 class RetryPolicy:
     """Decides whether to retry a rejected request.
@@ -43,13 +48,14 @@ class RetryPolicy:
         sentence = self._sentence(refusal)
         if refusal.kind == "unseated" or not member:
             raise UserError(sentence) from refusal
-        self._last_rejection = (
-            f"{sentence}. The hub accepted this island earlier; restart the hub with its previous settings"
-        )
+        advice = REVOKED if refusal.kind == "forbidden" else "; restart the hub with its previous settings"
+        self._last_rejection = f"{sentence}. The hub accepted this island earlier{advice}"
         if self._since is None:
             self._since = self._now()
             logger.warning(
-                "%s; waiting %g s (lighthouse.patience_s) for that", self._last_rejection, self._patience_s
+                "%s. Waiting %g s (lighthouse.patience_s) for the hub to accept it again",
+                self._last_rejection,
+                self._patience_s,
             )
         return self.beside("")
 
