@@ -16,7 +16,7 @@ from torchtitan_diloco.preflight.rows import Probe, Row, look
 from torchtitan_diloco.preflight.software import software_probes
 from torchtitan_diloco.preflight.spool import spool_probes
 from torchtitan_diloco.sites.load import Profile
-from torchtitan_diloco.sites.network import broken_transport, kind_at, sites_of
+from torchtitan_diloco.sites.network import broken_at, broken_transport, kind_at, sites_of
 from torchtitan_diloco.slurm.client import Refused, try_out
 from torchtitan_diloco.slurm.job import Job
 from torchtitan_diloco.slurm.script import directives
@@ -67,8 +67,19 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
     def joins(until: float) -> list[Row]:
         if problems := [sentence.rpartition("; ") for sentence in broken_transport(run, sites)]:
             return [transport.row("fail", why, what) for why, _, what in problems]
+        if broken := list(broken_at(config, profile)):
+            return [transport.row("fail", why, "correct that setting for this island") for why in broken]
         if lacks := missing_rendezvous(replace(config, transport=replace(config.transport, kind=kind))):
             return [transport.row("fail", *lacks.split(": ", 1))]
+        if kind != config.transport.kind:
+            seen = (
+                f"{profile.name} has no outbound network, so `slurm submit` uses the {kind} checked here, but "
+                f'torchrun would follow transport.kind = "{config.transport.kind}" and never reach the hub'
+            )
+            remedy = (
+                f'set transport.kind = "{kind}" for this island, or give torchrun --transport.kind {kind}'
+            )
+            return [transport.row("warn", seen, remedy)]
         proxied = profile.site.proxy or any("HTTPS_PROXY=" in line for line in config.slurm.setup)
         if transport_traits(kind).hub_http and profile.site.network == "login" and not proxied:
             return [transport.row("warn", f"jobs on {profile.name} reach nothing beyond its login nodes")]

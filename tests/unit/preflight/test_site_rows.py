@@ -226,6 +226,10 @@ def test_where_nothing_gets_out_a_hub_is_met_through_files(
     missing = rows(network="closed")["transport"]
     assert missing.outcome == "fail" and "transport.dir is empty" in missing.seen
     found = rows("--transport.dir", str(tmp_path / "spool"), network="closed")
+    assert (found["transport"].outcome, found["spool"].outcome) == ("warn", "ok")
+    assert "torchrun would follow" in found["transport"].seen
+    assert 'set transport.kind = "spool"' in found["transport"].remedy
+    found = rows("--transport.dir", str(tmp_path / "spool"), "--transport.kind", "spool", network="closed")
     assert (found["transport"].outcome, found["spool"].outcome) == ("ok", "ok")
 
 
