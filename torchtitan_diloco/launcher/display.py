@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from rich import box
@@ -14,8 +15,8 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.supervisor import Island, Phase
 from torchtitan_diloco.observe.reading import Agreement, anchors
 from torchtitan_diloco.observe.scores import describe
-from torchtitan_diloco.observe.summary.folder import RunFolder, read_folders
-from torchtitan_diloco.observe.summary.model import Run
+from torchtitan_diloco.observe.summary.folder import IslandLog, RunFolder, read_folders
+from torchtitan_diloco.observe.summary.model import Run, Summary
 from torchtitan_diloco.observe.views.alerts import Alert, alert_line, find_alerts
 from torchtitan_diloco.observe.views.states import running
 from torchtitan_diloco.observe.views.tokens import accounts_of, token_lines
@@ -55,6 +56,7 @@ class View:
         """
         self._console = console
         self._islands = islands
+        self._logs = {island.number: IslandLog(island.folder, island.number) for island in islands}
         self._header = header
         self._steps = steps
         self._now = now
@@ -103,7 +105,9 @@ class View:
         )
 
     def _cells(self, island: Island) -> list[str]:
-        figures = island.figures
+        figures, log = island.figures, self._logs[island.number]
+        with suppress(OSError):  # the island has written no event yet
+            log.update()
         running = island.phase is Phase.RUNNING
         silent = figures.silent_s(self._now()) if running else 0.0
         speed = figures.tokens_per_second if running and not silent else None
@@ -114,7 +118,7 @@ class View:
             number(figures.last_loss, ".4f"),
             number(speed, ",.0f"),
             number(figures.slot, "d"),
-            number(figures.stall_share, ".1%"),
+            number(log.summary.stall_share(), ".1%"),
             "" if island.phase.over else figures.waiting,
             str(island.restarts),
         ]
@@ -185,23 +189,25 @@ def print_closing(console: Console, islands: Sequence[Island], agreement: Agreem
         "anchor",
     )
     all_held = anchors({island.number: island.figures for island in islands})
+    run = read_folders(folder)
+    summaries = run.summaries()  # the figures that `status` also shows come from the same source
     for island in islands:
         figures, digests = island.figures, all_held[island.number]
+        summary = summaries.get(island.number, Summary())
         last = max(digests, default=None)
         table.add_row(
             str(island.number),
             Text(island.phase.value, style=_STYLE.get(island.phase, "")),
             str(figures.current_step),
-            f"{figures.tokens:,}",
+            f"{summary.totals.tokens:,}",
             number(figures.first_loss, ".4f"),
             number(figures.last_loss, ".4f"),
             str(figures.committed),
-            number(figures.stall_share, ".1%"),
+            number(summary.stall_share(), ".1%"),
             str(island.restarts),
             f"{digests[last][:SHORT]} @ {last}" if last is not None and digests[last] else "-",
         )
     console.print(table)
-    run = read_folders(folder)
     for line in token_lines(accounts_of(run)):
         say(console, line)
     if agreement.slot is not None and agreement.equal:

@@ -1,14 +1,19 @@
 """Text of the progress and summary tables."""
 
 import io
+from functools import partial
+from itertools import count
 from pathlib import Path
 
 import pytest
 from rich.console import Console
 
+from benchmarks.harness.event_logs import EventLog
 from torchtitan_diloco.launcher.display import View, print_closing
 from torchtitan_diloco.launcher.supervisor import Island, Phase
 from torchtitan_diloco.observe.reading import anchor_agreement
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.views.status import run_status
 
 
 @pytest.mark.parametrize(
@@ -85,3 +90,14 @@ def test_the_summary_shows_the_latest_held_out_loss(
         )
     print_closing(Console(file=(out := io.StringIO()), width=110), islands, anchor_agreement({}), tmp_path)
     assert [line for line in out.getvalue().splitlines() if "held-out" in line] == lines
+
+
+def test_run_prints_the_stall_share_and_the_tokens_of_status(tmp_path: Path) -> None:
+    log = EventLog(0, 1).start().join(after_s=3).train(25).start(after_s=50).join(20).train(10)
+    log.event("end", 30, tokens=2000).write(tmp_path)
+    (row,) = run_status(read_folders(tmp_path))["islands"]
+    islands, console = [Island(0, 1, tmp_path / "island-0")], Console(file=(out := io.StringIO()), width=200)
+    View(console, islands, header="", steps={0: 30}, now=partial(next, count(0, 10))).refresh()
+    print_closing(console, islands, anchor_agreement({}), tmp_path)
+    assert out.getvalue().count(f" {row['stall_share']:.1%}") == 2 and row["stall_share"] == 6 / 71
+    assert f" {row['tokens']:,} " in out.getvalue()
