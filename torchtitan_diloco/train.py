@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 from torchtitan_diloco.address import interface_between_nodes
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
-from torchtitan_diloco.config.timeouts import timeouts
+from torchtitan_diloco.config.timeouts import stuck_limit_s, timeouts
 from torchtitan_diloco.errors import Rejected, Unanswered, UserError, may_pass
 from torchtitan_diloco.island.accelerator import UnusableAccelerator, require_allocated_gpus
 from torchtitan_diloco.island.lifecycle.failures import classify_failure
@@ -189,9 +189,9 @@ def train(trainer_config: Any) -> None:
     )
     trainer = trainer_config.build()
     try:
-        # Let NCCL and gloo time out first: their errors are more specific.
-        limit_s = trainer.config.island.stuck_after_s
-        limit_s = limit_s and max(limit_s, 2 * trainer.config.comm.train_timeout_seconds)
+        limit_s = stuck_limit_s(
+            trainer.config.island.stuck_after_s, trainer.config.comm.train_timeout_seconds
+        )
         folder = Path(trainer.config.dump_folder)
         disk = DiskWatch(trainer.trace, folder / trainer.config.checkpoint.folder, left_by_quota)
         with watched(trainer.drain, limit_s, folder, trainer.trace), disk.running():

@@ -5,6 +5,9 @@ from collections.abc import Iterator
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 
+OFFLINE_S = 7200.0
+"""Default of ``island.offline_timeout_s`` over HTTP."""
+
 _GLOO = {
     "lighthouse.heartbeat_timeout_s": "time without a heartbeat before an island is evicted",
     "transport.exchange_timeout_s": "an exchange in which nothing arrives",
@@ -28,6 +31,21 @@ def timeouts(config: RunConfig) -> Iterator[str]:
     if config.semi_sync.traits.standalone:
         return
     for setting, bounds in ((_GLOO if config.transport.traits.peer_to_peer else _HUB) | _ALL).items():
-        value = get(config, setting)
-        shown = "3600 s or two measured windows" if value is None else f"{value:g} s"
-        yield f"{setting} = {shown}: {bounds}"
+        if setting != "island.offline_timeout_s" or config.transport.traits.uses_hub:
+            yield f"{setting} = {_in_effect(config, setting)}: {bounds}"
+
+
+def _in_effect(config: RunConfig, setting: str) -> str:
+    value = get(config, setting)
+    if setting == "island.offline_timeout_s" and value is None:
+        value = OFFLINE_S if config.transport.traits.hub_http else 0
+    elif setting == "island.stuck_after_s":
+        value = stuck_limit_s(value, config.comm.train_timeout_seconds)
+    if value is None:
+        return "3600 s or two measured windows"
+    return "never" if value == 0 and setting.startswith("island.") else f"{value:g} s"
+
+
+def stuck_limit_s(stuck_after_s: float, train_timeout_s: float) -> float:
+    """Return the watchdog's limit, or 0 for none. NCCL and gloo time out first, because their errors are more specific."""
+    return stuck_after_s and max(stuck_after_s, 2 * train_timeout_s)

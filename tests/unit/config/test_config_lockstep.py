@@ -65,6 +65,27 @@ def test_a_silence_that_outlasts_an_exchange_is_refused_and_the_time_outs_are_re
     assert list(timeouts(config)) == []
 
 
+@pytest.mark.parametrize(
+    "kind, key, value, shown",
+    [
+        ("hub", "offline_timeout_s", None, ["7200 s"]),
+        ("hub", "offline_timeout_s", 0, ["never"]),
+        ("spool", "offline_timeout_s", None, ["never"]),
+        ("spool", "offline_timeout_s", 60, ["60 s"]),
+        ("gloo", "offline_timeout_s", None, []),
+        ("hub", "stuck_after_s", 0, ["never"]),
+        ("hub", "stuck_after_s", 30, ["200 s"]),
+    ],
+)
+def test_the_log_states_the_timeout_that_is_in_effect(
+    kind: str, key: str, value: float | None, shown: list[str]
+) -> None:
+    config = RunConfig()
+    config.transport.kind, config.comm.train_timeout_seconds = kind, 100
+    setattr(config.island, key, value)
+    assert [line.split(" = ")[1].split(":")[0] for line in timeouts(config) if key in line] == shown
+
+
 @pytest.mark.parametrize(("key", "other"), [("train", "init"), ("init", "train")])
 def test_a_time_out_of_the_exchange_that_is_not_below_those_inside_the_island_is_refused(
     tmp_path: Path, key: str, other: str

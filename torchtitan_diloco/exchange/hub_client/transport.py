@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.config.timeouts import OFFLINE_S
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
@@ -46,7 +47,7 @@ class HubTransport(Transport):
 
     passes = PASSES
     withdraw_s = 5.0  # see WithdrawalTimeout
-    offline_timeout_s = 7200.0  # default of island.offline_timeout_s
+    offline_timeout_s = OFFLINE_S
 
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
