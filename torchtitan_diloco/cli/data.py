@@ -186,12 +186,12 @@ class Audit:
 
     def run(self) -> int:
         """The exit code."""
-        report = audit_run(self.runs)
-        accounts = accounts_of(read_folders(*self.runs))
+        run = read_folders(*self.runs)
+        report, accounts = audit_run(self.runs, events=run), accounts_of(run)
         if self.json:
             print(json.dumps(report.to_json() | token_fields(*accounts.values()), indent=1))
         else:
-            print(describe(report, token_lines(accounts)))
+            print(describe(report, token_lines(accounts, {*report.missing_islands, *run.islands})))
         return 0 if report.ok else 1
 
 

@@ -57,7 +57,8 @@ class Report:
 
     ``slot`` is the last committed slot, or -1. If ``slots`` is False, the method has no slots and ``slot`` is the inner step
     of the last checkpoint. ``empty`` means that no island has joined yet. ``problems`` lists policy violations and ledger
-    inconsistencies.
+    inconsistencies. ``missing_islands`` are known to take part but have no ledger here. ``partial`` means that they may
+    have consumed samples that these ledgers do not record, so the counts are not the run's.
     """
 
     slot: int = -1
@@ -67,6 +68,8 @@ class Report:
     epochs: list[EpochReport] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
+    missing_islands: list[int] = field(default_factory=list)
+    partial: bool = False
 
     @property
     def ok(self) -> bool:
@@ -104,14 +107,18 @@ class Account:
         starts = [entry for entry in self.entries if entry["kind"] == "start"]
         return not starts or bool(starts[-1].get("slots", True))
 
+    @property
+    def has_own_history(self) -> bool:
+        """With gossip, each island records only its own rounds."""
+        return any(entry.get("own_history") for entry in self.entries)
+
 
 def audit(accounts: Sequence[Account]) -> Report:
     """Audit a run from its islands' ledgers. Each ledger covers all slots committed while that island was a member."""
     report = Report()
     sources = _sources(accounts, report)
     accounts, rollbacks = _after_rollbacks(accounts, report)
-    # With gossip, each island records only its own rounds.
-    separate = any(entry.get("own_history") for account in accounts for entry in account.entries)
+    separate = any(account.has_own_history for account in accounts)
     heads = []
     for group in [[account] for account in accounts] if separate else [accounts]:
         heals = not separate and all(account.slots for account in group)

@@ -7,6 +7,9 @@ from pathlib import Path
 from torchtitan_diloco.data.auditing.audit import Account, Report, audit
 from torchtitan_diloco.data.auditing.ledger import LEDGER, READING, read_ledger, read_reading
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.summary.model import ACTIVE, Run
+from torchtitan_diloco.observe.views.states import state_of
 
 RUN = "run.json"
 """Written by the launcher, which gives a run its id."""
@@ -14,8 +17,10 @@ SHOWN = 20
 """Maximum number of lost ranges printed per epoch."""
 
 
-def audit_run(runs: Sequence[Path], *, setting: str = "RUN") -> Report:
+def audit_run(runs: Sequence[Path], *, setting: str = "RUN", events: Run | None = None) -> Report:
     """Audits a run from its folders (several, when islands lie on several file systems).
+
+    ``events`` is the result of ``read_folders`` for them, if the caller has it.
 
     Raises UserError naming ``setting`` when there is no ledger below one of them, or one cannot be read.
     """
@@ -43,9 +48,21 @@ def audit_run(runs: Sequence[Path], *, setting: str = "RUN") -> Report:
             accounts.append(Account(island, entries, read_reading(path.parent / READING), running))
     report = audit(accounts)
     report.notes += notes
+    _check_coverage(report, accounts, events or read_folders(*runs))
     if report.empty and notes:
         report.problems.append("the readable ledger lines show no island that joined the run")
     return report
+
+
+def _check_coverage(report: Report, accounts: Sequence[Account], run: Run) -> None:
+    """A ledger has the slots of all islands, but only up to its island's last one."""
+    present = {account.island for account in accounts}
+    members = {int(i) for account in accounts for entry in account.entries for i in entry.get("members", ())}
+    if report.slots and not report.empty:
+        report.missing_islands = sorted((members | run.islands.keys()) - present)
+    is_current = any(state_of(run.islands[i]) in (*ACTIVE, "done") for i in present & run.islands.keys())
+    is_separate = any(account.has_own_history for account in accounts)
+    report.partial = bool(report.missing_islands) and (is_separate or not is_current)
 
 
 def _require_one_run(runs: Sequence[Path], setting: str) -> None:
@@ -87,16 +104,24 @@ def describe(report: Report, tokens: Sequence[str] = ()) -> str:
     lines = [f"up to slot {report.slot}"] if report.slot >= 0 else ["no slot was committed"]
     if not report.slots:
         lines = ['no slots (semi_sync.method = "none"): a sample is consumed once its inner step is done']
+    if report.partial:
+        lines = [
+            f"partial audit: these ledgers end at slot {report.slot} and lack what {_named(report.missing_islands)} "
+            "consumed without them, so the counts are not the run's; also give the folders of the other sites"
+        ]
     columns = ("samples", "consumed", "lost", "repeated", "in flight", "deferred", "unread")
     lines.append(f"{'source':<34} {'epoch':>5} " + " ".join(f"{c:>10}" for c in columns))
     for row in report.epochs:
         counts = (
             row.samples, row.consumed, row.lost, row.repeated, row.in_flight, row.deferred, row.unread,
         )  # fmt: skip
+        cells = list(map(str, counts))
+        if report.partial:  # another island may have consumed any of the remaining samples
+            cells[1:] = f">={row.consumed}", "?", str(row.repeated), "?", "?", "?"
         name = f"{row.source} {row.path[-20:]}"
-        lines.append(f"{name:<34} {row.epoch:>5} " + " ".join(f"{n:>10}" for n in counts))
+        lines.append(f"{name:<34} {row.epoch:>5} " + " ".join(f"{cell:>10}" for cell in cells))
     lines += tokens
-    for row in report.epochs:
+    for row in () if report.partial else report.epochs:
         for lost in row.ranges[:SHOWN]:
             lines.append(
                 f"lost: epoch {row.epoch}, stream {lost.stream}, positions {lost.begin} to {lost.end - 1}: {lost.cause}"
@@ -105,5 +130,10 @@ def describe(report: Report, tokens: Sequence[str] = ()) -> str:
             lines.append(f"lost: epoch {row.epoch}: {len(row.ranges) - SHOWN} more ranges (see --json)")
     lines += [f"note: {note}" for note in report.notes]
     lines += [f"broken: {problem}" for problem in report.problems]
-    lines.append("every sample was consumed at most once" if report.ok else "the audit failed")
+    scope = "in these ledgers, " if report.partial else ""
+    lines.append(f"{scope}every sample was consumed at most once" if report.ok else "the audit failed")
     return "\n".join(lines)
+
+
+def _named(islands: Sequence[int]) -> str:
+    return f"island{'s' if len(islands) > 1 else ''} {', '.join(map(str, islands))}"

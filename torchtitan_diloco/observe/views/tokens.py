@@ -1,7 +1,7 @@
 """What became of a run's tokens, from the accounts of its islands."""
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -77,10 +77,17 @@ def token_fields(*accounts: TokenCounts | None) -> dict[str, Any]:
     return fields if any(accounts) else dict.fromkeys(fields)
 
 
-def token_lines(accounts: Mapping[int, TokenCounts]) -> list[str]:
-    """Describe each island's account, and the run's if there are several."""
+def token_lines(accounts: Mapping[int, TokenCounts], islands: Iterable[int] = ()) -> list[str]:
+    """Describe each island's account, and their sum if there are several. ``islands`` are all those of the run."""
     lines = [f"island {island}: {counts.describe()}" for island, counts in accounts.items()]
-    return [*lines, f"all islands: {total(accounts.values()).describe()}"] if len(lines) > 1 else lines
+    missing = ", ".join(map(str, sorted(set(islands) - accounts.keys())))
+    if len(lines) > 1:
+        lines.append(f"{'these' if missing else 'all'} islands: {total(accounts.values()).describe()}")
+    if lines and missing:
+        lines.append(
+            f"the tokens of island {missing} are not counted here; `status` with the hub's URL has the run's"
+        )
+    return lines
 
 
 def large_losses(island: int, counts: TokenCounts, summary: Summary) -> Iterator[tuple[str, bool]]:
