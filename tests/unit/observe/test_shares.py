@@ -6,7 +6,7 @@ import pytest
 from benchmarks.harness.event_logs import EventLog
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.observe.summary.folder import read_folders
-from torchtitan_diloco.observe.summary.model import Merge, Run
+from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.dashboard import dashboard
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.outliers import DeltaReport
@@ -83,11 +83,10 @@ def test_gossip_events_hold_only_their_own_tokens(tmp_path):
     assert shares(tmp_path)[0] == [16 / 17, 0.8, 1 / 17, 0.2]
 
 
-def test_older_logs_and_reports_have_no_token_share(tmp_path):
+def test_older_logs_have_no_token_share(tmp_path):
     for island in range(2):
         started(island).train(20).write(tmp_path)
     assert shares(tmp_path) == ([0.5, None, 0.5, None], [])
-    assert msgspec.json.decode(b"[3, [0], [1.0]]", type=Merge) == Merge(3, (0,), (1.0,), 0, 0)
 
 
 def test_events_have_the_islands_steps_with_the_guard_off():

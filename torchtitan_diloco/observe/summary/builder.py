@@ -234,8 +234,10 @@ class SummaryBuilder:
         own = (
             event.tokens if method_traits(summary.method).gossip else event.local_steps * summary.step_tokens
         )
-        summary.merges.append(Merge(event.round, event.participants, event.weights, event.tokens, own))
-        del summary.merges[:-RECENT]
+        summary.merges.append(Merge(event.round, event.participants, event.weights))
+        summary.merge_tokens[event.round] = event.tokens, own
+        if len(summary.merges) > RECENT:
+            summary.merge_tokens.pop(summary.merges.pop(0).slot, None)
         summary.digest = (event.round, event.digest) if event.digest else None
         for island in event.participants:
             slots = summary.contributions.setdefault(island, {})
@@ -369,7 +371,7 @@ class SummaryBuilder:
         if (summary.checkpoint_step or 0) > step:
             summary.checkpoint_t = summary.checkpoint_step = None
         summary.merges, summary.contributed, summary.contributions, summary.digest = [], None, {}, None
-        summary.rejections = {}
+        summary.rejections, summary.merge_tokens = {}, {}
 
     def _drain(self, event: records.Drain, t: float) -> None:
         self._trained_to(event.step)

@@ -65,14 +65,12 @@ class Sample(Struct, array_like=True, omit_defaults=True, gc=False):
     slot: int | None = None
 
 
-class Merge(Struct, array_like=True, omit_defaults=True, gc=False):
-    """A committed slot, with the tokens of all its deltas and of the island's own. 0 stands for unknown."""
+class Merge(Struct, array_like=True, gc=False):
+    """A committed slot."""
 
     slot: int
     participants: tuple[int, ...]
     weights: tuple[float, ...]
-    tokens: int = 0
-    own_tokens: int = 0
 
 
 class Fault(Struct):
@@ -120,6 +118,7 @@ class Summary(Struct):
         configured_budget: The budget in the island's own configuration.
         rollbacks: The run's step after each rollback that the island has followed, by generation.
         package_version: That of the latest incarnation; "" if unknown, as in a report that an older hub has relayed.
+        merge_tokens: Slot of ``merges`` -> the tokens of all its deltas and of the island's own. 0 stands for unknown.
     """
 
     origin: float | None = None
@@ -188,6 +187,7 @@ class Summary(Struct):
     configured_budget: int | None = None
     rollbacks: dict[int, int] = {}
     package_version: str = ""
+    merge_tokens: dict[int, tuple[int, int]] = {}
 
     def curve(self) -> list[Totals]:
         """Return the counters over time, from zero to their current values."""

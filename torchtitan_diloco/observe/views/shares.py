@@ -1,7 +1,7 @@
 """Each island's part in the run's recent merges, from the weights that the slots recorded."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from statistics import fmean
 from typing import Any
 
@@ -9,15 +9,13 @@ from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.summary.model import RECENT, Merge, Run
 from torchtitan_diloco.outer.shares import low_weight_warning
 
-Views = Mapping[int, Merge]
-"""One slot as each island saw it. With gossip, the islands see different merges in the same slot."""
-
 
 class RecentMerges:
     """The last ``RECENT`` committed slots that any island has seen."""
 
     def __init__(self, run: Run) -> None:
         self._run, self._traits = run, method_traits(run.method)
+        # With gossip, each island sees a different merge in the same slot.
         slots: dict[int, dict[int, Merge]] = defaultdict(dict)
         for island, report in run.islands.items():
             for merge in report.summary.merges:
@@ -25,9 +23,9 @@ class RecentMerges:
         self._slots = dict(sorted(slots.items())[-RECENT:])
         self.last_slot = max(self._slots, default=None)
         self._token_shares = [
-            (merge, self._split_tokens(merge, views))
+            (merge, self._split_tokens(merge))
             for views in self._slots.values()
-            for merge in (views.values() if self._traits.gossip else [max(views.values(), key=_tokens)])
+            for merge in list(views.values())[: None if self._traits.gossip else 1]
         ]
 
     def fields(self, island: int) -> dict[str, Any]:
@@ -77,16 +75,17 @@ class RecentMerges:
             return None
         return min(1.0, self._weight(island) * sum(share for _, share in known) / weight)
 
-    def _split_tokens(self, merge: Merge, views: Views) -> dict[int, float]:
+    def _split_tokens(self, merge: Merge) -> dict[int, float]:
         """Return the participants' shares of a merge's tokens, as far as they are known."""
         if self._traits.per_step or len(merge.participants) == 1:  # `sync` requires equal batches
             return dict(zip(merge.participants, merge.weights, strict=False))
-        known = {i: tokens for i in merge.participants if i in views and (tokens := views[i].own_tokens)}
+        seen = {i: one.summary.merge_tokens.get(merge.slot, (0, 0)) for i, one in self._run.islands.items()}
+        known = {i: own for i, (_, own) in seen.items() if own and i in merge.participants}
         unknown = set(merge.participants) - known.keys()
         if self._traits.gossip:  # no event has the sum
             total = 0 if unknown else sum(known.values())
         else:
-            total = merge.tokens
+            total = max(tokens for tokens, _ in seen.values())
             if len(unknown) == 1:
                 known[unknown.pop()] = total - sum(known.values())
         return {i: tokens / total for i, tokens in known.items() if 0 < tokens <= total}
@@ -94,7 +93,3 @@ class RecentMerges:
 
 def _weight(merge: Merge, island: int) -> float:
     return dict(zip(merge.participants, merge.weights, strict=False)).get(island, 0.0)
-
-
-def _tokens(merge: Merge) -> int:
-    return merge.tokens
