@@ -9,56 +9,86 @@ from typing import Annotated
 
 import tyro
 
+from torchtitan_diloco.cli import hub_init
+from torchtitan_diloco.cli.hub_init import MAX_ISLANDS, show_certificate
 from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.cli.sources import SourceOptions
 from torchtitan_diloco.cli.syncer import SyncerOptions, start
+from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.validation.ranges import FOLDER_NAME
 from torchtitan_diloco.errors import Replaced, UserError
-from torchtitan_diloco.hub.restarts import EXIT_REPLACED, supervise
-from torchtitan_diloco.hub.setup.certificates import AUTHORITY_DAYS, Identity
+from torchtitan_diloco.hub.restarts import EXIT_REPLACED, push_failure, supervise
+from torchtitan_diloco.hub.setup.certificates import AUTHORITY_DAYS
 from torchtitan_diloco.hub.setup.folder import CONFIG, HubFolder
+from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
 from torchtitan_diloco.observe.logs import log_to_stderr
 
-MAX_ISLANDS = 1024
-Folder = Annotated[Path, tyro.conf.Positional, tyro.conf.arg(metavar="FOLDER")]
+PORT, MILESTONE_INTERVAL = 29520, 1000
+Folder = Annotated[Path, tyro.conf.Positional, tyro.conf.arg(metavar="RUN.toml|FOLDER")]
 Island = Annotated[int, tyro.conf.Positional, tyro.conf.arg(metavar="ISLAND")]
 Hosts = Annotated[list[str], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="NAME")]
 
 
 @dataclass(kw_only=True, slots=True)
 class Init:
-    """Write a certificate authority, the hub's certificate, tokens and hub.toml, and a folder to copy to each site."""
+    """Write the hub's certificate, tokens and systemd unit, and for each site a folder with its TOML file and commands.
+
+    Run it in the folder from which the hub will start, and again after each edit of the run's file. It keeps all credentials.
+
+    With a FOLDER, --host, --name and --islands, it writes credentials and a hub.toml for a hub that lacks the run's file.
+    """
 
     folder: Folder
-    """Where to write them."""
+    """The run's TOML file, or the folder to write."""
     host: Hosts = field(default_factory=list)
-    """A name or address by which islands reach the hub. Required; repeat it for several."""
-    name: str
-    """The run's job.name."""
-    islands: int
-    """Create tokens for islands 0 to this number minus 1."""
-    port: int = 29520
-    """The hub's port."""
-    days: int = 365
+    """A name or address for the certificate, besides those in transport.urls; repeat it for several."""
+    name: str | None = None
+    """With FOLDER, the run's job.name."""
+    islands: int | None = None
+    """With FOLDER, create tokens for islands 0 to this number minus 1."""
+    port: int = PORT
+    """With FOLDER, the hub's port."""
+    days: int = hub_init.DAYS
     """Validity of the hub's certificate."""
-    milestone_interval: int = 1000
-    """Steps between the hub's milestones, to which `rollback URL` can return; 0 keeps none."""
+    milestone_interval: int = MILESTONE_INTERVAL
+    """With FOLDER, steps between the hub's milestones, to which `rollback URL` can return; 0 keeps none."""
 
     def run(self) -> None:
+        _require_range("--days", self.days, 1, AUTHORITY_DAYS)
+        is_complete = self.name is not None and self.islands is not None
+        if not self.folder.is_file() and (is_complete or not _is_file(self.folder)):
+            self._write_folder()
+        elif (self.name, self.islands, self.port, self.milestone_interval) != (
+            None,
+            None,
+            PORT,
+            MILESTONE_INTERVAL,
+        ):
+            raise UserError(
+                f"--name, --islands, --port and --milestone-interval do not apply to {self.folder}; set job.name, "
+                "[[islands]], syncer.bind and milestones.interval in that file"
+            )
+        else:
+            hub_init.init(self.folder, self.host, self.days)
+
+    def _write_folder(self) -> None:
+        if self.name is None or self.islands is None:
+            raise UserError("give the run's TOML file, or a folder with --host, --name and --islands")
         if not self.host:
             raise UserError("--host is missing; give the name or address by which islands reach the hub")
         if not (self.name and FOLDER_NAME.holds(self.name)):
             raise UserError(f"--name: {self.name!r} cannot be a job.name; it must be {FOLDER_NAME.wording}")
         _require_range("--islands", self.islands, 1, MAX_ISLANDS)
         _require_range("--port", self.port, 1, 65535)
-        _require_range("--days", self.days, 1, AUTHORITY_DAYS)
         _require_range("--milestone-interval", interval := self.milestone_interval, 0, 10**9)
         folder = HubFolder(self.folder)
-        _show(folder.create(self.name, self.host, self.port, self.islands, self.days, interval))
+        show_certificate(folder.create(self.name, self.host, self.port, self.islands, self.days, interval))
         kept = f"a milestone every {interval:,} steps" if interval else "no milestones"
         print(f"The hub keeps {kept}; see [milestones] in {CONFIG}. The islands' files do not change that.")
         print(f"Copy the files in {folder.site(0).parent}/island-N to the site of island N, with `scp -p`.")
-        print(f"Start the hub with: cd {shlex.quote(str(self.folder))} && torchtitan-diloco syncer {CONFIG}")
+        print(
+            f"Start the hub with: cd {shlex.quote(str(self.folder))} && torchtitan-diloco hub serve {CONFIG}"
+        )
 
 
 @dataclass(kw_only=True, slots=True)
@@ -77,7 +107,10 @@ class Serve(SyncerOptions):
             log_to_stderr()
             flags = ["--worker"] * self.worker + ["--resume-together"] * self.resume_together
             serve = [sys.executable, "-m", "torchtitan_diloco", "hub", "serve", str(self.file.absolute())]
-            return supervise([*serve, *flags, *overrides], self.port_file)
+            config = load_config(self.file, overrides).config
+            is_pushed = config.alerts.has_receiver and not self.worker
+            on_failure = lambda why: push_failure(config, why) if is_pushed else None
+            return supervise([*serve, *flags, *overrides], self.port_file, on_failure)
         try:
             start(self, overrides)
         except Replaced as error:
@@ -110,7 +143,7 @@ class Add:
     """Give another island a token. A running hub accepts it within seconds."""
 
     folder: Folder
-    """The hub's folder."""
+    """The run's TOML file, or the folder of a hub.toml."""
     island: Island
     """The island's id."""
     host: Hosts = field(default_factory=list)
@@ -118,6 +151,9 @@ class Add:
 
     def run(self) -> None:
         _require_range("ISLAND", self.island, 0, MAX_ISLANDS - 1)
+        if _is_file(self.folder):
+            hub_init.add(self.folder, self.island, self.host)
+            return
         folder = HubFolder(self.folder)
         folder.add(self.island, self.host)
         print(f"Copy the files in {folder.site(self.island)} to the island's site, with `scp -p`.")
@@ -128,12 +164,12 @@ class Revoke:
     """Delete an island's token. A running hub refuses it within seconds, and then evicts the island."""
 
     folder: Folder
-    """The hub's folder."""
+    """The run's TOML file, or the folder of a hub.toml."""
     island: Island
     """The island's id."""
 
     def run(self) -> None:
-        HubFolder(self.folder).revoke(self.island)
+        _folder_of(self.folder).revoke(self.island)
         print(f"The token of island {self.island} is revoked.")
 
 
@@ -142,15 +178,15 @@ class Renew:
     """Replace the hub's certificate. A running hub uses it within seconds, and the sites need nothing new."""
 
     folder: Folder
-    """The hub's folder."""
+    """The run's TOML file, or the folder of a hub.toml."""
     host: Hosts = field(default_factory=list)
     """Another name or address for the certificate; it keeps the earlier ones."""
-    days: int = 365
+    days: int = hub_init.DAYS
     """Validity of the new certificate."""
 
     def run(self) -> None:
         _require_range("--days", self.days, 1, AUTHORITY_DAYS)
-        _show(HubFolder(self.folder).renew(self.days, self.host))
+        show_certificate(_folder_of(self.folder).renew(self.days, self.host))
 
 
 Command = (
@@ -180,5 +216,9 @@ def _require_range(option: str, value: int, least: int, most: int) -> None:
         raise UserError(f"{option}: must be from {least} to {most}, not {value}")
 
 
-def _show(hub: Identity) -> None:
-    print(f"The certificate for {', '.join(hub.hosts)} is valid until {hub.expires:%Y-%m-%d}.")
+def _is_file(path: Path) -> bool:
+    return path.is_file() or (path.suffix == ".toml" and not path.is_dir())
+
+
+def _folder_of(path: Path) -> HubFolder:
+    return RunHubFolder(load_config(path)) if _is_file(path) else HubFolder(path)

@@ -11,7 +11,9 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
+from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.process import die_with_parent
 
@@ -26,27 +28,28 @@ POLL_S = 0.1
 
 
 def supervise(
-    command: Sequence[str], port_file: Path | None = None, on_change: Callable[[str], None] = lambda why: None
+    command: Sequence[str],
+    port_file: Path | None = None,
+    on_failure: Callable[[str], None] = lambda why: None,
 ) -> int:
     """Run the hub until a stop signal, and return the exit code. Main thread only.
 
     Args:
         command: Starts the hub, and accepts ``--port-file``.
         port_file: Receives the port whenever the hub listens.
-        on_change: Called with the reason when the hub has ended, and with "" when it listens.
+        on_failure: Called with the reason when a restart ends before the hub listens, once per outage.
     """
     stops: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, lambda received, _: stops.append(received))
-    has_served, delay_s = False, FIRST_DELAY_S
+    has_served, ends, delay_s = False, 0, FIRST_DELAY_S
 
     def on_listening(port: int) -> None:
-        nonlocal has_served
-        has_served = True
+        nonlocal has_served, ends
+        has_served, ends = True, 0
         if port_file is not None:
             write_port(port_file, port)
-        on_change("")
 
     while not stops:
         began = time.monotonic()
@@ -59,12 +62,27 @@ def supervise(
             delay_s = FIRST_DELAY_S
         why = f"the hub exited with {code}" if code >= 0 else f"the hub was killed by signal {-code}"
         logger.warning("%s; starting it again in %g s", why, delay_s)
-        on_change(why)
+        if (ends := ends + 1) == 2:
+            on_failure(why)
         restart_at = time.monotonic() + delay_s
         while not stops and time.monotonic() < restart_at:
             time.sleep(POLL_S)
         delay_s = min(2 * delay_s, LONGEST_DELAY_S)
     return EXIT_DONE
+
+
+def push_failure(config: RunConfig, why: str) -> None:
+    """Raise the alert for a hub that cannot do so itself. The hub ends it once it is back."""
+    from torchtitan_diloco.net.alert_push import AlertPush
+    from torchtitan_diloco.observe.summary.stored import REPORTS
+
+    try:
+        push = AlertPush(config.alerts, config.job.name, folder_of(config) / REPORTS / "alerts.json")
+    except UserError as error:
+        logger.warning("%s", error)
+        return
+    push.add("hub_crashed", f"the hub is down, and its restart has failed ({why}); see its log")
+    push.close()
 
 
 def _run_once(
@@ -81,6 +99,7 @@ def _run_once(
             preexec_fn=partial(die_with_parent, signal.SIGTERM, os.getpid()),
         )
         try:
+            logger.info("started the hub as process %d", hub.pid)
             is_listening = False
             while hub.poll() is None and not should_stop():
                 if not is_listening and port_file.exists():

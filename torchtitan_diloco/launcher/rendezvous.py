@@ -50,7 +50,7 @@ def _hub(config: RunConfig) -> Rendezvous:
             )
         # A direct probe is inconclusive behind a proxy or with fallback addresses.
         if len(urls) == 1 and not getproxies():
-            server.require_reachable(urls[0], "transport.urls", "syncer FILE.toml --syncer.bind")
+            server.require_reachable(urls[0], "transport.urls", "hub serve FILE.toml --syncer.bind")
 
     return Rendezvous("hub", "transport.urls", ",".join(urls), server.hub, check)
 

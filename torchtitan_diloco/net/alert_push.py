@@ -113,6 +113,13 @@ class AlertPush:
             if news or self._is_unsaved:
                 self._queue(news)
 
+    def add(self, kind: str, text: str) -> None:
+        """Raise an alert unless it is open, and leave the others as they are. A later ``observe`` ends it."""
+        with self._changed:
+            if kind not in (*self._config.ignore, *(each.kind for each in self._stored.open)):
+                self._stored.open.append(message := new_message(self._name, "raised", text, kind))
+                self._queue([message])
+
     def stopped(self, why: str) -> None:
         """Queue the message that the run has stopped before its end."""
         with self._changed:

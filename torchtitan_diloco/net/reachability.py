@@ -51,7 +51,7 @@ def missing_rendezvous(config: RunConfig) -> str:
     if config.transport.traits.hub_http and needs_hub(config) and not config.transport.urls:
         # Reachability is checked on join, because the hub may be accessible only through a proxy.
         return (
-            "transport.urls is empty: start a hub with `torchtitan-diloco syncer FILE.toml` and give its address "
+            "transport.urls is empty: start a hub with `torchtitan-diloco hub serve FILE.toml` and give its address "
             '(["http://HOST:PORT"])'
         )
     address = config.lighthouse.address

@@ -39,7 +39,7 @@ class Stages:
 def hub_probes(config: RunConfig) -> list[Probe]:
     urls = list(dict.fromkeys(config.transport.urls))
     if not urls:
-        remedy = "start a hub with `torchtitan-diloco syncer FILE.toml` and give its address"
+        remedy = "start a hub with `torchtitan-diloco hub serve FILE.toml` and give its address"
         empty = Row("hub", "out", "", "fail", "transport.urls is empty", remedy)
         return [Probe("hub", "out", "", remedy, lambda until: [empty])]
 
@@ -70,7 +70,7 @@ def _probe(config: RunConfig, url: str) -> Probe:
     port = parts.port or (443 if parts.scheme == "https" else 80)
     remedy = (
         f"open outgoing TCP to {parts.hostname}:{port} at this site's firewall and incoming at the hub's, set HTTPS_PROXY "
-        "if the site has a proxy, or start the hub (`torchtitan-diloco syncer`)"
+        "if the site has a proxy, or start the hub (`torchtitan-diloco hub serve`)"
     )
     return Probe("hub", "out", url, remedy, lambda until: _check_hub(config, url, remedy))
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness.ports import free_port
 from tests.helpers.certificates import DOCS, HOST
 from tests.helpers.timeouts import port_of
 from torchtitan_diloco.config.load import load_config
@@ -34,32 +35,31 @@ def test_documented_commands_work(tmp_path: Path) -> None:
     command.chmod(0o755)
     env = {**os.environ, "PYTHONPATH": str(REPO), "PATH": f"{bin_}:{os.environ['PATH']}", "NO_PROXY": "*"}
     hub: subprocess.Popen[bytes] | None = None
-    port, printed = "29520", []
+    port, printed = str(free_port()), []
     try:
         for language, block in BLOCKS:
             block = block.replace(HOST, "127.0.0.1")
             if language == "toml":
                 name = re.match(r"# (\w+\.toml)\n", block)[1]  # type: ignore[index]
-                (tmp_path / name).write_text(
-                    block.replace("0.0.0.0:29520", "127.0.0.1:0").replace("29520", port)
-                )
+                (tmp_path / name).write_text(block.replace("0.0.0.0", "127.0.0.1").replace("29520", port))
                 load_config(tmp_path / name)
                 continue
             if block.startswith("ssh"):
                 continue
-            if block.startswith("torchtitan-diloco syncer"):
-                words = [*shlex.split(block), "--port-file", "port", "--syncer.bind", "127.0.0.1:0"]
+            if block.startswith("torchtitan-diloco hub serve"):
+                words = [*shlex.split(block), "--port-file", "port"]
                 log = open(tmp_path / "log", "wb")  # noqa: SIM115 - the child's
                 hub = subprocess.Popen(words, cwd=tmp_path, env=env, stderr=log)
-                port = str(port_of(hub, tmp_path / "port", tmp_path / "log"))
+                assert str(port_of(hub, tmp_path / "port", tmp_path / "log")) == port
                 continue
             script = block.replace("29520", port)
             if block.startswith("torchtitan-diloco hub init"):
-                script += "cp -p sites/island-0/* ."
+                script += "cp -rp sites/island-0 site"
             if block.startswith("torchrun"):
                 script = script.strip().replace("torchrun --nproc_per_node 8", TORCHRUN) + SMALL
+            folder = tmp_path / "site" if re.search("preflight|torchrun|write-out", block) else tmp_path
             done = subprocess.run(
-                ["bash", "-euc", script], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=200, check=False
+                ["bash", "-euc", script], cwd=folder, env=env, capture_output=True, text=True, timeout=200, check=False
             )  # fmt: skip
             printed.append((block.split()[0], done.stdout, done.stderr, done.returncode))
         assert hub is not None
@@ -67,14 +67,14 @@ def test_documented_commands_work(tmp_path: Path) -> None:
         assert hub.wait(20) == 0
     finally:
         if hub is not None:
-            hub.kill()
+            hub.terminate()
     made, tokens, preflight, tried, trained, seen = printed
     assert trained[3] == 0, trained
     assert preflight[3] == 0 and "nothing failed" in preflight[1], preflight
     assert made[3] == 0 and tokens[3] == 0, (made, tokens)
     assert tried[1] == "403\n", tried
-    assert '"run":"our-run"' in seen[1] and "island 1 is not in the run" in seen[1], seen
+    assert '"run":"our-run"' in seen[1] and "island 1 is not in the run" in seen[2], seen
     log_text = (tmp_path / "log").read_text()
     for line in (tmp_path / "tokens.toml").read_text().splitlines():
         assert shlex.split(line)[2] not in log_text
-    assert [oct(p.stat().st_mode & 0o777) for p in sorted(tmp_path.glob("*.token"))] == ["0o600"] * 3
+    assert [oct(p.stat().st_mode & 0o777) for p in sorted(tmp_path.glob("*.token"))] == ["0o600"] * 2

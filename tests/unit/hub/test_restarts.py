@@ -31,18 +31,18 @@ exec(step)
 
 @pytest.fixture
 def supervise(tmp_path, monkeypatch):
-    """Return the exit code and the reported changes. All lines of the plan must be used."""
+    """Return the exit code and the reported failures. All lines of the plan must be used."""
     monkeypatch.chdir(tmp_path)
     for name, seconds in {"FIRST_DELAY_S": 0.01, "LONGEST_DELAY_S": 0.03, "POLL_S": 0.005}.items():
         monkeypatch.setattr(restarts, name, seconds)
     handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
 
     def run(*plan):
-        changes = []
+        failures = []
         (tmp_path / "plan").write_text("\n".join(plan))
-        code = restarts.supervise([sys.executable, "-Sc", HUB], tmp_path / "port", changes.append)
+        code = restarts.supervise([sys.executable, "-Sc", HUB], tmp_path / "port", failures.append)
         assert (tmp_path / "plan").read_text() == ""
-        return code, changes
+        return code, failures
 
     yield run
     for number, handler in handlers.items():
@@ -52,8 +52,7 @@ def supervise(tmp_path, monkeypatch):
 def test_a_hub_that_has_served_is_restarted_with_growing_delays(supervise, caplog):
     caplog.set_level(logging.WARNING)
     plan = "listens(); os.kill(os.getpid(), 9)", "sys.exit(2)", "sys.exit(75)", "listens(); is_stopped(0)"
-    reasons = ["the hub was killed by signal 9", "the hub exited with 2", "the hub exited with 75"]
-    assert supervise(*plan) == (0, ["", *reasons, ""])
+    assert supervise(*plan) == (0, ["the hub exited with 2"])
     assert [record.args[1] for record in caplog.records] == [0.01, 0.02, 0.03]
 
 

@@ -152,6 +152,8 @@ class MirrorConfig:
 
     remote: str
     """The site's `transport.dir` as "HOST:FOLDER" for rsync, or the site's bucket as "rclone:NAME:BUCKET/FOLDER"."""
+    island: int | None = None
+    """The island that uses this spool, for which `hub init` sets up the site's end; absent = it sets up none."""
     dir: str = ""
     """The hub's copy of the spool; "" = a folder below `spools` in the hub's folder."""
     every_s: float = 10.0

@@ -29,6 +29,11 @@ def _broken_mirrors(config: RunConfig) -> Iterator[Broken]:
         except mirror.UsageError as error:
             valid.append("")  # it may hold a key, which no message quotes
             yield (f"{key}[{i}].remote",), str(error)
+    ids, taken = [table.id for table in config.islands], []
+    for i, island in enumerate(entry.island for entry in entries):
+        if island is not None and (island in taken or island < 0 or (ids and island not in ids)):
+            yield (f"{key}[{i}].island",), f"({island}) must be the id of an island that has no other mirror"
+        taken.append(island)
     # Two mirrors of one folder would delete each other's files.
     yield from _twice(key, "remote", valid, lambda remote: remote.rstrip("/"))
     yield from _twice(key, "dir", [entry.dir for entry in entries], _place)

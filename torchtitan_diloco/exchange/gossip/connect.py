@@ -19,7 +19,9 @@ def open_mailbox(
 
     if transport.traits.hub_http:
         if not transport.urls:
-            raise UserError("transport.urls is empty: start `torchtitan-diloco syncer` and give its address")
+            raise UserError(
+                "transport.urls is empty: start `torchtitan-diloco hub serve` and give its address"
+            )
         offline_s = island.offline_timeout_s
         offline_s = HubTransport.offline_timeout_s if offline_s is None else offline_s
         return RelayMailbox(lighthouse, transport, status, run_id, awake, offline_s)

@@ -172,7 +172,8 @@ class HubLink:
 
     def _send(self, client: httpx.Client, method: str, path: str, **arguments: Any) -> httpx.Response:
         """Send a request to the current address, and to the others if another server has taken that one over."""
-        first, rejections = self._at, []
+        first = self._at
+        rejections: list[tuple[Kind, str]] = []
         for at in range(first, first + (len(self._urls) if path.startswith("/") else 1)):
             try:
                 return self._send_to(at, client, method, path, **arguments)

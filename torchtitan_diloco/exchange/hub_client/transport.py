@@ -69,7 +69,7 @@ class HubTransport(Transport):
     def _require_address(self) -> None:
         if not self._config.urls:
             raise UserError(
-                "transport.urls is empty: start a hub with `torchtitan-diloco syncer FILE.toml` and give its address "
+                "transport.urls is empty: start a hub with `torchtitan-diloco hub serve FILE.toml` and give its address "
                 '(["http://HOST:PORT"])'
             )
 

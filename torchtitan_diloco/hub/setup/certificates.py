@@ -95,10 +95,10 @@ def issue(authority: Identity, hosts: Sequence[str], days: int, key: Key | None 
     return Identity(certificate.sign(authority.key, hashes.SHA256()), key)
 
 
-def require_hosts(hosts: Sequence[str]) -> None:
+def require_hosts(hosts: Sequence[str], setting: str = "--host") -> None:
     """Raise UserError for an invalid host."""
     for host in hosts:
-        _host(host)
+        _host(host, setting)
 
 
 def _builder(
@@ -124,7 +124,7 @@ def _key_usage(key_cert_sign: bool) -> x509.KeyUsage:
     return x509.KeyUsage(False, False, False, False, False, key_cert_sign, False, False, False)
 
 
-def _host(host: str) -> x509.GeneralName:
+def _host(host: str, setting: str = "--host") -> x509.GeneralName:
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
@@ -138,6 +138,6 @@ def _host(host: str) -> x509.GeneralName:
         if not address.is_unspecified and "%" not in host:
             return x509.IPAddress(address)
     raise UserError(
-        f"--host: {host!r} is not a name or address by which islands can reach the hub; give one such as "
+        f"{setting}: {host!r} is not a name or address by which islands can reach the hub; give one such as "
         "hub.example.org or 192.0.2.10, without a scheme or port"
     )

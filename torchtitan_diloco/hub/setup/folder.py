@@ -32,6 +32,7 @@ class HubFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._table, self._cert, self._key = TOKENS, CERT, KEY  # absolute, or relative to the folder
 
     def site(self, island: int) -> Path:
         return self.path / SITES / f"island-{island}"
@@ -52,7 +53,9 @@ class HubFolder:
                     f"{self.path} already has {used[0]}, which would be replaced; choose another "
                     "folder, or use `hub add` or `hub renew`"
                 )
-            tokens = {name: _token() for name in (*(f"island-{i}" for i in range(islands)), OPERATOR, READER)}
+            tokens = {
+                name: new_token() for name in (*(f"island-{i}" for i in range(islands)), OPERATOR, READER)
+            }
             syncer = {"cert": CERT, "key": KEY, "tokens": TOKENS, "dir": "hub-state"}
             everywhere = "[::]" if any(":" in host for host in hosts) else "0.0.0.0"
             config = {
@@ -64,13 +67,7 @@ class HubFolder:
                 self._write_site(
                     island, tokens[f"island-{island}"], run, hosts, port, authority.certificate_pem
                 )
-            for role in (OPERATOR, READER):
-                self._write(
-                    {
-                        f"{role}.token": f"{tokens[role]}\n",
-                        f"{role}.header": f"Authorization: Bearer {tokens[role]}\n",
-                    }
-                )
+            self._write_roles(tokens)
             self._write({CA_CERT: authority.certificate_pem, CERT: hub.certificate_pem})
             self._write(
                 {
@@ -96,7 +93,7 @@ class HubFolder:
                 raise UserError(
                     f"--host is needed without {CA_CERT}; give the name by which the island reaches the hub"
                 )
-            self._write_site(island, token := _token(), run, hosts, port, authority)
+            self._write_site(island, token := new_token(), run, hosts, port, authority)
             self._write({TOKENS: tomli_w.dumps({**tokens, name: token})})
 
     def revoke(self, island: int) -> None:
@@ -105,28 +102,44 @@ class HubFolder:
             tokens = self._tokens()
             if tokens.pop(f"island-{island}", None) is None:
                 raise UserError(
-                    f"island {island} has no token in {self.path / TOKENS}; it lists {', '.join(tokens)}"
+                    f"island {island} has no token in {self.path / self._table}; it lists {', '.join(tokens)}"
                 )
             # A hub does not accept an empty table.
-            self._write({TOKENS: tomli_w.dumps(tokens or {OPERATOR: _token()})})
+            self._write({self._table: tomli_w.dumps(tokens or {OPERATOR: new_token()})})
             (self.site(island) / SITE_TOKEN).unlink(missing_ok=True)
 
     def renew(self, days: int, more_hosts: Sequence[str] = ()) -> Identity:
         """Replace the hub's certificate. It keeps its key and its authority, so the sites need nothing new."""
         with self._editing():
             self._settings()
-            authority, old = self._identity(CA_CERT, CA_KEY), self._identity(CERT, KEY)
-            if old.certificate.issuer != authority.certificate.subject:
-                raise UserError(
-                    f"{self.path / CERT} was not issued by {CA_CERT}; renew it with its own authority"
-                )
-            if authority.expires <= datetime.now(UTC):
-                raise UserError(
-                    f"{self.path / CA_CERT} has expired; run `hub init` in a new folder, and update every site"
-                )
-            new = issue(authority, [*old.hosts, *more_hosts], days, old.key)
-            self._write({CERT: new.certificate_pem})
+            return self._reissue(days, more_hosts)
+
+    def _reissue(self, days: int, more_hosts: Sequence[str]) -> Identity:
+        authority, old = self._identity(CA_CERT, CA_KEY), self._identity(self._cert, self._key)
+        if old.certificate.issuer != authority.certificate.subject:
+            raise UserError(
+                f"{self.path / self._cert} was not issued by {CA_CERT}; renew it with its own authority"
+            )
+        if authority.expires <= datetime.now(UTC):
+            raise UserError(
+                f"{self.path / CA_CERT} has expired; run `hub init` in a new folder, and update every site"
+            )
+        new = issue(authority, [*old.hosts, *more_hosts], days, old.key)
+        self._write_identity(new)
         return new
+
+    def _write_identity(self, hub: Identity) -> None:
+        """Write the certificate, and its key if that is new or shares the file."""
+        if self._key == self._cert:
+            self._write({self._cert: hub.certificate_pem + hub.key_pem})
+            return
+        key = {} if (self.path / self._key).exists() else {self._key: hub.key_pem}
+        self._write(key | {self._cert: hub.certificate_pem})
+
+    def _write_roles(self, tokens: Mapping[str, str]) -> None:
+        for role in tokens.keys() & {OPERATOR, READER}:
+            header = f"Authorization: Bearer {tokens[role]}\n"
+            self._write({f"{role}.token": f"{tokens[role]}\n", f"{role}.header": header})
 
     def _write_site(
         self, island: int, token: str, run: str, hosts: Sequence[str], port: int, authority: bytes | None
@@ -143,19 +156,22 @@ class HubFolder:
         }
         text = f"# Add these settings to the run's TOML file, and start this site as island {island}.\n"
         text += tomli_w.dumps(settings)
-        self.site(island).mkdir(parents=True, exist_ok=True)
         files: dict[str, str | bytes] = {SITE_TOKEN: f"{token}\n", SITE_SETTINGS: text}
         self._write(files | ({CA_CERT: authority} if authority else {}), self.site(island))
 
     def _write(self, files: Mapping[str, str | bytes], folder: Path | None = None) -> None:
         for name, data in files.items():
-            write_whole((folder or self.path) / name, [data.encode() if isinstance(data, str) else data])
+            path = (folder or self.path) / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_whole(path, [data.encode() if isinstance(data, str) else data])
 
     def _tokens(self) -> dict[str, str]:
-        return read_token_table(str(self.path / TOKENS))
+        return read_token_table(str(self.path / self._table))
 
     def _settings(self) -> tuple[str, int]:
         """Return the run's name and the hub's port, and check that the hub uses this folder's files."""
+        if not (self.path / CONFIG).exists():
+            raise UserError(f"{self.path} has no {CONFIG}; give the run's TOML file instead of the folder")
         try:
             config = tomllib.loads((self.path / CONFIG).read_text("utf-8-sig"))
             syncer = config.get("syncer", {})
@@ -188,8 +204,10 @@ class HubFolder:
         try:
             if create:
                 self.path.mkdir(parents=True, exist_ok=True)
-            elif not (self.path / TOKENS).exists():
-                raise UserError(f"{self.path} has no {TOKENS}; give the folder that `hub init` wrote")
+            elif not (self.path / self._table).exists():
+                raise UserError(
+                    f"{self.path} has no {self._table}; give the file or folder that `hub init` got"
+                )
             with open(self.path / ".lock", "w") as lock:
                 with suppress(OSError):  # some network file systems have no locks
                     fcntl.flock(lock, fcntl.LOCK_EX)
@@ -202,5 +220,5 @@ class HubFolder:
             os.umask(mask)
 
 
-def _token() -> str:
+def new_token() -> str:
     return secrets.token_hex(32)

@@ -1,0 +1,100 @@
+"""`torchtitan-diloco hub init RUN.toml` and `hub add RUN.toml`: prepare the hub and its sites from the run's file."""
+
+import shlex
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from torchtitan_diloco.config.load import Resolved, load_config
+from torchtitan_diloco.config.parsing.expansion import hub_paths, path_items
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.setup import unit
+from torchtitan_diloco.hub.setup.certificates import Identity
+from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN
+from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
+from torchtitan_diloco.listening import is_loopback
+from torchtitan_diloco.sites.site_folder import COMMANDS, site_folder
+
+MAX_ISLANDS = 1024
+DAYS = 365
+
+
+def init(file: Path, hosts: Sequence[str], days: int) -> None:
+    """Write or update the hub's folder, and print the next steps. Raises UserError."""
+    run = load_config(file).with_model()
+    config, folder = run.config, RunHubFolder(run)
+    if max(config.semi_sync.num_islands, len(config.islands)) > MAX_ISLANDS:
+        raise UserError(f"semi_sync.num_islands: `hub init` prepares at most {MAX_ISLANDS} islands")
+    islands = [table.id for table in config.islands]
+    if not islands:  # with those that `hub add` has admitted since
+        added = (island for island in range(MAX_ISLANDS) if folder.site(island).exists())
+        islands = sorted({*range(config.semi_sync.num_islands), *added})
+    revoked = [island for island in islands if folder.is_revoked(island)]
+    written = [run.written_paths.get(path, "") for _, path in path_items(config, hub_paths(config))]
+    service = unit.unit_name(config.job.name)
+    files = {service: unit.unit_text(config.job.name, file, written)}
+    _write(run, folder, [island for island in islands if island not in revoked], files, hosts, days)
+    for island in revoked:
+        print(f"Island {island} stays revoked; `hub add` gives it a new token.")
+    for warning in _address_warnings(run):
+        print(f"warning: {warning}", file=sys.stderr)
+    print("Start the hub, or restart it if it has the earlier settings:\n")
+    if unit.has_systemd():
+        if not unit.is_lingering():
+            print(
+                "  loginctl enable-linger    # once per account, so that the hub runs while you are logged out"
+            )
+        print(f"  systemctl --user enable --now {shlex.quote(str((folder.path / service).absolute()))}")
+    else:
+        print(f"  nohup torchtitan-diloco hub serve {shlex.quote(str(file))} --restart >>hub.log 2>&1 &")
+
+
+def add(file: Path, island: int, hosts: Sequence[str]) -> None:
+    """Give one island a token and a folder, even if it was revoked. Raises UserError."""
+    run = load_config(file).with_model()
+    config, folder = run.config, RunHubFolder(run)
+    if not Path(config.syncer.tokens).exists():
+        raise UserError(
+            f"syncer.tokens: {config.syncer.tokens} does not exist; run `hub init` in this folder first"
+        )
+    if config.islands and island not in (table.id for table in config.islands):
+        raise UserError(f"{file} has no [[islands]] table with id = {island}; add one first")
+    if folder.site(island).exists() and not folder.is_revoked(island):
+        raise UserError(f"island {island} already has a token; to replace it, run `hub revoke` first")
+    _write(run, folder, [island], {}, hosts, DAYS)
+
+
+def show_certificate(hub: Identity) -> None:
+    print(f"The certificate for {', '.join(hub.hosts)} is valid until {hub.expires:%Y-%m-%d}.")
+
+
+def _write(
+    run: Resolved, folder: RunHubFolder, islands: list[int], files: dict[str, str], hosts: Sequence[str], days: int
+) -> None:  # fmt: skip
+    if hosts and not folder.has_authority:
+        raise UserError(
+            "--host applies only to a certificate of the hub's own CA; use transport.urls instead"
+        )
+    credentials = {"token_file": SITE_TOKEN} | ({"ca_file": CA_CERT} if folder.has_authority else {})
+    sites = {island: site_folder(run, island, credentials) for island in islands}
+    if hub := folder.update({island: site.files for island, site in sites.items()}, files, hosts, days):
+        show_certificate(hub)
+    print(f"Copy each folder to its site with `scp -rp`, and type the commands in its {COMMANDS} there:\n")
+    for island, site in sites.items():
+        print(f"  {folder.site(island)}    {site.route}")
+    print()
+    for warning in (warning for site in sites.values() for warning in site.warnings):
+        print(f"warning: {warning}", file=sys.stderr)
+
+
+def _address_warnings(run: Resolved) -> list[str]:
+    """A tunnel or a reverse proxy can explain either mismatch."""
+    bind, urls = run.config.syncer.bind, [urlsplit(url) for url in run.config.transport.urls]
+    host, _, port = bind.rpartition(":")
+    found = []
+    if urls and int(port) not in [url.port or (443 if url.scheme == "https" else 80) for url in urls]:
+        found.append(f"no address in transport.urls has the port of syncer.bind ({bind})")
+    if is_loopback(host) and not all(is_loopback(url.hostname or "") for url in urls):
+        found.append(f'syncer.bind ({bind}) accepts only local connections; "0.0.0.0:{port}" accepts all')
+    return found

@@ -1,0 +1,151 @@
+"""The folder of a hub that starts from the run's own file, which names its certificate and tokens."""
+
+import tomllib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import tomli_w
+
+from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
+from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.setup.certificates import Identity, issue, new_authority, require_hosts
+from torchtitan_diloco.hub.setup.folder import (
+    CA_CERT,
+    CA_KEY,
+    CERT,
+    CONFIG,
+    KEY,
+    ROLE_FILES,
+    SITE_TOKEN,
+    TOKENS,
+    HubFolder,
+    new_token,
+)
+from torchtitan_diloco.hub.storage.ownership import folder_of, owner_of
+from torchtitan_diloco.listening import is_loopback
+from torchtitan_diloco.net.auth_tokens import OPERATOR, READER
+from torchtitan_diloco.net.reachability import needs_hub
+
+
+class RunHubFolder(HubFolder):
+    """The folder that holds ``syncer.tokens``. The constructor and all methods raise UserError."""
+
+    def __init__(self, run: Resolved) -> None:
+        require_expanded(run.config, hub_paths(run.config))
+        _require_settings(run)
+        self._run, hub = run, run.config.syncer
+        super().__init__(Path(hub.tokens).parent)
+        self._table = Path(hub.tokens).name
+        self._cert, self._key = (str(Path(file).absolute()) for file in (hub.cert, hub.key or hub.cert))
+
+    @property
+    def has_authority(self) -> bool:
+        """Whether the hub's certificate is from its own CA, or will be."""
+        is_new = not Path(self._cert).exists()
+        return bool(self._run.config.syncer.cert) and (is_new or (self.path / CA_CERT).exists())
+
+    def is_revoked(self, island: int) -> bool:
+        has_table = (self.path / self._table).exists()
+        return has_table and self.site(island).exists() and f"island-{island}" not in self._tokens()
+
+    def update(
+        self,
+        sites: Mapping[int, Mapping[str, str]],
+        files: Mapping[str, str],
+        hosts: Sequence[str],
+        days: int,
+    ) -> Identity | None:
+        """Create the credentials that are missing, keep the others, and return the hub's certificate if it is private.
+
+        Args:
+            sites: Island -> the files of its site's folder, apart from credentials.
+            files: Other files to write in the hub's folder.
+            hosts: Names for the certificate besides those of ``transport.urls``.
+        """
+        named = [urlsplit(url).hostname or "" for url in _urls(self._run)]
+        require_hosts(named, "transport.urls")
+        require_hosts(hosts)
+        self._refuse_other_state()
+        with self._editing(create=True):
+            is_new = not (self.path / self._table).exists()
+            if is_new and (used := [name for name in ROLE_FILES if (self.path / name).exists()]):
+                raise UserError(
+                    f"{self.path / used[0]} would be replaced; remove it, or restore {self._table} beside it"
+                )
+            tokens = {OPERATOR: new_token(), READER: new_token()} if is_new else self._tokens()
+            tokens = {f"island-{island}": new_token() for island in sites} | tokens
+            hub = self._certify([*named, *hosts], days) if self.has_authority else None
+            self._write({self._table: tomli_w.dumps(tokens), **files})
+            self._write_roles(tokens)
+            authority = {CA_CERT: (self.path / CA_CERT).read_bytes()} if hub else {}
+            for island, own in sites.items():
+                token = {SITE_TOKEN: f"{tokens[f'island-{island}']}\n"}
+                self._write({**own, **token, **authority}, self.site(island))
+        return hub
+
+    def _certify(self, hosts: list[str], days: int) -> Identity:
+        if Path(self._cert).exists():
+            hub = self._identity(self._cert, self._key)
+            known = {host.lower() for host in hub.hosts}
+            return hub if known.issuperset(map(str.lower, hosts)) else self._reissue(days, hosts)
+        if Path(self._key).exists():
+            raise UserError(f"syncer.key: {self._key} would be replaced; remove it, or restore {self._cert}")
+        if (self.path / CA_CERT).exists() or (self.path / CA_KEY).exists():
+            authority = self._identity(CA_CERT, CA_KEY)
+        else:
+            authority = new_authority()
+            self._write({CA_KEY: authority.key_pem, CA_CERT: authority.certificate_pem})
+        hub = issue(authority, hosts or ["localhost"], days)
+        self._write_identity(hub)
+        return hub
+
+    def _refuse_other_state(self) -> None:
+        """A hub that has started from hub.toml so far must keep its state when it changes to the run's file."""
+        try:
+            state = self.path / tomllib.loads((self.path / CONFIG).read_text("utf-8-sig"))["syncer"]["dir"]
+        except (OSError, ValueError, LookupError, TypeError):
+            return
+        config, owner = self._run.config, owner_of(state)
+        if owner and owner.name == config.job.name and state.resolve() != folder_of(config).resolve():
+            raise UserError(
+                f"syncer.dir: the hub of {CONFIG} keeps this run's state in {state}; set syncer.dir to that folder in "
+                f"{self._run.path}"
+            )
+
+    def _settings(self) -> tuple[str, int]:
+        config = self._run.config
+        return config.job.name, int(config.syncer.bind.rpartition(":")[2])
+
+
+def _urls(run: Resolved) -> list[str]:
+    """Return the hub's addresses, including those that single islands use."""
+    own = (url for table in run.config.islands for url in table.settings.get("transport.urls", ()))
+    return list(dict.fromkeys([*run.config.transport.urls, *own]))
+
+
+def _require_settings(run: Resolved) -> None:
+    """Raise UserError with the lines to add, unless islands could connect to a hub that starts from this file."""
+    config, urls = run.config, _urls(run)
+    if not needs_hub(config) or (config.transport.traits.hub_http and not urls):
+        raise UserError(
+            f'{run.path} names no hub; under [transport], set kind = "hub" and urls = ["https://HOST:29520"], with a '
+            'semi_sync.method such as "diloco"'
+        )
+    places, hub = [urlsplit(url) for url in urls], config.syncer
+    if hub.cert and (plain := [place.geturl() for place in places if place.scheme != "https"]):
+        raise UserError(f"transport.urls: {plain[0]} must begin with https://, since syncer.cert is set")
+    missing = {} if hub.tokens else {"tokens": TOKENS}
+    if not hub.cert and any(place.scheme == "https" for place in places):
+        missing |= {"cert": CERT, "key": hub.key or KEY}
+    if places and "syncer.bind" not in run.written:
+        port = places[0].port or (443 if places[0].scheme == "https" else 80)
+        hosts = [place.hostname or "" for place in places]
+        if not all(map(is_loopback, hosts)):
+            missing["bind"] = f"{'[::]' if any(':' in host for host in hosts) else '0.0.0.0'}:{port}"
+        elif not hub.bind.endswith(f":{port}"):
+            missing["bind"] = f"127.0.0.1:{port}"
+    if missing:
+        lines = ", ".join(tomli_w.dumps(missing).splitlines())
+        raise UserError(f"{run.path} lacks settings of the hub; under [hub], add {lines}")

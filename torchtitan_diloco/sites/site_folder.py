@@ -1,0 +1,187 @@
+"""The files that `hub init` prepares for one site: the run's finished TOML file, and the commands to type there."""
+
+import re
+import shlex
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import urlsplit
+
+import tomli
+import tomli_w
+
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.parsing.shell_words import double_quoted
+from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.validation.rules import broken_relations
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.listening import url_of
+from torchtitan_diloco.sites.load import Profile, folders, load_site
+from torchtitan_diloco.sites.network import broken_transport, kind_at, sites_of
+
+COMMANDS = "commands.txt"
+PROGRAM = "torchtitan-diloco"
+CHAIN = 10
+FORWARD_PORT = 29520
+SPOOL = "spool"
+
+
+@dataclass(slots=True)
+class SiteFolder:
+    """The contents of a site's folder, apart from its credentials.
+
+    Attributes:
+        route: How the island reaches the hub, for display.
+        files: Relative path -> text.
+    """
+
+    route: str
+    files: dict[str, str] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+
+
+def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> SiteFolder:
+    """Prepare an island's folder.
+
+    Args:
+        credentials: Key of [transport] -> the name of that file in the folder.
+
+    Raises:
+        UserError: The island could not reach the hub from its site.
+    """
+    config = for_island(run.config, island)
+    site = next((table.site for table in config.islands if table.id == island), "")
+    profile = load_site(site, run.path) if site else None
+    mirror = next((entry for entry in config.syncer.mirrors if entry.island == island), None)
+    transport, written = config.transport, {}
+    if mirror or (profile and kind_at(config, profile) == SPOOL) or transport.traits.hub_files:
+        written = {"kind": SPOOL} | ({} if transport.dir else {"dir": SPOOL})
+        transport.kind, transport.dir = SPOOL, transport.dir or SPOOL
+    problems = [f"{keys[0]}: {why}" for keys, why in broken_relations(config)]
+    if problems := problems or list(broken_transport(config, sites_of(config, run.path))):
+        raise UserError("\n".join(f"island {island}: {problem}" for problem in problems))
+
+    folder, lines, options = SiteFolder("direct"), [], ""
+    for key, name in credentials.items():
+        if not (path := getattr(transport, key)):
+            written[key] = name
+        elif path != name:
+            lines.append(
+                _comment(f"First move {name} to {run.written_paths.get(path, path)} (transport.{key}).")
+            )
+    if transport.traits.hub_files:
+        lines += _spool(run, config, mirror.remote if mirror else "", folder)
+    elif profile and profile.site.proxy:
+        folder.route = "through the site's proxy"
+    elif profile and profile.site.network == "login":
+        forward, options = _forward(config, folder)
+        lines += forward
+    name = run.path.name
+    chain = "" if config.slurm.requeue else f" --chain {CHAIN}"
+    place = f" --site={shlex.quote(site)}" if site else ""
+    submit = f"{PROGRAM} slurm submit {_argument(name)}{place} --island {island}{chain}{options}"
+    title = f"Island {island} of run {config.job.name}. Type these commands in this folder, on a login node."
+    folder.route = f"{site}, {folder.route}" if site else folder.route
+    folder.files = {
+        name: _finished(run, island, written),
+        COMMANDS: "".join(f"{line}\n" for line in (_comment(title), *lines, submit)),
+        **dict(_own_profiles(run)),
+    }
+    return folder
+
+
+def _spool(run: Resolved, config: RunConfig, remote: str, folder: SiteFolder) -> list[str]:
+    spool = run.written_paths.get(config.transport.dir, config.transport.dir)
+    if remote.startswith("rclone:"):
+        folder.route = "through a bucket"
+        (entry,) = (entry for entry in config.syncer.mirrors if entry.remote == remote)
+        options = f"--at site --every {entry.every_s:g}"
+        options += f" --bwlimit {shlex.quote(entry.bwlimit)}" if entry.bwlimit else ""
+        return [
+            _comment(
+                f"The mirror needs a node that reaches the bucket, and rclone's remote {remote.split(':')[1]}."
+            ),
+            f"nohup {PROGRAM} mirror {options} {shlex.quote(remote)} {_argument(spool, expand=True)} >>mirror.log 2>&1 &",
+        ]
+    folder.route = "through a spool"
+    if remote:
+        return [_comment(f"The hub mirrors {remote}, which must be the folder {spool} (transport.dir).")]
+    if not config.syncer.spools:
+        folder.warnings.append(
+            f"island {config.island.id} uses a spool that the hub does not serve; add a [[hub.mirrors]] table with "
+            f"island = {config.island.id} (docs/spool.md)"
+        )
+    return [_comment(f"The folder {spool} (transport.dir) needs a mirror to the hub (docs/spool.md).")]
+
+
+def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], str]:
+    """Return the lines that start a forwarder, and the options of `slurm submit` that make jobs use it."""
+    hub, urls = config.syncer, [urlsplit(url) for url in config.transport.urls]
+    if any(url.scheme != "https" for url in urls) or (hub.workers and not hub.worker_port):
+        raise UserError(
+            f"island {config.island.id} connects through a login node, which forwards only HTTPS to known ports; use "
+            "https:// in transport.urls, and set syncer.worker_port if the hub has workers"
+        )
+    places = [(url.hostname or "", url.port or 443) for url in (*urls, *map(urlsplit, hub.worker_urls))]
+    places += [(url.hostname or "", hub.worker_port + i) for url in urls for i in range(hub.workers)]
+    targets = ",".join(dict.fromkeys(url_of(*place, "https") for place in places))
+    folder.route = "through a login node"
+    lines, port, options = [], str(FORWARD_PORT), ""
+    if proxies := re.findall(r"HTTPS_PROXY=[\"']?(?:http://)?([^\s\"'/]*)", "\n".join(config.slurm.setup)):
+        host, _, port = proxies[-1].rpartition(":")
+        if not port.isdecimal():  # a proxy that the user runs in another way
+            return [], ""
+        lines.append(_comment(f"Jobs look for the forwarder on {host} (slurm.setup), so start it there."))
+    else:
+        # The option replaces the file's lines, so it repeats them.
+        options = "".join(f" {shlex.quote(f'--slurm.setup={line}')}" for line in config.slurm.setup)
+        options += f' --slurm.setup="export HTTPS_PROXY=http://$(hostname -f):{port}"'
+    return [
+        *lines,
+        f"nohup {PROGRAM} forward --port {port} {shlex.quote(targets)} >>forward.log 2>&1 &",
+    ], options
+
+
+def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
+    """Return the run's file with the island's ``transport`` settings. Its paths stay as written, for the site to expand."""
+    document: dict[str, Any] = tomli.loads(run.path.read_text("utf-8-sig"))
+    document.setdefault("job", {})["name"] = run.config.job.name
+    document.setdefault("transport", {}).update(transport)
+    for table in document.get("islands", ()):
+        if table["id"] == island:
+            for key in transport:
+                table.get("transport", {}).pop(key, None)
+    # The sites get neither the receivers of alerts nor each other's remotes. Every release reads [syncer].
+    document.pop("alerts", None)
+    document["syncer"] = document.get("syncer", {}) | document.pop("hub", {})
+    document["syncer"].pop("mirrors", None)
+    header = f"Written for island {island} by `{PROGRAM} hub init`. Edit {run.path.name} at the hub, and repeat that."
+    return f"{_comment(header)}\n\n{tomli_w.dumps(document)}"
+
+
+def _own_profiles(run: Resolved) -> Iterator[tuple[str, str]]:
+    """Yield the run's site profiles that the package lacks. A site checks the profiles of all islands."""
+    profiles: dict[str, Profile] = {site.name: site for site in sites_of(run.config, run.path).values()}
+    for name in profiles:
+        _, beside, personal = (folder / f"{name}.toml" for folder in folders(run.path))
+        if files := [file for file in (beside, personal) if file.is_file()]:
+            if len(files) > 1:
+                raise UserError(
+                    f"a site's folder can hold one profile of {name}; merge {personal} into {beside}"
+                )
+            yield f"sites/{name}.toml", files[0].read_text("utf-8-sig", errors="replace")
+
+
+def _argument(path: str, expand: bool = False) -> str:
+    """Quote a path for the shell. With ``expand``, its variables and its leading ``~`` stay active."""
+    path = f"./{path}" if path.startswith("-") else path
+    if not expand or not re.search(r"[~$\\]", path):
+        return shlex.quote(path)
+    home = re.match(r"(~[\w.-]*(/|$))?", path, re.ASCII)
+    assert home is not None
+    return home[0] + (double_quoted(path[home.end() :]) if path[home.end() :] else "")
+
+
+def _comment(text: str) -> str:
+    return "# " + "".join(character if character.isprintable() else " " for character in text)
