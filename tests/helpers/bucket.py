@@ -22,7 +22,7 @@ class Bucket:
     """An S3 server with one bucket. It keeps its port and its objects from ``stop`` to ``start``.
 
     Attributes:
-        objects: The folder in which the server keeps the bucket's objects.
+        objects: The folder in which the server keeps the bucket's objects. Change them only while it is stopped.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -51,7 +51,7 @@ class Bucket:
         command = ["rclone", "serve", "s3", f"--addr=127.0.0.1:{self.port}", f"--auth-key={KEY},{SECRET}"]
         with open(log, "wb") as file:
             self._process = subprocess.Popen(
-                [*command, "--dir-cache-time=0s", str(self.objects.parent)],
+                [*command, str(self.objects.parent)],
                 env=os.environ | self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=file,

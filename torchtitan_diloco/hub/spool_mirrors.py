@@ -81,17 +81,19 @@ def _supervise(entry: MirrorConfig, spool: Path, stop: threading.Event) -> None:
     logger.info("mirroring %s in %s", entry.remote, spool)
     last = ""
     while not stop.is_set():
+        is_failure = True
         try:
             # Wait for a mirror that was started by hand, or by a hub that has just been killed.
             mirror.lock(spool).close()
-            last = ""
-            problem = f"ended with exit code {_run(command, stop)}; starting it again"
+            last, problem = "", f"ended with exit code {_run(command, stop)}; starting it again"
         except BlockingIOError:
-            problem = f"waits until the other mirror of {spool} ends"
+            is_failure, problem = False, f"waits until the other mirror of {spool} ends"
         except (OSError, mirror.UsageError) as error:
             problem = f"cannot start: {error}"
         if problem != last and not stop.is_set():
             logger.warning("the mirror of %s %s", entry.remote, problem)
+            if is_failure:
+                mirror.record_outage(spool, f"{entry.remote}: its process {problem}")
         last = problem
         stop.wait(RESTART_S)
 

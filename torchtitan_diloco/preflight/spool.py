@@ -6,6 +6,7 @@ from pathlib import Path
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.preflight.paths import why_not_written
 from torchtitan_diloco.preflight.rows import Probe, Row
+from torchtitan_diloco.standalone.mirror import read_outage
 
 LONG_S = 600.0
 """Inactivity before a warning. The mirror polls every few seconds, but the hub writes only in response to islands."""
@@ -44,6 +45,8 @@ def _write(probe: Probe, folder: Path) -> Row:
 
 def _mirror(probe: Probe, down: Path) -> Row:
     """Report the last mirror activity. Files keep the hub's mtime; a folder's mtime marks the last addition or removal."""
+    if outage := read_outage(down.parent):
+        return probe.row("warn", f"failing for {max(0.0, time.time() - outage[0]):.0f} s: {outage[1]}")
     try:
         times = [entry.stat().st_mtime for entry in down.rglob("*") if not entry.name.startswith(".")]
         latest = max([down.stat().st_mtime, *times])

@@ -18,7 +18,6 @@ Parts are copied before their manifests, temporary files (.*) are skipped, and d
 import argparse
 import contextlib
 import fcntl
-import hashlib
 import json
 import os
 import re
@@ -31,7 +30,7 @@ import threading
 import time
 from functools import partial
 from pathlib import Path
-from typing import IO, Callable, Dict, List, Optional, Sequence, Union
+from typing import IO, Callable, Dict, Iterable, List, Optional, Sequence, Tuple, Union
 
 USAGE = """torchtitan-diloco mirror [options] REMOTE FOLDER
        scripts/spool_mirror.sh [options] REMOTE FOLDER"""
@@ -49,7 +48,7 @@ OUTAGE_FILE = ".mirror.outage"
 RCLONE_REMOTE = re.compile(r"rclone:(\w[\w.+@ -]*):[^\x00-\x1f]+")
 RATE = re.compile(r"([0-9]+(?:\.[0-9]+)?)(?:([kmg])(?:ib)?)?", re.IGNORECASE)
 SPOOL_FILE = re.compile(r"(up|down)(/[\w%+~-][\w%+~.-]*){2}\.(bin|json)", re.ASCII)
-DIGEST = re.compile(r"\.([0-9a-f]{64})\.(bin|json)$")
+DIGEST = re.compile(r"\.([0-9a-f]{64})\.(?:bin|json)$")
 
 Sizes = Dict[str, int]
 """Path of a file below the spool -> its bytes."""
@@ -67,6 +66,11 @@ class TransferError(Exception):
         super().__init__(message)
         self.code = code
 
+    @property
+    def is_missing_folder(self) -> bool:
+        """Whether rsync reached the site and found no spool, as is normal while the first job is in the queue."""
+        return self.code == 23 and re.search(r"change_dir .*\(2\)", str(self)) is not None
+
 
 class Stopped(BaseException):
     """A signal asks the mirror to stop. The argument is its number."""
@@ -75,6 +79,25 @@ class Stopped(BaseException):
 def log(message: str) -> None:
     with contextlib.suppress(OSError):  # a closed terminal must not end the mirror
         print(time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), message, file=sys.stderr, flush=True)
+
+
+def record_outage(folder: Path, reason: str) -> None:
+    """Record an outage unless one is under way. An empty reason ends it."""
+    with contextlib.suppress(OSError):
+        if not reason:
+            (folder / OUTAGE_FILE).unlink()
+            return
+        with (folder / OUTAGE_FILE).open("x", encoding="utf-8", errors="replace") as file:
+            file.write(reason + "\n")
+
+
+def read_outage(folder: Path) -> Optional[Tuple[float, str]]:
+    """Return the start, in epoch seconds, and the reason of the outage of a folder's mirror, if it has one."""
+    path = folder / OUTAGE_FILE
+    try:
+        return path.stat().st_mtime, path.read_text(encoding="utf-8", errors="replace")[:500].strip()
+    except OSError:
+        return None
 
 
 def call(command: Sequence[str], lines: Sequence[str] = ()) -> bytes:
@@ -147,7 +170,11 @@ class Rclone:
         self._remote, self._folder, self._staging = remote[len(RCLONE) :], folder, folder / ".incoming"
         self._pulled, self._pushed = DIRECTIONS[at]
         self._options = ["--ask-password=false", "--retries=1", "--low-level-retries=2", "--contimeout=20s"]
-        self._options += ["--timeout=120s", *([f"--bwlimit={rclone_rate(bwlimit)}"] if bwlimit else [])]
+        self._options += [
+            "--timeout=120s",
+            "--progress=false",
+            *([f"--bwlimit={rclone_rate(bwlimit)}"] if bwlimit else []),
+        ]
         self.steps: List[Step] = [self._exchange]
 
     def _exchange(self) -> None:
@@ -156,20 +183,24 @@ class Rclone:
         try:
             if listing is not None:
                 self._pull(listing)
-        finally:
+        except (TransferError, OSError):
             self._push(listing or {})
+            raise
+        self._push(listing or {})
 
     def _pull(self, listing: Sizes) -> None:
-        here = self._list_folder(self._folder, self._pulled)
+        # A file here has been verified, so an object of another size does not replace it.
+        here = {name: listing.get(name, size) for name, size in self._list_folder(self._pulled).items()}
         list_source = lambda: below(self._pulled, self._list_remote() or {})
         source = self._copy_missing(below(self._pulled, listing), here, list_source, self._download)
+        shutil.rmtree(str(self._staging), ignore_errors=True)  # interrupted downloads of withdrawn files
         for name in sorted(here.keys() - source.keys(), key=lambda name: not name.endswith(".json")):
             with contextlib.suppress(FileNotFoundError):
                 (self._folder / name).unlink()
 
     def _push(self, listing: Sizes) -> None:
         there = below(self._pushed, listing)
-        list_source = partial(self._list_folder, self._folder, self._pushed)
+        list_source = partial(self._list_folder, self._pushed)
         upload = partial(self._copy, str(self._folder), self._remote)
         source = self._copy_missing(list_source(), there, list_source, upload)
         self._delete(sorted(there.keys() - source.keys()))
@@ -200,28 +231,34 @@ class Rclone:
 
     def _download(self, names: List[str]) -> None:
         """Download beside the spool, so that its reader sees only whole files, whatever the version of rclone."""
-        shutil.rmtree(str(self._staging), ignore_errors=True)
-        damaged = []
-        try:
-            self._copy(self._remote, str(self._staging), names)
-        except TransferError:
-            self._deliver([name for name in names if is_intact(self._staging / name)])
-            raise
-        else:
-            arrived = [name for name in names if (self._staging / name).exists()]
-            damaged = [name for name in arrived if not is_intact(self._staging / name)]
-            # The reader reports a damaged file to its writer, which sends it again if the original is damaged too.
-            self._deliver(arrived)
-        finally:
-            shutil.rmtree(str(self._staging), ignore_errors=True)
+        finished = {name for name, intact in self._verify(names).items() if intact}  # by an interrupted round
+        self._deliver(finished)
+        names = [name for name in names if name not in finished]
+        self._copy(self._remote, str(self._staging), names)
+        arrived = self._verify(names)
+        # The reader reports a damaged file to its writer, which sends it again if the original is damaged too.
+        self._deliver(arrived)
+        damaged = [name for name, intact in arrived.items() if not intact]
         for name in damaged:
             log(f"{self._remote}/{name} is damaged; deleting it, so that the other mirror uploads it again")
         self._delete(damaged)
 
-    def _deliver(self, names: List[str]) -> None:
+    def _verify(self, names: List[str]) -> Dict[str, bool]:
+        """Return, for each of the files that is downloaded, whether it matches the SHA-256 digest in its name."""
+        present = [name for name in names if (self._staging / name).exists()]
+        if not present:
+            return {}
+        # Hashing here would use up the CPU time that a login node allows this process.
+        output = self._rclone(["hashsum", "sha256", "--files-from-raw=-", "--", str(self._staging)], present)
+        digests = {line[66:]: line[:64] for line in output.decode().splitlines()}
+        return {name: DIGEST.findall(name) in ([], [digests.get(name)]) for name in present}
+
+    def _deliver(self, names: Iterable[str]) -> None:
+        """Move downloads into the spool, and delete the others."""
         for name in names:
             (self._folder / name).parent.mkdir(parents=True, exist_ok=True)
             (self._staging / name).replace(self._folder / name)
+        shutil.rmtree(str(self._staging), ignore_errors=True)
 
     def _copy(self, source: str, target: str, names: List[str]) -> None:
         self._rclone(
@@ -242,17 +279,16 @@ class Rclone:
                 f["Path"]: f["Size"] for f in json.loads(output.decode()) if SPOOL_FILE.fullmatch(f["Path"])
             }
         except ValueError:
-            raise TransferError(1, "rclone's listing is not JSON; unset RCLONE_PROGRESS") from None
+            raise TransferError(1, "rclone's listing is not JSON; check the RCLONE_ variables") from None
         except TransferError as error:
             if error.code != self.NOT_FOUND:
                 raise
             return None
 
-    @staticmethod
-    def _list_folder(root: Path, direction: str) -> Sizes:
+    def _list_folder(self, direction: str) -> Sizes:
         sizes = {}
-        for path in (root / direction).glob("*/*"):
-            name = path.relative_to(root).as_posix()
+        for path in (self._folder / direction).glob("*/*"):
+            name = path.relative_to(self._folder).as_posix()
             if SPOOL_FILE.fullmatch(name) and path.is_file() and not path.is_symlink():
                 with contextlib.suppress(FileNotFoundError):
                     sizes[name] = path.stat().st_size
@@ -264,17 +300,6 @@ class Rclone:
 
 def below(direction: str, sizes: Sizes) -> Sizes:
     return {name: size for name, size in sizes.items() if name.startswith(direction + "/")}
-
-
-def is_intact(path: Path) -> bool:
-    """Return whether a file exists and matches the SHA-256 digest in its name, if it has one."""
-    expected, digest = DIGEST.search(path.name), hashlib.sha256()
-    if expected is None or not path.exists():
-        return path.exists()
-    with path.open("rb") as file:
-        for data in iter(lambda: file.read(1 << 20), b""):
-            digest.update(data)
-    return digest.hexdigest() == expected[1]
 
 
 def rclone_rate(bwlimit: str) -> str:
@@ -348,7 +373,7 @@ def attempt(step: Step, retries: int, wait_s: float) -> None:
 
 def mirror(transfer: Union[Rsync, Rclone], folder: Path, options: argparse.Namespace) -> int:
     """Run rounds forever, or one with ``options.once``, and return its exit code."""
-    away, outage = False, folder / OUTAGE_FILE
+    away = False
     while True:
         try:
             # The folder that rclone pulls appears with its first file, which preflight takes as proof of a working mirror.
@@ -363,14 +388,13 @@ def mirror(transfer: Union[Rsync, Rclone], folder: Path, options: argparse.Names
                     f"trying again every {options.every} s ({error})"
                 )
             away = True
-            with contextlib.suppress(OSError), outage.open("x", encoding="utf-8") as file:
-                file.write(f"{options.remote}: {error}\n")
+            is_expected = isinstance(error, TransferError) and error.is_missing_folder
+            record_outage(folder, "" if is_expected else f"{options.remote}: {error}")
         else:
             if away:
                 log(f"{options.remote} is back")
             away = False
-            with contextlib.suppress(OSError):
-                outage.unlink()
+            record_outage(folder, "")
         if options.once:
             return int(away)
         time.sleep(float(options.every))
@@ -465,6 +489,7 @@ def run(argv: Sequence[str]) -> int:
                 threading.Thread(target=_stop_at_eof, daemon=True).start()
             return mirror(transfer, folder, options)
     except Stopped as stopped:
+        record_outage(folder, "")
         # The transfer has ended. Dying of the signal tells systemd and shells that this was no failure.
         signal.signal(stopped.args[0], signal.SIG_DFL)
         os.kill(os.getpid(), stopped.args[0])

@@ -73,8 +73,10 @@ def test_files_and_deletions_cross_both_ways_and_other_objects_are_left_alone(on
     ]
     (sent[0].parent / ".unfinished.bin").write_text("temporary")
     (sent[0].parent / "link.bin").symlink_to(sent[0])
+    server.stop()
     (server.objects / "site" / "up").mkdir(parents=True)
     (server.objects / "site" / "up" / "notes.txt").write_text("foreign")
+    server.start()
     for at in ("site", "hub", "site"):
         once(at, "--bwlimit", "20m")
     assert (contents(hub / "up"), contents(site / "down")) == ({b"payload", b"request"}, {b"result"})
@@ -91,7 +93,9 @@ def test_an_object_that_the_bucket_damaged_or_lost_is_uploaded_again(once, serve
     sent = publish(tmp_path / "site" / "up", b"payload")
     once("site")
     (stored,) = server.objects.rglob(sent.name)
+    server.stop()
     stored.unlink() if damage is None else stored.write_bytes(damage)
+    server.start()
     once("hub")
     for path in (tmp_path / "hub").rglob(sent.name):
         path.unlink()  # as the hub's reader does
@@ -113,19 +117,28 @@ def test_an_outage_deletes_nothing_and_names_its_cause(once, server, tmp_path):
     assert not (tmp_path / "hub" / OUTAGE_FILE).exists()
 
 
-def test_a_download_that_an_outage_breaks_never_shows_in_the_spool(once, server, tmp_path):
-    payload, hub, log = os.urandom(3 << 20), tmp_path / "hub", tmp_path / "log"
-    publish(tmp_path / "site" / "up", payload)
+@pytest.mark.parametrize("victim", ["server", "mirror"])
+def test_a_broken_download_never_shows_in_the_spool_and_keeps_its_finished_files(
+    once, server, tmp_path, victim
+):
+    payload, hub, log = os.urandom(32 << 20), tmp_path / "hub", tmp_path / "log"
+    large, small = (publish(tmp_path / "site" / "up", content).name for content in (payload, b"small"))
     publish(tmp_path / "site" / "up", b"request", "json")
     once("site")
-    with running("--at", "hub", "--bwlimit", "1m", server.remote(), hub, log=log):
-        until(lambda: list(hub.rglob("*.partial")), "the start of the download")
-        assert contents(hub / "up") == set()
-        server.stop()
-    assert contents(hub / "up") == set() and not list(hub.rglob("*.partial"))
-    server.start()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RCLONE_BUFFER_SIZE", "0")
+        with running("--at", "hub", "--bwlimit", "2m", server.remote(), hub, log=log):
+            until(lambda: list(hub.rglob(f"{large}*.partial")) and list(hub.rglob(small)), "the download")
+            inode = next(hub.rglob(small)).stat().st_ino
+            os.link(next(hub.rglob(small)), tmp_path / "keeps the inode in use")
+            if victim == "server":
+                server.stop()
+                until(lambda: "out of reach" in log.read_text())
+                server.start()
+    assert contents(hub / "up") <= {b"small"}
     once("hub")
-    assert contents(hub / "up") == {payload, b"request"}
+    assert contents(hub / "up") == {payload, b"small", b"request"}
+    assert next(hub.rglob(small)).stat().st_ino == inode and not list(hub.rglob("*.partial"))
 
 
 def test_wrong_keys_and_an_unknown_remote_are_reported(once, monkeypatch):

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.timeouts import HANG_S
+from torchtitan_diloco.standalone.mirror import read_outage
 
 SCRIPT = Path(__file__).parents[3] / "scripts" / "spool_mirror.sh"
 ONCE = ("--once", "--retries", "2", "--wait", "0")
@@ -167,3 +168,17 @@ def test_a_copy_of_the_script_calls_the_installed_command(spools, tmp_path):
     command = [shutil.copy(SCRIPT, tmp_path), *ONCE, site, hub]
     subprocess.run(command, env=os.environ | {"PYTHON": sys.executable}, timeout=HANG_S, check=True)
     assert (hub / "up" / "run" / "slot-1.json").exists()
+
+
+def test_a_site_that_refuses_is_an_outage_and_one_whose_first_job_is_queued_is_not(tmp_path):
+    words = (
+        "--once",
+        "--retries",
+        "1",
+        "--rsh",
+        remote_shell(tmp_path, 1),
+        f"centre:{tmp_path}/site",
+        tmp_path / "hub",
+    )
+    assert mirror(*words).returncode == 1 and "rsync exited" in read_outage(tmp_path / "hub")[1]
+    assert mirror(*words).returncode == 1 and read_outage(tmp_path / "hub") is None

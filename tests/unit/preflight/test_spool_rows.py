@@ -12,6 +12,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.preflight.network import network_rows
 from torchtitan_diloco.preflight.rows import Probe, Row, look
+from torchtitan_diloco.standalone.mirror import record_outage
 
 
 def rows_of(folder: Path | str) -> dict[str, Row]:
@@ -39,6 +40,15 @@ def test_last_mirror_activity_is_reported(tmp_path: Path) -> None:
     assert row.outcome == "warn" and row.seen.startswith("last activity 720")
     now = time.time()
     os.utime(down / "a.json", (now, now))
+    assert rows_of(tmp_path)["spool: mirror"].outcome == "ok"
+
+
+def test_the_outage_of_a_mirror_at_the_site_is_reported_with_its_cause(tmp_path: Path) -> None:
+    (tmp_path / "down").mkdir()
+    record_outage(tmp_path, "403 Forbidden")
+    row = rows_of(tmp_path)["spool: mirror"]
+    assert row.outcome == "warn" and row.seen.endswith("s: 403 Forbidden")
+    record_outage(tmp_path, "")
     assert rows_of(tmp_path)["spool: mirror"].outcome == "ok"
 
 
