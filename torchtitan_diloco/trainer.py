@@ -40,7 +40,7 @@ from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
 from torchtitan_diloco.titan.identity import architecture
 from torchtitan_diloco.titan.load_step import LoadStepCheck
-from torchtitan_diloco.titan.lr_schedule import apply_schedule, hold_at_end, move_schedule
+from torchtitan_diloco.titan.lr_schedule import ScheduleScale, apply_schedule, hold_at_end, move_schedule
 from torchtitan_diloco.titan.method_setup import build_setup, restore_method
 from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model_check import record_model
@@ -107,6 +107,7 @@ class DiLoCoTrainer(Trainer):
         self.method = semi_sync.make_method(setup)
         # The LR schedule was built for the run's steps. From here on, the loop counts the island's steps.
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
+        self._lr_scale = ScheduleScale(self.lr_schedulers)
         training.steps = self.method.last_step() or training.steps
         self.walltime = self._watch_walltime(folder) if self.group.is_gateway else None
         self._connect_components(setup, last_step=training.steps)
@@ -271,6 +272,7 @@ class DiLoCoTrainer(Trainer):
             self.step = self.trace.step = step
             move_schedule(self.lr_schedulers, self.method.schedule_step(step))
             self._follow_budget()
+        self._lr_scale.set(self.method.lr_scale())
 
     def _follow_budget(self) -> None:
         """Move the last step to where the token budget ends. The island may be past it when it learns of it."""

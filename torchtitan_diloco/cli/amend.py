@@ -1,7 +1,6 @@
 """`torchtitan-diloco amend`: change settings of a live run on all islands."""
 
 import time
-import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -11,33 +10,49 @@ from typing import Annotated, Any
 import tyro
 
 from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.sources import SourceOptions, is_url
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
-from torchtitan_diloco.config.schema.fields import get
+from torchtitan_diloco.config.parsing.overrides import parse_overrides
+from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
+from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE
+from torchtitan_diloco.config.validation.ranges import RANGES, broken_range
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.launcher.folder import CONFIG
+from torchtitan_diloco.net.amendments import CHOICES, Entry, RemoteAmendments, require_method, run_is_done
 from torchtitan_diloco.observe.reading import EventTail, read_state
 from torchtitan_diloco.observe.requests import ask, take_back
-from torchtitan_diloco.outer.amendments import AMENDABLE, MOMENTUM, TOKENS, WEIGHTS
+from torchtitan_diloco.observe.views.tables import printable
+from torchtitan_diloco.outer.amendment_requests import describe, new_request_id
+from torchtitan_diloco.outer.amendments import (
+    AMENDABLE,
+    LARGEST_LR_SCALE,
+    LR_SCALE,
+    MOMENTUM,
+    TOKENS,
+    WEIGHTS,
+)
 
 LOOK_S = 0.5
 
 
 @dataclass(kw_only=True, slots=True)
-class AmendOptions:
+class AmendOptions(SourceOptions):
     """Change settings of a live run. All islands apply the change at the same slot.
 
-    Run this once, with --section.key value, on a cluster where an island is training or will resume. It prints the slot
-    once the islands have agreed. Ctrl-C stops waiting but does not cancel the change. Editing the run's TOML files is
-    optional.
+    Run this once, with --section.key value, for the hub or on a cluster where an island is training or will resume. It
+    prints the slot once the islands have agreed. Ctrl-C stops waiting but does not cancel the change. Editing the run's
+    TOML files is optional.
     """
 
-    run: Annotated[Path, tyro.conf.Positional]
-    """The run's folder, or its TOML file."""
+    run: Annotated[str, tyro.conf.Positional]
+    """The hub's URL, or the run's folder or TOML file."""
+
+    token_file: Path | None = None
+    """File that holds the hub's operator token."""
 
     wait: bool = True
     """Wait until the islands have agreed."""
@@ -45,34 +60,89 @@ class AmendOptions:
     weights: str | None = None
     """New weights of the [[data.sources]], in order, such as 3,1. A weight of 0 disables a source."""
 
+    lr_scale: float | None = None
+    """Multiply the configured inner learning rate by this factor. It replaces an earlier factor, so 1 undoes it."""
+
+    list: bool = False
+    """Show the amendments that the hub knows of, and whether the run has adopted them."""
+
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError."""
     own, overrides = split_overrides(argv)
     options = tyro.cli(AmendOptions, args=own, prog="torchtitan-diloco amend")
-    folder, changes = read(options.run, overrides, options.weights)
+    source = str(options.run)
+    options.reject_unused([source])
+    if options.list and (
+        not is_url(source) or overrides or (options.weights, options.lr_scale) != (None, None)
+    ):
+        raise UserError(
+            "--list takes the hub's URL and no changes; a site's amendments are in its events.jsonl"
+        )
+    return (amend_at_hub if is_url(source) else amend_at_site)(options, overrides)
+
+
+def amend_at_hub(options: AmendOptions, overrides: Sequence[str]) -> int:
+    hub = RemoteAmendments(options.run, options.token(), str(options.ca_file or ""))
+    if options.list:
+        print("\n".join(map(describe_entry, hub.listing().entries)) or "the run has no amendments")
+        return 0
+    entry = hub.request(read_for_hub(overrides, options.weights, options.lr_scale))
+    print(f"requested: {describe(entry.changes)}", flush=True)
+    return await_adoption(hub, entry.id) if options.wait else 0
+
+
+def describe_entry(entry: Entry) -> str:
+    fate = {"pending": "pending", "adopted": f"from slot {entry.slot}", "dropped": f"dropped: {entry.reason}"}
+    return printable(f"{describe(entry.changes)} ({fate[entry.status]})")
+
+
+def await_adoption(hub: RemoteAmendments, name: str) -> int:
+    """Wait until a slot adopts the request or no island is running, and return the exit code."""
+    while True:
+        try:
+            listing = hub.listing()
+        except UserError as error:
+            print(f"the hub has stored the change, but no longer answers: {error}; check later with --list")
+            return 0
+        entry = next((each for each in listing.entries if each.id == name), None)
+        if entry is None or entry.status == "dropped":
+            raise UserError(entry.reason if entry else "the hub has lost the request; repeat the command")
+        if entry.status == "adopted":
+            print(f"all islands have agreed: the change applies from slot {entry.slot} on")
+            return 0
+        if not listing.members:
+            print("no island is training; the hub keeps the change until the run's next sync")
+            return 0
+        time.sleep(LOOK_S)
+
+
+def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
+    folder, changes = read(Path(options.run), overrides, options.weights, options.lr_scale)
     islands = [path for path in sorted(folder.glob("island-*")) if read_state(path) is not None]
     if not islands:
         raise UserError(
-            f"{folder} holds no island of a run; run amend where an island trains, with the run's folder or TOML file"
+            f"{folder} holds no island of a run; run amend where an island trains, with the run's folder or TOML file, "
+            "or give the hub's URL"
         )
     if all(_state(island) == "done" for island in islands):
-        how = f"; to continue it, raise {TOKENS} in its file and start it again" if TOKENS in changes else ""
-        raise UserError(f"{folder}: the run is done, so there is nothing left to change{how}")
+        raise UserError(f"{folder}: {run_is_done(changes)}")
     tails = [EventTail(island / "events.jsonl") for island in islands]
     for tail in tails:
         list(tail.read())
-    name = f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}"  # the later of two concurrent requests wins
+    name = new_request_id()
     try:
         for island in islands:  # any live island forwards the request
             ask(island, name, changes)
     except OSError as error:
         raise unwritable(folder, error) from None
-    print(f"requested: {', '.join(f'{key} = {value}' for key, value in changes.items())}", flush=True)
+    print(f"requested: {describe(changes)}", flush=True)
     return await_agreement(name, islands, tails) if options.wait else 0
 
 
-def read(run: Path, overrides: Sequence[str], weights: str | None) -> tuple[Path, dict[str, Any]]:
+def read(
+    run: Path, overrides: Sequence[str], weights: str | None, lr_scale: float | None = None
+) -> tuple[Path, dict[str, Any]]:
     """Return the run folder and the requested changes. Raise UserError for a setting that cannot be amended."""
     file = run / CONFIG if run.is_dir() else run
     if run.is_dir() and not file.exists():
@@ -81,12 +151,8 @@ def read(run: Path, overrides: Sequence[str], weights: str | None) -> tuple[Path
     config = resolved.config
     given = [key for key, origin in resolved.origins.items() if origin == COMMAND_LINE]
     changes = {key: get(config, key) for key in given if not key.startswith("job.")}  # job.* selects the run
-    if weights is not None:
-        changes[WEIGHTS] = read_weights(weights, len(config.data.sources))
-    can = f"{', '.join(key for key in AMENDABLE if key != WEIGHTS)} can, and --weights of the data"
-    if not changes:
-        raise UserError(f"amend: specify the changes as --section.key value; {can}")
-    require_amendable(config, changes, can)
+    changes = with_options(changes, weights, len(config.data.sources), lr_scale)
+    require_amendable(config, changes, CHOICES)
     if TOKENS in changes and load_config(file).config.training.cooldown_tokens:
         raise UserError(f"{TOKENS}: this run is a cooldown; restart it with more training.cooldown_tokens")
     if TOKENS in changes and not (changes[TOKENS] and load_config(file).config.training.tokens):
@@ -104,23 +170,44 @@ def read(run: Path, overrides: Sequence[str], weights: str | None) -> tuple[Path
     return run_folder(config), changes
 
 
+def read_for_hub(overrides: Sequence[str], weights: str | None, lr_scale: float | None) -> dict[str, Any]:
+    """Return the requested changes, which the hub checks against the run. Raises UserError."""
+    changes: dict[str, Any] = {}
+    for override in parse_overrides(overrides):
+        key = override.key
+        if override.mistake:
+            raise UserError(f"{COMMAND_LINE}: {key}: {override.mistake}")
+        if key not in AMENDABLE:
+            raise UserError(f"{key} cannot be changed in a live run; {CHOICES}")
+        try:
+            changes[key] = parse_text(keys()[key], override.text)
+        except WrongValue as error:
+            raise UserError(f"{COMMAND_LINE}: {key}: {error}") from None
+        for message in broken_range(changes[key], RANGES[key]) if key in RANGES else ():
+            raise UserError(f"{COMMAND_LINE}: {key}: {message}")
+    return with_options(changes, weights, None, lr_scale)
+
+
+def with_options(
+    changes: dict[str, Any], weights: str | None, sources: int | None, lr_scale: float | None
+) -> dict[str, Any]:
+    """Add the changes that have options of their own. Raises UserError if one is invalid, or if there is no change."""
+    if weights is not None:
+        changes[WEIGHTS] = read_weights(weights, weights.count(",") + 1 if sources is None else sources)
+    if lr_scale is not None:
+        if not AMENDABLE[LR_SCALE](lr_scale):
+            raise UserError(
+                f"--lr-scale {lr_scale:g}: give a factor above 0 and at most {LARGEST_LR_SCALE}, such as 0.5"
+            )
+        changes[LR_SCALE] = lr_scale
+    if not changes:
+        raise UserError(f"amend: specify the changes as --section.key value; {CHOICES}")
+    return changes
+
+
 def require_amendable(config: RunConfig, changes: dict[str, Any], can: str) -> None:
     """Raise UserError if a setting cannot be amended with this run's method."""
-    method = config.semi_sync.method
-    for key in changes:
-        if method_traits(method).gossip:
-            raise UserError(f'{key} cannot be changed in a live run with semi_sync.method = "{method}"')
-        if key not in AMENDABLE:
-            raise UserError(f"{key} cannot be changed in a live run; {can}")
-        if not method_traits(method).has_slots or (
-            method_traits(method).plain_average and key.startswith("semi_sync.outer.")
-        ):
-            why = (
-                "has no outer optimizer"
-                if method_traits(method).plain_average
-                else "has no slots at which to apply it"
-            )
-            raise UserError(f'{key} cannot be changed in this run: semi_sync.method = "{method}" {why}')
+    require_method(config.semi_sync.method, changes, can)
 
 
 def read_weights(text: str, sources: int) -> list[float]:

@@ -242,6 +242,10 @@ class Transport(ABC):
         """Whether the run is known to have a later generation than this island, which must then join again."""
         return False
 
+    def lacking(self, key: str) -> str:
+        """Name the hub or a peer whose release cannot amend a setting of ``amendments.NEWER``, or return "". May block."""
+        return ""
+
     def offline_reason(self) -> str:
         """Return why the island should save and leave because the coordinator is unreachable, or ""."""
         return ""

@@ -24,6 +24,8 @@ EXPIRY_S = 14 * 86400.0
 """Notice of a certificate's expiry; a third of its lifetime if that is less."""
 CRASH_S = 60.0
 """A crash is an alert until the next hub has committed a slot, or has run for this long."""
+NOTICE_S = 3600.0
+"""A dropped amendment is an alert until the next request, or for this long."""
 
 
 class HubHealth:
@@ -43,6 +45,7 @@ class HubHealth:
         self._merged_at = None if before.merge_age_s is None else before.at - before.merge_age_s
         self._turn = run.state.turn if run.state else 0
         self._alerts: dict[str, str] = {}
+        self._notice, self._noticed_at = "", now()
         self._closed, self._saving = False, threading.Lock()
 
     def report(self, running: bool = True) -> HubReport:
@@ -62,6 +65,7 @@ class HubHealth:
             ),
             "certificate": self._certificate(),
             "hub_crashed": self._crash() if running else "",
+            "amend": self._dropped_amendment(),
             "hub_behind": self._backlog.alert if self._backlog and running else "",
             "checkpoint": failures.get("state") and f"its state is not saved: {failures['state']}",
             "milestone": failures.get("milestone"),
@@ -74,6 +78,11 @@ class HubHealth:
             self._closed |= not running
             if self._folder is not None:
                 save_hub_report(self._folder, self.report(not self._closed))
+
+    def _dropped_amendment(self) -> str:
+        if (notice := self._run.requests.notice) != self._notice:
+            self._notice, self._noticed_at = notice, self._now()
+        return notice if self._now() - self._noticed_at < NOTICE_S else ""
 
     def _crash(self) -> str:
         if self._returned_at is None or self._now() - self._returned_at > CRASH_S:

@@ -9,6 +9,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.alerts import HubAlerts
+from torchtitan_diloco.hub.amendments import Amendments
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.rounds import Script
 from torchtitan_diloco.hub.core.timeouts import ActiveClock, Timeouts
@@ -102,6 +103,7 @@ class HubServer:
         self.reports = Reports(service, run_id, name or run_id, folder, spools, relay, cert)
         self.reports.serve()
         Rollbacks(service, is_relay=relay is not None)
+        Amendments(service, is_relay=relay is not None)
         self._alerts = alerts and HubAlerts(alerts, name or run_id, folder, self.reports.run)
         if self._alerts:
             service.beside.append(self._alerts.follow)

@@ -21,11 +21,11 @@ from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.net.errors import OTHER_RUN, Busy, RequestError
 from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.validation import described
-from torchtitan_diloco.outer.amendments import TOKENS, differences
+from torchtitan_diloco.outer.amendments import NEWER, TOKENS, differences, differing_values
 from torchtitan_diloco.outer.budget import Budget
 from torchtitan_diloco.outer.features import FEATURES, Requirement, newest_version, require, required_by
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
-from torchtitan_diloco.outer.identity import CHAT_ENCODING, changed, identity_in, with_identities
+from torchtitan_diloco.outer.identity import CHAT_ENCODING, changed, identity_in
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Weight
@@ -325,10 +325,9 @@ class RunSpec:
         """Explain why the other spec is incompatible, ignoring the settings in ``but``. Return "" if it is compatible."""
         if other.run_id != self.run_id:
             return f"{OTHER_RUN} {self.run_id}, not {other.run_id}"
-        mine, theirs = with_identities(self._compared, other._compared)
-        shown = [
-            f"{k}: {theirs.get(k)!r} here, {mine.get(k)!r} in the run" for k in self.differences(other, but)
-        ]
+        values = dict.fromkeys(self.differences(other, but), (None, None))
+        values |= differing_values(self._compared, other._compared, but)
+        shown = [f"{key}: {theirs!r} here, {mine!r} in the run" for key, (mine, theirs) in values.items()]
         return f"the islands of a run must agree on {'; '.join(shown)}" if shown else ""
 
     def differences(self, other: "RunSpec", but: Collection[str] = ()) -> list[str]:
@@ -348,6 +347,7 @@ class Hello:
         follows_rollbacks: False for versions that cannot read a rolled-back state.
         rejoins: The island was admitted before, and continues with its own state.
         record_bytes: Size of the packed model record that the island can upload; 0 if it has none.
+        amendable: The settings of ``amendments.NEWER`` that the island's release can apply.
     """
 
     member: Member
@@ -359,6 +359,7 @@ class Hello:
     follows_rollbacks: bool = True
     rejoins: bool = False
     record_bytes: int = 0
+    amendable: tuple[str, ...] = tuple(NEWER)
 
     @classmethod
     def from_json(cls, member: Member, run_id: str, data: Mapping[str, Any]) -> "Hello":
@@ -368,7 +369,7 @@ class Hello:
         state = described(join.state, len(spec.sizes))
         flags = join.overdue, join.amend, join.follows_rollbacks, join.rejoins
         hello = cls(member, spec, join.step, state, *(flag is True for flag in flags))
-        return replace(hello, record_bytes=join.record_bytes)
+        return replace(hello, record_bytes=join.record_bytes, amendable=join.amendable)
 
     def taken_over(self, old: RunSpec, state: OuterState, returning: Collection[int], why: str) -> OuterState:
         """Return a stopped run's state under this island's spec.

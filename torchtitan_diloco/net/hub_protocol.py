@@ -59,6 +59,7 @@ class Join(Body, frozen=True, omit_defaults=False):
     follows_rollbacks: Flag = False
     rejoins: Flag = False
     record_bytes: Natural = 0
+    amendable: tuple[str, ...] = ()
 
 
 class Admit(Body, frozen=True):
@@ -140,6 +141,7 @@ class StateOffer(Body, frozen=True):
         log: The hub has a result log.
         leases: The hub supports elastic data.
         guard: The hub applies the guard on deltas.
+        amendable: The settings of ``amendments.NEWER`` that the hub knows.
     """
 
     settled: bool
@@ -153,6 +155,7 @@ class StateOffer(Body, frozen=True):
     at: Mapping[str, str] = {}
     leases: bool = False
     guard: bool = False
+    amendable: tuple[str, ...] = ()
 
 
 class Admitted(Body, frozen=True, omit_defaults=False):

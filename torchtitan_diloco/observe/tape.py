@@ -4,7 +4,8 @@ Each line is a JSON object with a ``kind``:
 
 - ``start``: an incarnation joined the run at ``step``. ``fused_rda`` is missing if RDA rounded as in release 0.3.0.
 - ``heal``: the island loaded the hub's state instead of replaying results.
-- ``apply``: after ``step``, it applied the result of ``slot``: takers, participants, weights and digest.
+- ``apply``: after ``step``, it applied the result of ``slot``: takers, participants, weights, digest and any
+  amendments that the slot has adopted.
 - ``send``: after ``step``, it sent ``fragment``: base version, steps, tokens and proposed amendments.
 - ``discard``: after ``step``, it discarded its unsent progress, because some of its work was too stale.
 - ``jump``: after ``step``, it continued from the hub's step ``to``.

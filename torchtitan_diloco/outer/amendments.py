@@ -1,14 +1,16 @@
 """Setting changes during a run. Each takes effect at the same slot on every island.
 
-An island puts a request from ``torchtitan-diloco amend`` in its headers. The next committed slot adopts it, and it takes
-effect at that fragment's next slot, when every island has applied the adopting slot. Amendments are therefore part of the
-outer state, which determines the slot clock, the outer optimizer and the data mixture.
+An island puts a request from ``torchtitan-diloco amend`` in its headers, or the hub adds it to a slot. The next committed
+slot adopts it, and it takes effect at that fragment's next slot, when every island has applied the adopting slot.
+Amendments are therefore part of the outer state, which determines the slot clock, the outer optimizer, the data mixture
+and the scale of the inner learning rate.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any, get_args
 
+from torchtitan_diloco.outer.features import Requirement
 from torchtitan_diloco.outer.identity import with_identities
 from torchtitan_diloco.outer.registry import Shape
 
@@ -18,6 +20,9 @@ SCHEDULE, MIN_LR_FACTOR = "semi_sync.outer.schedule", "semi_sync.outer.min_lr_fa
 WEIGHTS = "data.sources.weight"
 """Source (its name in streams) -> weight."""
 TOKENS = "training.tokens"
+LR_SCALE = "optimizer.lr_scale"
+"""A factor on each island's configured inner learning rate. It replaces any earlier factor."""
+LARGEST_LR_SCALE = 10
 LAST_STEP = "last_step"
 """Not a setting: [the token budget that is spent, the run progress at which the run ends]. See ``outer.budget``."""
 
@@ -41,8 +46,13 @@ AMENDABLE: dict[str, Callable[[Any], bool]] = {
     MIN_LR_FACTOR: lambda value: _is_number(value, 0, 1),
     WEIGHTS: lambda value: isinstance(value, dict) and all(_is_number(w, 0, 1e9) for w in value.values()),
     TOKENS: _is_count,
+    LR_SCALE: lambda value: _is_number(value, 0, LARGEST_LR_SCALE) and value > 0,
 }
 """Amendable setting -> validator of its values."""
+
+NEWER = {LR_SCALE: Requirement(LR_SCALE, "0.4.0")}
+"""The amendable settings that some releases lack. Islands and hubs list those that they have, since an older island would
+adopt such an amendment from a hub without applying it."""
 
 
 def check(changes: Any) -> Changes:
@@ -111,10 +121,18 @@ def amended(amendments: Iterable[Amendment]) -> set[str]:
 
 
 def differences(mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collection[str]) -> list[str]:
-    """Return the settings that differ between two islands, apart from the exempt ones.
+    """Return the names of the ``differing_values``."""
+    return list(differing_values(mine, theirs, but))
+
+
+def differing_values(
+    mine: Mapping[str, Any], theirs: Mapping[str, Any], but: Collection[str], absent: Any = None
+) -> dict[str, tuple[Any, Any]]:
+    """Return both values of each setting that differs between two islands, apart from the exempt ones, sorted by name.
 
     Both need a token budget, or neither. Its value may differ, since the run adopts the higher one.
     """
     mine, theirs = with_identities(mine, theirs)
     exempt = {*but, TOKENS} if TOKENS in mine and TOKENS in theirs else {*but} - {TOKENS}
-    return sorted(k for k in (mine.keys() | theirs.keys()) - exempt if mine.get(k) != theirs.get(k))
+    keys = sorted(k for k in (mine.keys() | theirs.keys()) - exempt if mine.get(k) != theirs.get(k))
+    return {key: (mine.get(key, absent), theirs.get(key, absent)) for key in keys}

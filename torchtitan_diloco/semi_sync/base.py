@@ -149,6 +149,10 @@ class SemiSync(ABC):
         """Return the position in the inner learning-rate schedule after an island step."""
         return self.progress(step)
 
+    def lr_scale(self) -> float:
+        """Return the factor on the inner learning rate of the next step. Identical on all ranks."""
+        return 1.0
+
     def last_step(self) -> int | None:
         """Return the island's final step, or None if it equals the run's step count. A token budget moves it."""
         return None

@@ -2,24 +2,16 @@
 
 import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable
 from functools import reduce
 from typing import Any
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.requests import asked, take_back
-from torchtitan_diloco.outer.amendments import (
-    SYNC_EVERY,
-    TOKENS,
-    WEIGHTS,
-    Amendment,
-    Changes,
-    at,
-    check,
-    history,
-)
-from torchtitan_diloco.outer.budget import AgreedBudget, is_automatic
+from torchtitan_diloco.outer.amendment_requests import changes_of, needs_upgrade
+from torchtitan_diloco.outer.amendments import LR_SCALE, NEWER, WEIGHTS, Amendment, Changes, at, history
+from torchtitan_diloco.outer.budget import is_automatic
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 
 logger = logging.getLogger(__name__)
@@ -34,10 +26,12 @@ class LiveConfig:
         self.agreed: tuple[Amendment, ...] = ()
         self._refused: set[str] = set()
 
-    def wanted(self, slot: int, clock: SlotClock, sources: list[str]) -> dict[str, Changes]:
+    def wanted(
+        self, slot: int, clock: SlotClock, sources: list[str], lacking: Callable[[str], str] = lambda key: ""
+    ) -> dict[str, Changes]:
         """Return the amendment requests for the header of ``slot``. Gateway only; rejections are permanent.
 
-        ``sources`` lists the island's corpora in configuration order.
+        ``sources`` lists the island's corpora in configuration order. ``lacking`` is ``Transport.lacking``.
         """
         found = clock.budget.request(self.agreed) if clock.budget else {}
         if self._trace.folder is None:
@@ -47,11 +41,13 @@ class LiveConfig:
             if name in known:
                 continue
             try:
-                pairs = self._changes(changes, slot, sources)
-                if TOKENS in pairs and not (clock.budget and pairs[TOKENS][1]):
-                    raise ValueError(f"{TOKENS}: only a run that has a token budget can be given another")
-                require_exchange(pairs, slot, clock, self._config.overlap, self._steps)
-                found[name] = pairs
+                for key in changes.keys() & NEWER.keys():
+                    if where := lacking(key):
+                        raise ValueError(needs_upgrade(key, where))
+                found[name] = changes_of(
+                    changes, slot, clock, self.agreed,
+                    configured=self._configured, sources=sources, overlap=self._config.overlap, steps=self._steps,
+                )  # fmt: skip
             except ValueError as error:
                 self._refused.add(name)
                 with contextlib.suppress(OSError):  # at worst it is rejected again after a restart
@@ -60,22 +56,8 @@ class LiveConfig:
                 self._trace.event("error", kind="amend", message=str(error), id=name)
         return found
 
-    def _changes(self, changes: Mapping[str, Any], slot: int, sources: list[str]) -> Changes:
-        """Convert a request to setting changes. Raises ValueError if it is invalid."""
-        pairs = {}
-        for key, value in changes.items():
-            if key == WEIGHTS:
-                value = dict(zip(sources, value, strict=True))
-            if key == TOKENS:
-                pairs[key] = [AgreedBudget.of(self.agreed).tokens, value]
-            else:
-                pairs[key] = [at(self.agreed, key, self._configured(key), slot), value]
-        return check(pairs)
-
     def _configured(self, key: str) -> Any:
         """Return a setting's value in the island's own configuration."""
-        if key == WEIGHTS:
-            return {}  # each island has its own
         return reduce(getattr, key.split(".")[1:], self._config)
 
     def follow(self, agreed: tuple[Amendment, ...]) -> None:
@@ -112,27 +94,6 @@ class LiveConfig:
         """Return the amended mixture weights, by source."""
         return dict(at(self.agreed, WEIGHTS, {}, slot))
 
-
-def require_exchange(
-    changes: Changes, slot: int, clock: SlotClock, overlap: int, steps: int = ENDLESS
-) -> None:
-    """Validate a sync interval that ``slot`` would adopt.
-
-    Raises ValueError if a fragment would be due again before it is applied, or if no further slot (and so no further
-    amendment) would occur before the end of the run.
-    """
-    if SYNC_EVERY not in changes:
-        return
-    every, own = changes[SYNC_EVERY][1], clock.own or clock.sync_every
-    least = max(clock.fragments, -(-max(clock.fragments, overlap + 1) * clock.sync_every // own))
-    if every < least:
-        raise ValueError(
-            f"{SYNC_EVERY}: {every} is too little for {clock.fragments} fragments, each of which is sent once in it, and an "
-            f"overlap of {overlap} steps; give at least {least}"
-        )
-    left = min(steps, clock.steps - clock.progress(clock.due(slot)))
-    if every > max(left, 1):
-        raise ValueError(
-            f"{SYNC_EVERY}: {every} is more than the {left} steps that are left of the run, so its islands would exchange "
-            "nothing before the end; give a smaller number"
-        )
+    def lr_scale(self, slot: int) -> float:
+        """Return the factor on the inner learning rate for the steps that lead up to ``slot``."""
+        return float(at(self.agreed, LR_SCALE, 1.0, slot))

@@ -425,6 +425,10 @@ class OuterLoop(SemiSync):
             return self.progress(step)
         return self.budget.schedule_step(self.clock, step, self.counters.tokens)
 
+    def lr_scale(self) -> float:
+        # A resumed island may know of a slot whose result is not due yet.
+        return self.live_config.lr_scale(self.flights[0].slot if self.flights else self.next_slot)
+
     def own_interval(self, slot: int) -> int:
         """Return the island's inner steps per sync interval at a slot, if it skips none."""
         return own_steps(self.clock.every(slot), self.clock.sync_every, self.setup.sync_every)

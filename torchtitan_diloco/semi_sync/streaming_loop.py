@@ -79,7 +79,9 @@ class StreamingLoop(OuterLoop):
     ) -> None:
         """Write the slot's header now, and have the data path compute, encode and offer the delta. Gateway only."""
         assert self._gateway is not None
-        asked = self.live_config.wanted(flight.slot, self.clock, self.data.sources())
+        asked = self.live_config.wanted(
+            flight.slot, self.clock, self.data.sources(), self._gateway.transport.lacking
+        )
         self._gateway.offer(flight, self.counters, asked, delta, moments, self.own_interval(flight.slot))
 
     def await_result(self, flight: PendingSync, at_once: bool) -> Outcome:

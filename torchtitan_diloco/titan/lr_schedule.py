@@ -38,3 +38,22 @@ def move_schedule(schedulers: LRSchedulersContainer, step: int) -> None:
         for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=True):
             group["lr"] = rate
         scheduler._last_lr = scheduler.host_lrs = rates  # what TorchTitan 0.3 and 0.4 log
+
+
+class ScheduleScale:
+    """A factor on the whole schedule, for ``amend --lr-scale``. The logged learning rate includes it."""
+
+    def __init__(self, schedulers: LRSchedulersContainer) -> None:
+        self._schedulers, self._factor = schedulers, 1.0
+        for scheduler in schedulers.schedulers:
+            # The state_dict of a scheduler has the attributes of each callable, and a partial has none.
+            scheduler.lr_lambdas = [partial(self._scaled, scale) for scale in scheduler.lr_lambdas]
+
+    def set(self, factor: float) -> None:
+        """Use ``factor`` from the next step on."""
+        if factor != self._factor:
+            self._factor = factor
+            apply_schedule(self._schedulers)
+
+    def _scaled(self, scale: Callable[[int], float], step: int) -> float:
+        return self._factor * scale(step)

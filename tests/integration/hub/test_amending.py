@@ -1,5 +1,6 @@
 """Islands that reach only a hub, or exchange files with it, change their settings together."""
 
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -11,7 +12,9 @@ from benchmarks.harness.hub_islands import settings_of, together
 from benchmarks.harness.spool_mirror import Mirror
 from tests.golden.compare import rounds
 from tests.helpers.methods import method_of
+from tests.helpers.timeouts import until
 from tests.integration.hub.test_spool import Quick
+from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import (
     CodecConfig,
     IslandConfig,
@@ -22,6 +25,7 @@ from torchtitan_diloco.config.schema.diloco import (
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.net.amendments import RemoteAmendments
 from torchtitan_diloco.observe.requests import ask
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
@@ -36,8 +40,10 @@ def train(method: DiLoCo, model: nn.Linear, steps: int) -> None:
 
 
 @pytest.mark.timeout(120)
-def test_a_change_asked_for_on_one_island_holds_for_all(tmp_path: Path) -> None:
-    """One reaches the hub over HTTP, the other by files only; each is asked for something."""
+def test_a_change_asked_for_on_one_island_holds_for_all(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """One reaches the hub over HTTP, the other by files only; each is asked for something, and so is the hub."""
     hub, site = tmp_path / "hub", tmp_path / "site"
     server = HubServer(
         "127.0.0.1", 0, "run", Timeouts(), tmp_path / "syncer", spools=[hub], spool_timeout_s=3600.0
@@ -61,7 +67,11 @@ def test_a_change_asked_for_on_one_island_holds_for_all(tmp_path: Path) -> None:
         ask(tmp_path / "island-1", "1-b", {"semi_sync.sync_every": 10})
         with Mirror(hub, site, 0.2):
             together([partial(method.join, 0) for method in methods])
-            together(calls)
+            with ThreadPoolExecutor(1) as pool:
+                waiting = pool.submit(dispatch, ["amend", server.url, "--lr-scale", "0.5"])
+                until(lambda: RemoteAmendments(server.url).listing().entries)
+                together(calls)
+                assert waiting.result() == 0
             for method in methods:
                 method.leave("done")
     finally:
@@ -72,4 +82,6 @@ def test_a_change_asked_for_on_one_island_holds_for_all(tmp_path: Path) -> None:
     assert [e["digest"] for e in events[0]] == [e["digest"] for e in events[1]]
     assert all(e["committed"] and e["participants"] == [0, 1] for e in events[0])
     for method in methods:
-        assert method.outer is not None and len(method.outer.amendments) == 2
+        assert method.outer is not None and len(method.outer.amendments) == 3
+        assert method.lr_scale() == 0.5
+    assert "the change applies from slot 1 on" in capsys.readouterr().out

@@ -25,6 +25,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.workers.process import PoolConfig
+from torchtitan_diloco.net.amendments import RemoteAmendments
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.tape import has_fused_rda, read_script, read_tape
 from torchtitan_diloco.observe.views.tokens import accounts_of
@@ -102,8 +103,10 @@ def test_a_replay_with_other_timing_gives_the_same_bits(
     with serving(None, log_size=1000) as hub, monkeypatch.context() as patch:
         patch.setattr(live_config, "asked", lambda folder: amendment)
         islands = start(config_of(3, **settings), 60, *[hub.url] * 3)
+        train(islands, lambda: islands[0].step >= 20)
+        RemoteAmendments(hub.url).request({"semi_sync.outer.momentum": 0.5})
         recorded = finish(islands)
-    assert all(len(events(island.folder, "amend")) == 1 for island in islands)
+    assert all(len(events(island.folder, "amend")) == 2 for island in islands)
     assert has_fused_rda(str(tmp_path))
     config, script = config_of(3, {"replay": str(tmp_path)}, **settings), read_script(str(tmp_path))
     with serving(None, script=script) as hub:

@@ -16,7 +16,7 @@ OFFER = {"settled": True, "key": "k", "state": {}, "tensors": ["anchor.0"], "ste
         (
             p.Join({}, 1, {}),
             {"terms": {}, "step": 1, "state": {}, "overdue": False, "amend": False}
-            | {"follows_rollbacks": False, "rejoins": False, "record_bytes": 0},
+            | {"follows_rollbacks": False, "rejoins": False, "record_bytes": 0, "amendable": []},
         ),
         (p.Admit(2), {"slot": 2}),
         (p.Admit(2, True), {"slot": 2, "warming": True}),

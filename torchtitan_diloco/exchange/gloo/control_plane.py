@@ -40,7 +40,7 @@ from torchtitan_diloco.net.http_client import (
 )
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
-from torchtitan_diloco.outer.amendments import amended
+from torchtitan_diloco.outer.amendments import NEWER, amended
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import UPGRADE
 from torchtitan_diloco.outer.state import OuterState
@@ -161,8 +161,10 @@ class ControlServer:
         changed = sorted(amended(states[-1].amendments)) if states else []
         # Earlier versions report the unknown key as a setting that differs, and exit.
         upgrade = {UPGRADE: True} if states and states[-1].rollbacks else {}
+        # They take a key whose value is None for an absent one.
+        newer = {one.marker: key in changed or None for key, one in NEWER.items()}
         return self._refused(request) or JSONResponse(
-            self._settings | upgrade | ({AMENDED: changed} if changed else {})
+            self._settings | upgrade | newer | ({AMENDED: changed} if changed else {})
         )
 
     async def _first(self, request: Request) -> Response:
@@ -314,8 +316,13 @@ class PeerClient:
     def settings(self) -> tuple[dict[str, Any], list[str]]:
         """Return the peer's settings and the run's amended settings."""
         found = dict(self._get("/settings").json())
-        found.pop(UPGRADE, None)
+        for key in (UPGRADE, *(one.marker for one in NEWER.values())):
+            found.pop(key, None)
         return found, list(found.pop(AMENDED, []))
+
+    def can_amend(self, key: str) -> bool:
+        """Whether the peer's release has this setting of ``amendments.NEWER``."""
+        return NEWER[key].marker in self._get("/settings").json()
 
     def state(self) -> dict[str, Any]:
         found = dict(self._get("/state").json())

@@ -30,9 +30,8 @@ from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, LineageSuperseded, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
-from torchtitan_diloco.outer.amendments import amended, differences
+from torchtitan_diloco.outer.amendments import amended, differences, differing_values
 from torchtitan_diloco.outer.bootstrap import absent_leader, awaited, may_bootstrap
-from torchtitan_diloco.outer.identity import with_identities
 from torchtitan_diloco.outer.lineage import several_ends
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.state import OuterState
@@ -505,9 +504,10 @@ class Rendezvous:
 
     def _check_settings(self, peer: Peer, state: OuterState) -> None:
         theirs, changed = self._settings_of(peer)
-        mine, theirs = with_identities(self._hello.settings, theirs)
-        if keys := differences(mine, theirs, {*changed, *amended(state.amendments)}):
-            shown = "; ".join(f"{k}: {mine.get(k)!r} here, {theirs.get(k)!r} there" for k in keys)
+        if values := differing_values(self._hello.settings, theirs, {*changed, *amended(state.amendments)}):
+            shown = "; ".join(
+                f"{key}: {here!r} here, {there!r} there" for key, (here, there) in values.items()
+            )
             raise UserError(f"island {self._hello.island} and island {peer.island} must agree on {shown}")
 
     def _settings_of(self, peer: Peer) -> tuple[dict[str, Any], list[str]]:

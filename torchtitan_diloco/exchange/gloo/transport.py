@@ -1,5 +1,8 @@
 """Transport for islands that reach one another: Lighthouse membership, HTTP control plane, gloo data plane."""
 
+from contextlib import suppress
+
+import httpx
 import torch
 
 from torchtitan_diloco.address import advertised
@@ -7,7 +10,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfi
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.gloo.connection import Connection
-from torchtitan_diloco.exchange.gloo.control_plane import ControlServer
+from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, ControlServer, PeerClient
 from torchtitan_diloco.exchange.gloo.membership import Peer
 from torchtitan_diloco.exchange.gloo.slot_exchange import SlotExchange
 from torchtitan_diloco.exchange.gloo.state_transfer import StateTransfer
@@ -108,6 +111,17 @@ class GlooTransport(Transport):
         if (waiting := self._slots.waiting) is None:
             return None
         return waiting.more(self._slots.traffic.progress(waiting.slot) or self._states.rendezvous.progress())
+
+    def lacking(self, key: str) -> str:
+        members = self._connection.members()
+        for peer in (peer for peer in self._connection.membership.peers if peer.member in members):
+            with (
+                suppress(httpx.HTTPError, ValueError),
+                PeerClient(peer.url, peer.run_id, PEER_TIMEOUT_S) as client,
+            ):
+                if not client.can_amend(key):
+                    return f"island {peer.island}"
+        return ""
 
     @property
     def is_rolled_back(self) -> bool:

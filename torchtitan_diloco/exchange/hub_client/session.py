@@ -36,6 +36,7 @@ from torchtitan_diloco.net.hub_protocol import (
 )
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.observe.summary.model import UNVERSIONED
+from torchtitan_diloco.outer.amendments import NEWER
 from torchtitan_diloco.outer.bootstrap import may_bootstrap
 from torchtitan_diloco.outer.features import MARKER, upgrade_message
 from torchtitan_diloco.outer.schema import convert
@@ -153,6 +154,7 @@ class Session:
             request = Join(
                 self._spec.to_json(), self._step, state.describe(), self._overdue, self._amend,
                 follows_rollbacks=True, rejoins=self.admitted, record_bytes=len(self._record),
+                amendable=tuple(NEWER),
             )  # fmt: skip
             reply = self._join(request)
             if isinstance(reply, TakeState):

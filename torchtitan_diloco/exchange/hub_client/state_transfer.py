@@ -44,6 +44,7 @@ class StateTransfer:
         self.replayed: list[Replayed] = []
         self._replayed_bytes = 0  # not reported yet
         self._is_elastic = False
+        self.amendable: tuple[str, ...] = ()  # see ``StateOffer``
 
     def join(self, hello: Hello, state: OuterState) -> Joined:
         """Catch up with the run, and have the island admitted."""
@@ -89,7 +90,7 @@ class StateTransfer:
         began = time.monotonic()
         self._connection.show(Waiting(f"the hub at {self._connection.url}", time.time(), "its state"))
         offered = self._offered or StateOffer.from_json(self._connection.ask("GET", "/state"))
-        self._offered = None
+        self._offered, self.amendable = None, offered.amendable
         if self._is_elastic and not offered.leases:
             raise UserError(
                 f'{SETTING} = "{ELASTIC}": the hub at {self._connection.url} runs a version without elastic data; '

@@ -129,6 +129,9 @@ class HubTransport(Transport):
         """Seconds since the hub last responded."""
         return self._session.offline_s
 
+    def lacking(self, key: str) -> str:
+        return "" if key in self._states.amendable else "the hub"  # which checks the other islands
+
     def offline_reason(self) -> str:
         if not self._joined or not 0 < self.offline_timeout_s < self.offline_s:
             return ""

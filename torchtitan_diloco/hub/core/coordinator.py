@@ -4,12 +4,14 @@ The hub's commit is final. Requests are idempotent: they may arrive twice, late,
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 import torch
 
 from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.hub.core.amendment_queue import fitted, require_values
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.barrier import BarrierRounds
 from torchtitan_diloco.hub.core.handshake import Handshake
@@ -23,12 +25,14 @@ from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.result_log import LogEntry, ResultLog
 from torchtitan_diloco.hub.storage.store import NoStore, Store
+from torchtitan_diloco.net.amendments import Entry, run_is_done
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import Hello, RunSpec, SlotRecord
 from torchtitan_diloco.net.hub_protocol import MODEL_RECORD, Alive, TakeState, Wait
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import key_of_state
-from torchtitan_diloco.outer.amendments import amended
+from torchtitan_diloco.outer.amendment_requests import needs_upgrade
+from torchtitan_diloco.outer.amendments import NEWER, amended
 from torchtitan_diloco.outer.features import MissingFeature, upgrade_message
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
@@ -83,6 +87,7 @@ class Hub:
 
     def join(self, hello: Hello) -> dict[str, Any]:
         """Advance the join handshake and return a ``JoinReply``. Raises RequestError."""
+        self._require_amendable(hello)
         try:
             self._check_settings(hello)
         except MissingFeature as error:  # at a worker
@@ -90,6 +95,7 @@ class Hub:
         entry = self.membership.take(hello.member)
         if isinstance(entry, str):
             return Wait(entry).to_json()
+        entry.amendable = hello.amendable
         try:
             reply = self.handshake.join(entry, hello, self.policy)
         except RequestError as error:
@@ -114,7 +120,7 @@ class Hub:
             # This also holds with island.amend: an older island would turn the feature off without knowing it.
             where = "on this island if it is older, and give it the run's settings, since a run cannot drop a feature"
             raise RequestError("refused", upgrade_message(missing, where))
-        elif why := run.spec.disagreement(spec, amended(run.state.amendments) if run.state else ()):
+        elif why := run.spec.disagreement(spec, amended(run.amendments)):
             if run.state is None or not alone:
                 raise RequestError("refused", why)
             state = hello.taken_over(run.spec, run.state, self._recovery.returning, why)
@@ -244,12 +250,68 @@ class Hub:
         assert self.run.state is not None
         return self.run.log.between(start, end or key_of_state(self.run.state))
 
+    # ---- amendments ------------------------------------------------------------------------------------------------
+
+    def request_amendment(self, entry: Entry) -> Entry:
+        """Queue an operator's request for the next slot, which checks it again. Raises RequestError."""
+        run = self.run
+        try:
+            require_values(entry.changes)
+            if run.is_done:
+                raise ValueError(run_is_done(entry.changes))
+            if why := self._why_too_old(entry.changes):
+                raise ValueError(why)
+            if run.spec is not None and run.state is not None:
+                latest = [each.members for _, each in sorted(run.records.items()) if each.members][-1:]
+                holds = [one for members in latest for one in members.values()]
+                fitted(entry.changes, run.spec, run.state.slot, run.clock, run.amendments, holds)
+            return run.requests.add(entry, run.amendments)
+        except ValueError as error:
+            raise RequestError("malformed", str(error)) from None
+
+    def _choose_amendments(self, slot: OpenSlot) -> None:
+        """Add the operator's requests to the islands', and hold back those that an older island would not apply."""
+        run = self.run
+        assert run.spec is not None and slot.participants is not None
+        asked = dict(slot.participants.asked)
+        if run.requests:
+            holds = [header.holds for header in slot.headers.values()]
+            asked |= run.requests.due(run.spec, slot.slot, run.clock, run.amendments, holds)
+        for name, changes in list(asked.items()):
+            if why := self._why_too_old(changes):
+                run.requests.notice = f"an amendment is held back: {why}"
+                del asked[name]
+        slot.participants = replace(slot.participants, asked=asked)
+
+    def _why_too_old(self, keys: Iterable[str]) -> str:
+        for key in NEWER.keys() & keys:
+            for entry in self.membership.all():
+                if self.membership.holder(entry.member.island) is entry and key not in entry.amendable:
+                    return needs_upgrade(key, f"island {entry.member.island}")
+        return ""
+
+    def _require_amendable(self, hello: Hello) -> None:
+        """Raise RequestError if the run has, or is about to adopt, an amendment that the island would not apply."""
+        if lacking := NEWER.keys() - set(hello.amendable):
+            run = self.run
+            merging = [
+                slot.participants.asked for slot in run.open.values() if slot.merging and slot.participants
+            ]
+            in_use = amended(run.amendments).union(
+                *(each.changes for each in run.requests.pending(run.amendments)),
+                *(changes for asked in merging for changes in asked.values()),
+            )
+            if missing := [NEWER[key] for key in sorted(lacking & in_use)]:
+                raise RequestError("unseated", upgrade_message(missing, "on this island"))
+
     # ---- merging ---------------------------------------------------------------------------------------------------
 
     def take_job(self) -> MergeJob | None:
         """Return the next merge if its payloads are complete. The caller runs the job and passes it to ``done``."""
         self._advance()
-        return self.run.take_job()
+        if (job := self.run.take_job()) is not None:
+            self._choose_amendments(self.run.open[job.slot])
+        return job
 
     def make_room(self) -> bool:
         """Return whether the write backlog allows another merge; see ``HubRun.make_room``."""

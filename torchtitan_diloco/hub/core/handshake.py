@@ -8,6 +8,7 @@ from torchtitan_diloco.hub.core.state_transfer import PinnedSnapshots, StateUplo
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import Hello
 from torchtitan_diloco.net.hub_protocol import Admitted, JoinReply, SendState, StateOffer, TakeState, Wait
+from torchtitan_diloco.outer.amendments import NEWER
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import UPGRADE, generation_of
 from torchtitan_diloco.outer.state import OuterState, is_over, keeps_own
@@ -206,6 +207,7 @@ class Handshake:
             log=True,
             leases=True,
             guard=True,
+            amendable=tuple(NEWER),
         )
 
     @property

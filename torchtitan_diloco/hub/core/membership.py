@@ -48,6 +48,7 @@ class MemberEntry:
         limit: The step beyond which it does not advance the run, while its work may yet be dropped.
         merged: The fragments that have merged its work since that limit was set.
         has_work: Whether it has trained or restored progress, which a run's last slots wait for.
+        amendable: See ``Hello``.
     """
 
     member: Member
@@ -72,6 +73,7 @@ class MemberEntry:
     limit: int | None = None
     merged: set[int] = field(default_factory=set)
     has_work: bool = False
+    amendable: tuple[str, ...] = ()
 
     @property
     def progress(self) -> int:

@@ -7,6 +7,7 @@ from dataclasses import replace
 import torch
 
 from torchtitan_diloco.checkpoint.milestones import step_at
+from torchtitan_diloco.hub.core.amendment_queue import AmendmentQueue
 from torchtitan_diloco.hub.core.backend import MergeBackend
 from torchtitan_diloco.hub.core.receipts import ReceiptLog
 from torchtitan_diloco.hub.core.recovery import apply_commit, replay_log
@@ -18,7 +19,7 @@ from torchtitan_diloco.hub.storage.store import Snapshot, Store, StoredState
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.state_key import state_key
-from torchtitan_diloco.outer.amendments import TOKENS
+from torchtitan_diloco.outer.amendments import TOKENS, Amendment
 from torchtitan_diloco.outer.identity import as_settings, identity_in
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.outcome import NOT_FINITE
@@ -39,6 +40,7 @@ class HubRun:
         open: The slots that are not finalized.
         records: The latest finalized slots.
         payloads: The encoded results that some member may still fetch, by slot.
+        requests: The operator's amendments.
     """
 
     def __init__(
@@ -49,7 +51,7 @@ class HubRun:
         self.state: OuterState | None = None
         self.open: dict[int, OpenSlot] = {}
         self.records: dict[int, SlotRecord] = {}
-        self.receipts = ReceiptLog()
+        self.receipts, self.requests = ReceiptLog(), AmendmentQueue(store)
         self.payloads: dict[int, torch.Tensor] = {}
         self._disk, self._offloader, self._now = disk, Offloader(store.offload), now
         self._saved_key, self._saved_at = "", now()
@@ -59,13 +61,21 @@ class HubRun:
     def clock(self) -> SlotClock:
         """The run's clock. A higher token budget that no slot has adopted yet applies only after the last slot."""
         assert self.spec is not None
-        clock, amendments = self.spec.clock(), self.state.amendments if self.state else ()
+        clock, amendments = self.spec.clock(), self.amendments
         if clock.budget and self.state:
             # The island that asked for more may be gone, and the others must still be able to finish.
             agreed = clock.with_budget(replace(clock.budget, tokens=0)).amended(amendments)
             if self.state.slot < agreed.slots:
                 return agreed
         return clock.amended(amendments)
+
+    @property
+    def amendments(self) -> tuple[Amendment, ...]:
+        return self.state.amendments if self.state else ()
+
+    @property
+    def is_done(self) -> bool:
+        return self.state is not None and self.state.slot >= self.clock.slots
 
     @property
     def is_merging(self) -> bool:
@@ -135,6 +145,9 @@ class HubRun:
         if rolled_back or (self.state is not None and not self._has_records_up_to(state)):
             # With a gap, a missing receipt would no longer prove that a delta was not merged.
             self.records, self.receipts = {}, ReceiptLog()
+        if rolled_back:  # the next slot would adopt them again
+            undone = {each.id for each in self.amendments} - {each.id for each in state.amendments}
+            self.requests.drop(undone, "a rollback has undone it; repeat it if you still want it")
         self.state, self._paused_until = state, float("-inf")
         self.open.clear()
         if rolled_back:
@@ -244,6 +257,9 @@ class HubRun:
         oldest = max(self.records) - REMEMBERED
         self.records = {slot: each for slot, each in self.records.items() if slot > oldest}
         del self.open[record.slot]
+        if self.requests and self.is_done:  # they would apply if the run were extended
+            late = [each.id for each in self.requests.pending(self.amendments)]
+            self.requests.drop(late, "the run has ended before a slot could adopt it")
         return record
 
     def release_results(self, fetchers: Mapping[int, int], log_readers: Sequence[int]) -> None:

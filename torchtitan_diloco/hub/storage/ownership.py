@@ -10,11 +10,12 @@ from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError, unwritable
 
 OWNER = "run.json"
-STATE, JOURNAL = "state.json", "journal.jsonl"
+STATE, JOURNAL, REQUESTS = "state.json", "journal.jsonl", "amendments.json"
 _CONTENT = (
     OWNER,
     STATE,
     JOURNAL,
+    REQUESTS,
     "epoch",
     "incarnations.json",
     "parts",
@@ -41,7 +42,9 @@ def folder_of(config: RunConfig) -> Path:
 def owner_of(folder: Path) -> Owner | None:
     """Return the folder's owner, or None if it has no resumable state or no recorded owner."""
     journal, state = folder / JOURNAL, folder / STATE
-    if not state.exists() and not (journal.exists() and journal.stat().st_size > 0):
+    if not (
+        state.exists() or (folder / REQUESTS).exists() or (journal.exists() and journal.stat().st_size > 0)
+    ):
         return None
     try:
         data = json.loads((folder / OWNER).read_bytes())

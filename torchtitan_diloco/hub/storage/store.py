@@ -31,6 +31,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import torch
 import xxhash
 
@@ -42,9 +43,11 @@ from torchtitan_diloco.hub.remote_tensor import digest_of
 from torchtitan_diloco.hub.storage import discarded
 from torchtitan_diloco.hub.storage.incarnations import IncarnationLog
 from torchtitan_diloco.hub.storage.milestones import HubMilestones
+from torchtitan_diloco.hub.storage.ownership import REQUESTS
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
+from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.outer.features import MissingFeature
 from torchtitan_diloco.outer.identity import Identity
@@ -130,6 +133,13 @@ class Store(ABC):
     def failures(self) -> dict[str, str]:
         """Describe what is currently not saved, by kind."""
         return {}
+
+    def load_requests(self) -> list[Entry]:
+        """Return the operator's amendments. Raises UserError."""
+        return []
+
+    def save_requests(self, entries: Sequence[Entry]) -> None:  # noqa: B027 - optional
+        """Replace the operator's amendments, through ``writes``. Raises Fenced, or UserError if the write fails."""
 
     @abstractmethod
     def load(self) -> StoredState | None: ...
@@ -229,6 +239,29 @@ class FileStore(Store):
         if found != self._mine.encode():
             who = found.decode(errors="replace").partition(" ")[0]
             raise Fenced(f"another hub, epoch {who}, was started on {self._folder}")
+
+    def load_requests(self) -> list[Entry]:
+        path = self._folder / REQUESTS
+        try:
+            return msgspec.json.decode(path.read_bytes(), type=list[Entry])
+        except FileNotFoundError:
+            return []
+        except (OSError, ValueError) as error:
+            raise UserError(
+                f"{path} cannot be used: {error}; remove it, and repeat any pending `amend`"
+            ) from None
+
+    def save_requests(self, entries: Sequence[Entry]) -> None:
+        content = msgspec.json.encode(entries)
+
+        def write() -> None:
+            self._check_epoch()
+            try:
+                write_whole(self._folder / REQUESTS, [content])
+            except OSError as error:
+                raise unwritable(self._folder, error, "syncer.dir") from None
+
+        self.writes.submit(write)
 
     # ---- reading ---------------------------------------------------------------------------------------------------
 

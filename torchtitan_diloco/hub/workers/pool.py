@@ -51,6 +51,7 @@ from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.net.hub_protocol import Problem
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.tls import distrust
+from torchtitan_diloco.outer.amendments import NEWER
 from torchtitan_diloco.outer.features import require
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
@@ -473,7 +474,11 @@ def _step_request(spec: RunSpec, state: OuterState, slot: int) -> dict[str, Any]
         "slot": slot,
         "fragment": fragment,
         "terms": spec.to_json(),
-        "amendments": [amendment.to_json() for amendment in state.amendments],
+        "amendments": [  # an older worker would reject the newer settings, which no outer step uses
+            amendment.to_json() | {"changes": changes}
+            for amendment in state.amendments
+            if (changes := {key: pair for key, pair in amendment.changes.items() if key not in NEWER})
+        ],
         "made": secrets.token_hex(16),
         "anchor": key_of(held.anchor),
         "momentum": "" if held.momentum is None else key_of(held.momentum),

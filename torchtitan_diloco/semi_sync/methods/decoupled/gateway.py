@@ -229,7 +229,9 @@ class Gateway:
         )
 
     def amendments_for(self, slot: int) -> dict[str, Changes]:
-        return self.loop.live_config.wanted(slot, self.loop.clock, self.loop.data.sources())
+        return self.loop.live_config.wanted(
+            slot, self.loop.clock, self.loop.data.sources(), self.transport.lacking
+        )
 
     def _staleness(self, index: int) -> int:
         return self.outer.states[index].version - self._bases[index]
@@ -381,7 +383,8 @@ class Gateway:
         self._write_ledger(replayed)
         self._trace(replayed, outcome, own)
         merged = {"participants": outcome.participants, "weights": outcome.weights, "digest": state.digest}
-        self.tape.write("apply", step, slot=outcome.slot, takers=replayed.takers, **merged)
+        adopted = {"asked": outcome.asked} if outcome.asked else {}
+        self.tape.write("apply", step, slot=outcome.slot, takers=replayed.takers, **merged, **adopted)
         self.loop.failure_limit.record(outcome.status == "failed" and not outcome.empty, outcome.reason)
 
     def _trace(self, replayed: Replayed, outcome: Outcome, own: DeltaReport | None = None) -> None:

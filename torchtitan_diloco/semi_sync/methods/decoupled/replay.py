@@ -29,6 +29,9 @@ class ReplayGateway(Gateway):
         self._lines: dict[tuple[int, str], list[dict[str, Any]]] = defaultdict(list)
         for line in lines:
             self._lines[line["turn"], line["kind"]].append(line)
+        self._taken = [
+            line for line in lines if line["kind"] == "apply" and loop.setup.island in line["takers"]
+        ]
         self._turns = lines[-1]["turn"]
         super().__init__(loop, transport, step)
 
@@ -50,8 +53,16 @@ class ReplayGateway(Gateway):
         return target, [line["fragment"] for line in self._recorded("send")]
 
     def amendments_for(self, slot: int) -> dict[str, Changes]:
-        fragment = self.loop.clock.fragment_of(slot)
-        return next(dict(line["asked"]) for line in self._recorded("send") if line["fragment"] == fragment)
+        """Also propose the hub's own requests, with the delta that the adopting slot has consumed."""
+        clock = self.loop.clock
+        fragment = clock.fragment_of(slot)
+        sent = next(line for line in self._recorded("send") if line["fragment"] == fragment)
+        consumers = (
+            line
+            for line in self._taken
+            if line["turn"] > sent["turn"] and clock.fragment_of(line["slot"]) == fragment
+        )
+        return dict(sent["asked"]) | dict(next(consumers, {}).get("asked", {}))
 
     def record(self, replayed: Replayed, step: int) -> None:
         slot = replayed.outcome.slot

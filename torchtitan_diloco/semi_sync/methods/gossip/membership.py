@@ -10,9 +10,8 @@ from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.exchange.gossip.state_transfer import fetch_state
 from torchtitan_diloco.exchange.transport import Heal
 from torchtitan_diloco.net.inbox import Status
-from torchtitan_diloco.outer.amendments import differences
+from torchtitan_diloco.outer.amendments import differing_values
 from torchtitan_diloco.outer.bootstrap import absent_leader, may_bootstrap
-from torchtitan_diloco.outer.identity import with_identities
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.methods.gossip.state import GossipState
 from torchtitan_diloco.semi_sync.methods.gossip.turns import STAGES, round_of, turn_of
@@ -135,11 +134,8 @@ class GossipMembership:
             self.obstacle = ""
         candidates = self._members() or [mailbox.status, *mailbox.peers().values()]
         for peer in candidates:
-            mine, theirs = with_identities(mailbox.status.settings, peer.settings)
-            if keys := differences(mine, theirs, ()):
-                shown = (
-                    f"{k}: {mine.get(k, 'default')} here, {theirs.get(k, 'default')} there" for k in keys
-                )
+            if values := differing_values(mailbox.status.settings, peer.settings, (), absent="default"):
+                shown = (f"{key}: {here} here, {there} there" for key, (here, there) in values.items())
                 raise UserError(f"this island and island {peer.island} must agree on {'; '.join(shown)}")
         return max(candidates, key=_precedence)
 

@@ -1,0 +1,94 @@
+"""Turn a request of ``torchtitan-diloco amend`` into the changes that a slot adopts. Islands and the hub both do so."""
+
+import time
+import uuid
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from torchtitan_diloco.outer.amendments import (
+    LR_SCALE,
+    NEWER,
+    SYNC_EVERY,
+    TOKENS,
+    WEIGHTS,
+    Amendment,
+    Changes,
+    at,
+    check,
+)
+from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
+
+NOT_CONFIGURED: dict[str, Any] = {WEIGHTS: {}, LR_SCALE: 1.0}
+"""The values before any amendment of the settings that have no key in the run's configuration."""
+
+
+def new_request_id() -> str:
+    """Return an id that sorts by time, so that the later of two concurrent requests wins."""
+    return f"{time.time():017.6f}-{uuid.uuid4().hex[:8]}"
+
+
+def describe(request: Mapping[str, Any]) -> str:
+    return ", ".join(f"{key} = {value}" for key, value in request.items())
+
+
+def needs_upgrade(key: str, where: str) -> str:
+    """Explain that a setting of ``NEWER`` cannot be amended until the hub or island ``where`` is upgraded."""
+    return (
+        f"{key} cannot be changed yet; upgrade torchtitan-diloco to {NEWER[key].version} or newer on {where}"
+    )
+
+
+def changes_of(
+    request: Mapping[str, Any], slot: int, clock: SlotClock, agreed: Sequence[Amendment], *,
+    configured: Callable[[str], Any], sources: Sequence[str], overlap: int, steps: int,
+) -> Changes:  # fmt: skip
+    """Return the changes for ``slot`` to adopt. Raises ValueError if the run cannot take them.
+
+    Args:
+        request: Setting -> new value. The weights are a list in the order of ``sources``.
+        agreed: The amendments that the run has adopted.
+        configured: Returns a setting's value in the configuration.
+        steps: See ``require_exchange``.
+    """
+    pairs = {}
+    for key, value in request.items():
+        if key == WEIGHTS:
+            if len(value) != len(sources):
+                raise ValueError(f"--weights: give a number for each of the {len(sources)} [[data.sources]]")
+            value = dict(zip(sources, value, strict=True))
+        if key == TOKENS:
+            pairs[key] = [AgreedBudget.of(agreed).tokens, value]
+        else:
+            initial = NOT_CONFIGURED[key] if key in NOT_CONFIGURED else configured(key)
+            pairs[key] = [at(agreed, key, initial, slot), value]
+    check(pairs)
+    if TOKENS in pairs and not (clock.budget and pairs[TOKENS][1]):
+        raise ValueError(f"{TOKENS}: only a run that has a token budget can be given another")
+    require_exchange(pairs, slot, clock, overlap, steps)
+    return pairs
+
+
+def require_exchange(
+    changes: Changes, slot: int, clock: SlotClock, overlap: int, steps: int = ENDLESS
+) -> None:
+    """Validate a sync interval that ``slot`` would adopt.
+
+    Raises ValueError if a fragment would be due again before it is applied, or if no further slot (and so no further
+    amendment) would occur before the end of the run.
+    """
+    if SYNC_EVERY not in changes:
+        return
+    every, own = changes[SYNC_EVERY][1], clock.own or clock.sync_every
+    least = max(clock.fragments, -(-max(clock.fragments, overlap + 1) * clock.sync_every // own))
+    if every < least:
+        raise ValueError(
+            f"{SYNC_EVERY}: {every} is too little for {clock.fragments} fragments, each of which is sent once in it, and an "
+            f"overlap of {overlap} steps; give at least {least}"
+        )
+    left = min(steps, clock.steps - clock.progress(clock.due(slot)))
+    if every > max(left, 1):
+        raise ValueError(
+            f"{SYNC_EVERY}: {every} is more than the {left} steps that are left of the run, so its islands would exchange "
+            "nothing before the end; give a smaller number"
+        )
