@@ -11,8 +11,9 @@ from typing import ClassVar
 
 import pytest
 
+from benchmarks.harness.event_logs import EventLog
 from benchmarks.harness.threaded_run import ThreadIsland, serving
-from tests.helpers.counting_sites import Counting
+from tests.helpers.counting_sites import TOKENS, Counting
 from tests.helpers.decoupled import config_of
 from tests.helpers.timeouts import HANG_S, until
 from tests.integration.exchange.conftest import serve
@@ -31,6 +32,8 @@ from torchtitan_diloco.hub.storage.policy import DiskPolicy
 from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.hub.workers.process import PoolConfig
 from torchtitan_diloco.net.auth_tokens import digest
+from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.observe.summary.stored import Received, save_report
 
 STEPS, SPIKE, POISON = 64, 20, 3
 MILESTONES = DiskPolicy(milestone_interval=8, milestones_kept=0)
@@ -269,6 +272,37 @@ def test_only_the_operator_can_roll_back_and_only_to_a_listed_step(stopped_run, 
         assert not server._hub.run.state.rollbacks
         assert operator("--to", 16) == operator("--to", 16) == 0
         assert operator("--to", 24) == 2 and "can return to steps 8, 16" in capsys.readouterr().err
+
+
+@pytest.mark.ci
+def test_status_takes_the_totals_from_the_hub_and_marks_a_revoked_island(stopped_run, tmp_path, capsys):
+    hub = stopped_run[0]
+    for island, steps in enumerate((32, 4)):  # the last reports before both sites left
+        counts = {"steps": steps, "trained": steps * TOKENS, "merged": (1 - island) * steps * TOKENS}
+        log = (
+            EventLog(island, t=time.time() - 100)
+            .start(method="diloco")
+            .train(steps)
+            .event("account", counts=counts)
+        )
+        log.event("error", kind="config", message="no such token").write(tmp_path / "logs")
+        save_report(hub, island, Received(time.time(), RunFolder(tmp_path / "logs").read().islands[island]))
+    (token := tmp_path / "operator").touch(0o600)
+    token.write_text("operator" * 8)
+
+    def status(*source):
+        capsys.readouterr()
+        assert dispatch(["status", *map(str, source), "--json"]) == 0
+        found = json.loads(capsys.readouterr().out)
+        failed = [alert["island"] for alert in found["alerts"] if alert["kind"] == "failed"]
+        return found["last_slot"], found["tokens_merged"], [row["state"] for row in found["islands"]], failed
+
+    access = Access({name: digest(name * 8) for name in ("operator", "island-0")})
+    expected = 1, 16 * TOKENS, ["failed", "retired"], [0]
+    with serving(hub, disk=MILESTONES, access=access) as server:
+        assert rollback(server.url, "--token-file", token, "--to", 16) == 0
+        assert status(server.url, "--token-file", token) == expected
+    assert status(hub) == expected
 
 
 def test_a_hub_that_dies_during_a_rollback_has_either_history_whole(stopped_run, tmp_path, monkeypatch):

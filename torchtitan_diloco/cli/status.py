@@ -90,7 +90,7 @@ def check(status: dict[str, Any], options: Status) -> int:
 def follow(status: dict[str, Any], read: Callable[[], Run], interval_s: float) -> Iterator[dict[str, Any]]:
     """Yield updates until the run is done. During an outage, repeat the last one with a warning."""
     yield status
-    while {row["state"] for row in status["islands"]} != {"done"}:
+    while {row["state"] for row in status["islands"]} - {"retired"} != {"done"}:
         sleep(interval_s)
         try:
             status = run_status(read())

@@ -24,11 +24,12 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import body_of
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.reports import ROUTE, membership_report, report_folder
-from torchtitan_diloco.observe.summary.model import ACTIVE, UNVERSIONED, IslandReport, Run
-from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks
-from torchtitan_diloco.observe.summary.stored import Received, load_reports, save_report
+from torchtitan_diloco.observe.summary.model import ACTIVE, UNVERSIONED, HubState, IslandReport, Run
+from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired
+from torchtitan_diloco.observe.summary.stored import Received, load_reports, save_hub_state, save_report
 from torchtitan_diloco.observe.views.alerts import different_optimizers
 from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.units import duration
 
@@ -95,9 +96,28 @@ class Reports:
                 )
                 report.summary = replace(report.summary, state="silent", reason=reason)
         run.expect()
-        run.hub = self._health.report()
-        apply_rollbacks(run, state.rollbacks if (state := self._service.hub.run.state) else ())
+        run.hub, run.hub_state = self._health.report(), self._state()
+        apply_rollbacks(run)
+        mark_retired(run)
         return run
+
+    def _state(self) -> HubState:
+        """Also called from the thread that saves, so it iterates only over copies."""
+        hub = self._service.hub
+        islands = {*self._latest.copy(), *(entry.member.island for entry in hub.membership.all())}
+        found = HubState(
+            time.time(), retired=sorted(i for i in islands if not self._service.access.admits(i))
+        )
+        if (state := hub.run.state) is None:
+            return found
+        failed = {record.slot for record in list(hub.run.records.values()) if record.status != "committed"}
+        return replace(
+            found,
+            last_slot=next((slot for slot in reversed(range(state.slot)) if slot not in failed), None),
+            merged_tokens=state.merged_tokens,
+            budget_tokens=AgreedBudget.of(state.amendments).tokens,
+            rollbacks={rollback.generation: rollback.step for rollback in state.rollbacks},
+        )
 
     def status(self) -> dict[str, Any]:
         """Return the hub's status with each member's figures added."""
@@ -116,9 +136,11 @@ class Reports:
         self._save(running=False)
 
     def _save(self, running: bool = True) -> None:
-        """Store the hub's own report, and those of the islands that changed."""
+        """Store the hub's own report and state, and the reports of the islands that changed."""
         try:
             self._health.check(running)
+            if self._folder:
+                save_hub_state(self._folder, self._state())
         except OSError as error:
             self._warn(f"cannot store the hub's report in {self._folder}: {error.strerror}")
         for island, received in self._latest.copy().items():

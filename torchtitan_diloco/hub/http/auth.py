@@ -38,6 +38,10 @@ class Access:
         """Use these tokens for all further requests."""
         self._tokens = tokens
 
+    def admits(self, island: int) -> bool:
+        """Return whether an island has a token, or needs none."""
+        return self._tokens is None or f"island-{island}" in self._tokens
+
     def require_loopback(self, host: str) -> None:
         """Raise UserError if a hub without tokens would listen beyond loopback."""
         if self._tokens is None and not is_loopback(host):

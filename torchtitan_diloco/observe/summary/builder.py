@@ -425,4 +425,6 @@ def _is_freeze(gap_s: float, usual_s: float) -> bool:
 
 def outage_cause(state: str) -> str:
     """Return the cause of the time lost while an island is not running."""
-    return {"stopped": "stopped", "done": "stopped", "silent": "unresponsive"}.get(state, "crash")
+    return {"stopped": "stopped", "done": "stopped", "retired": "stopped", "silent": "unresponsive"}.get(
+        state, "crash"
+    )

@@ -18,8 +18,8 @@ from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
 from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run
 from torchtitan_diloco.observe.summary.records import decode
-from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks
-from torchtitan_diloco.observe.summary.stored import by_island, load_hub_report, load_reports
+from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired
+from torchtitan_diloco.observe.summary.stored import by_island, load_hub_report, load_hub_state, load_reports
 
 BLOCK = 128 << 10  # bytes decoded at once, which holds the GIL
 PARALLEL_BYTES = 32 << 20
@@ -98,9 +98,11 @@ class RunFolder:
         named = path.parent if path.name == "syncer" and not self._logs else path
         run = Run(os.fsencode(named.name).decode(errors="replace"), islands)
         run.hub = load_hub_report(self._path / "syncer", now) or load_hub_report(self._path, now)
+        run.hub_state = load_hub_state(self._path / "syncer", now) or load_hub_state(self._path, now)
         run.expect()
         self._add_configuration(run)
         apply_rollbacks(run, requested_rollbacks(self._path))
+        mark_retired(run)
         if not run.islands:
             raise NotARun(f"{self._path} has no island-N/events.jsonl; {self._remedy()}")
         return run
@@ -157,8 +159,11 @@ def combine(views: Sequence[Run]) -> Run:
             run.islands[island] = max(reports, key=_knowledge)
     run.hub = max(filter(None, (view.hub for view in views)), key=lambda hub: hub.at, default=None)
     run.has_old_hub = any(view.has_old_hub for view in views)
+    states = filter(None, (view.hub_state for view in views))
+    run.hub_state = max(states, key=lambda state: state.at, default=None)
     run.expect()
     apply_rollbacks(run)
+    mark_retired(run)
     return run
 
 

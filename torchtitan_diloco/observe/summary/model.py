@@ -21,7 +21,7 @@ LOSS_WINDOW = 1000
 UNVERSIONED = "0.3.0 or older"
 """Stands for the version of an island or hub that reports none."""
 ACTIVE = ("starting", "training", "waiting", "healing")
-STATES = (*ACTIVE, "silent", "down", "stopped", "failed", "done", "unknown")
+STATES = (*ACTIVE, "silent", "down", "stopped", "failed", "done", "retired", "unknown")
 
 CAUSES = {
     "exchange": "waiting",
@@ -211,12 +211,14 @@ class IslandReport(Struct):
         quiet_s: Seconds since the latest event.
         alive: Whether the island's heartbeat is current; None if that is unknown.
         delay_s: How much of ``quiet_s`` may be due to the reporting interval.
+        retired: Whether the hub no longer has a token for the island.
     """
 
     summary: Summary = field(default_factory=Summary)
     quiet_s: float = 0.0
     alive: bool | None = None
     delay_s: float = 0.0
+    retired: bool = False
 
 
 class Outage(Struct):
@@ -242,6 +244,26 @@ class HubReport(Struct):
     package_version: str = UNVERSIONED
 
 
+class HubState(Struct):
+    """The run according to its hub at ``at``, in epoch seconds on the hub's clock. Islands' reports may be far older.
+
+    Attributes:
+        merged_tokens: None if the hub has no outer state, as with gossip.
+        budget_tokens: 0 without a budget.
+        rollbacks: The run's step after each rollback, by generation.
+        retired: The islands that took part and whose tokens were revoked.
+        age_s: Seconds since ``at``.
+    """
+
+    at: float
+    last_slot: int | None = None
+    merged_tokens: int | None = None
+    budget_tokens: int = 0
+    rollbacks: dict[int, int] = {}
+    retired: list[int] = []
+    age_s: float = 0.0
+
+
 class Run(Struct):
     """All islands of a run, and its hub if that is visible. An expected island without events has an empty report.
 
@@ -253,6 +275,7 @@ class Run(Struct):
     islands: dict[int, IslandReport] = {}
     hub: HubReport | None = None
     has_old_hub: bool = False
+    hub_state: HubState | None = None
 
     def expect(self, count: int = 0) -> None:
         """Add the missing islands, up to ``count`` or the number that the others name, and sort by id."""
@@ -264,6 +287,13 @@ class Run(Struct):
     def summaries(self) -> dict[int, Summary]:
         """Return the summaries of the islands that have events."""
         return {i: report.summary for i, report in self.islands.items() if report.summary.origin is not None}
+
+    def current_hub_state(self) -> HubState | None:
+        """Return the hub's state, unless it has none or is a stored copy that is older than an island's latest event."""
+        state = self.hub_state
+        if state is None or state.merged_tokens is None:
+            return None
+        return state if all(state.age_s <= self.islands[i].quiet_s for i in self.summaries()) else None
 
     @property
     def hub_version(self) -> str | None:

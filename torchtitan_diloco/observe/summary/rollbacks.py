@@ -1,4 +1,4 @@
-"""Leave the discarded history out of the summaries of islands that have yet to follow a rollback."""
+"""Correct the reports of islands that have yet to follow a rollback, or that the hub has retired."""
 
 from collections.abc import Iterable
 from copy import deepcopy
@@ -11,8 +11,9 @@ from torchtitan_diloco.outer.rollback import Rollback
 
 
 def apply_rollbacks(run: Run, known: Iterable[Rollback] = ()) -> None:
-    """Replace the reports that lack a rollback which is ``known``, or which another island has followed."""
+    """Replace the reports that lack a rollback which is ``known``, or which the hub or another island has followed."""
     steps = {rollback.generation: rollback.step for rollback in known}
+    steps |= run.hub_state.rollbacks if run.hub_state else {}
     for summary in run.summaries().values():
         steps |= summary.rollbacks
     for island, summary in run.summaries().items():
@@ -21,6 +22,11 @@ def apply_rollbacks(run: Run, known: Iterable[Rollback] = ()) -> None:
             after = _rolled_back(island, summary, min(missed.values()))
             after.rollbacks = summary.rollbacks | missed
             run.islands[island] = replace(run.islands[island], summary=after)
+
+
+def mark_retired(run: Run) -> None:
+    for island in run.islands.keys() & (run.hub_state.retired if run.hub_state else ()):
+        run.islands[island] = replace(run.islands[island], retired=True)
 
 
 def _rolled_back(island: int, summary: Summary, step: int) -> Summary:

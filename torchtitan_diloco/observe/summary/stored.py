@@ -1,19 +1,22 @@
-"""The hub's own report, and its copies of the islands' reports with one file per island."""
+"""The hub's own report and state, and its copies of the islands' reports with one file per island."""
 
 import logging
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from torchtitan_diloco.durable import write_whole
-from torchtitan_diloco.observe.summary.model import HubReport, IslandReport
+from torchtitan_diloco.observe.summary.model import HubReport, HubState, IslandReport
 
 logger = logging.getLogger(__name__)
 
-REPORTS, HUB_REPORT = "reports", "hub.json"
+REPORTS, HUB_REPORT, HUB_STATE = "reports", "hub.json", "run.json"
+
+T = TypeVar("T")
 
 
 class Received(msgspec.Struct):
@@ -51,17 +54,32 @@ def save_hub_report(hub_folder: Path, report: HubReport) -> None:
 
 def load_hub_report(hub_folder: Path, now: float | None = None) -> HubReport | None:
     """Return the report if there is a readable one. With ``now``, the age of its merge is brought up to date."""
-    path = hub_folder / REPORTS / HUB_REPORT
+    report = _load(hub_folder / REPORTS / HUB_REPORT, HubReport)
+    if report is not None and now is not None and report.merge_age_s is not None:
+        report.merge_age_s += max(0.0, now - report.at)
+    return report
+
+
+def save_hub_state(hub_folder: Path, state: HubState) -> None:
+    """Raises OSError."""
+    (hub_folder / REPORTS).mkdir(exist_ok=True)
+    write_whole(hub_folder / REPORTS / HUB_STATE, [msgspec.json.encode(state)])
+
+
+def load_hub_state(hub_folder: Path, now: float) -> HubState | None:
+    """Return the state as of ``now`` if there is a readable one."""
+    state = _load(hub_folder / REPORTS / HUB_STATE, HubState)
+    return state and replace(state, age_s=max(0.0, now - state.at))
+
+
+def _load(path: Path, kind: type[T]) -> T | None:
     try:
-        report = msgspec.json.decode(path.read_bytes(), type=HubReport)
+        return msgspec.json.decode(path.read_bytes(), type=kind)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except (OSError, ValueError) as error:
         logger.warning("ignoring %s: %s", path, error)
         return None
-    if now is not None and report.merge_age_s is not None:
-        report.merge_age_s += max(0.0, now - report.at)
-    return report
 
 
 def by_island(folder: Path, suffix: str = "") -> Iterator[tuple[int, Path]]:

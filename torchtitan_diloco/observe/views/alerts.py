@@ -251,7 +251,7 @@ def _raised_by_the_hub(run: Run) -> Iterator[Alert]:
 
 
 def _is_abandoned(run: Run, island: int) -> bool:
-    return run.islands[island].quiet_s > ABANDONED_S
+    return run.islands[island].retired or run.islands[island].quiet_s > ABANDONED_S
 
 
 RULES: tuple[Callable[[Run], Iterator[Alert]], ...] = (

@@ -16,22 +16,28 @@ FASTER = 0.8
 def budget_fields(run: Run, islands: Sequence[Row]) -> dict[str, Any]:
     """Return the budget's fields of `status --json`, given those of the islands. All are None without a budget."""
     reports = {i: one.budget for i, one in run.summaries().items() if one.budget}
-    if not reports:
-        return dict.fromkeys(("budget_tokens", "budget_merged", "budget_share", "time_left_s"))
+    hub = run.current_hub_state()
     active = {
         row["id"]: (row["tokens_per_s"] or 0.0) * _merged_share(run.islands[row["id"]].summary)
         for row in islands
         if row["state"] in ("training", "waiting", "healing") and row["id"] in reports
     }
-    if method_traits(run.method).standalone:  # every island spends a budget of its own
+    # An absent island may know an earlier budget, or a history that the run has left.
+    # A killed island counts as active for a while, even after the others have finished.
+    known = [*active, *(row["id"] for row in islands if row["state"] == "done" and row["id"] in reports)]
+    # After a rollback, only the islands that had left before its target still have a count.
+    is_outdated = not known and any(one.rollbacks and not one.budget for one in run.summaries().values())
+    rate = sum(active.values()) / _visible_share(run, active)
+    if hub and hub.budget_tokens:
+        budget, merged = hub.budget_tokens, hub.merged_tokens or 0
+    elif not reports or is_outdated:
+        return dict.fromkeys(("budget_tokens", "budget_merged", "budget_share", "time_left_s"))
+    elif method_traits(run.method).standalone:  # every island spends a budget of its own
         last = min(reports, key=lambda i: reports[i][1] / reports[i][0])
         (budget, merged), rate = reports[last], active.get(last, 0.0)
-    else:  # an absent island may know an earlier budget, or a history that the run has left
-        # A killed island counts as active for a while, even after the others have finished.
-        known = [*active, *(row["id"] for row in islands if row["state"] == "done" and row["id"] in reports)]
+    else:
         budget, merged = max((reports[i] for i in known or reports), key=lambda report: report[::-1])
-        rate = sum(active.values()) / _visible_share(run, active)
-    has_ended = merged >= budget or all(row["state"] == "done" for row in islands)
+    has_ended = merged >= budget or {row["state"] for row in islands} - {"retired"} == {"done"}
     return {
         "budget_tokens": budget,
         "budget_merged": merged,
@@ -83,6 +89,8 @@ def minor_clock(paces: Mapping[int, tuple[float, int]]) -> Iterator[str]:
 def budget_warnings(run: Run) -> Iterator[str]:
     summaries = run.summaries()
     for island, one in summaries.items():
+        if run.islands[island].retired:
+            continue
         if one.budget and one.configured_budget and one.configured_budget != one.budget[0]:
             yield f"island {island}: {other_budget(one.configured_budget, one.budget[0])}"
     if method_traits(run.method).hub_clock and not any(one.budget for one in summaries.values()):

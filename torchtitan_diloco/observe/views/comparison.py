@@ -21,7 +21,7 @@ from torchtitan_diloco.observe.views.tables import (
     percent,
     to_csv,
 )
-from torchtitan_diloco.observe.views.tokens import accounts_of, token_fields
+from torchtitan_diloco.observe.views.tokens import accounts_of, run_account, token_fields
 from torchtitan_diloco.units import duration, size, time_unit
 
 DECISION = (
@@ -140,7 +140,7 @@ class Comparison:
             if p.loss is not None and target is not None and p.loss <= target
         )
         crashes = [row["recovery_s"] for row in _hub_crashes(one)]
-        tokens = token_fields(*accounts_of(one.run).values())
+        tokens = token_fields(run_account(one.run, accounts_of(one.run)))
         return {
             "run": one.run.name,
             "method": one.run.method,

@@ -11,6 +11,8 @@ WARMUP_S = 1800.0
 
 def state_of(report: IslandReport) -> str:
     summary = report.summary
+    if report.retired and summary.state != "done":
+        return "retired"
     if summary.state not in ACTIVE:
         return summary.state
     if report.alive is False:
@@ -42,4 +44,5 @@ def current(run: Run) -> dict[int, Summary]:
         return found
     if is_finished(run):
         return {i: one for i, one in summaries.items() if one.state == "done"}
-    return {i: summaries[i] for i in sorted(summaries, key=lambda i: run.islands[i].quiet_s)[:1]}
+    newest = sorted(summaries, key=lambda i: (run.islands[i].retired, run.islands[i].quiet_s))[:1]
+    return {i: summaries[i] for i in newest}

@@ -59,9 +59,9 @@ def run_status(run: Run) -> dict[str, Any]:
         "run": run.name,
         "method": run.method or None,
         "hub_version": run.hub_version,
-        "last_slot": recent.last_slot,
+        "last_slot": hub.last_slot if (hub := run.current_hub_state()) else recent.last_slot,
         "tokens": sum(row["tokens"] or 0 for row in islands),
-        **tokens.token_fields(*accounts.values()),
+        **tokens.token_fields(tokens.run_account(run, accounts)),
         **budget.budget_fields(run, islands),
         "islands": islands,
         "warnings": _notes(run, recent) + [alert.message for alert in alerts],
@@ -126,9 +126,11 @@ def _notes(run: Run, recent: RecentMerges) -> list[str]:
 
 def headline(status: Row) -> str:
     running = sum(row["state"] in ACTIVE for row in status["islands"])
+    retired = sum(row["state"] == "retired" for row in status["islands"])
     parts = [
         status["method"],
-        f"{running} of {len(status['islands'])} islands running",
+        f"{running} of {len(status['islands']) - retired} islands running",
+        f"{retired} retired" if retired else "",
         "" if status["last_slot"] is None else f"slot {status['last_slot']:,}",
         f"{status['tokens']:,} tokens"
         if status.get("tokens_trained") is None
@@ -143,6 +145,8 @@ def headline(status: Row) -> str:
 
 def detail(row: Row) -> str:
     """Say what an island is waiting for, or why it is not training."""
+    if row["state"] == "retired":
+        return "its token is revoked"
     if row["waiting_for"]:
         return f"waiting for {row['waiting_for']}"
     overdue = row["state"] in ("silent", "down") and row["quiet_s"]

@@ -43,6 +43,27 @@ def accounts_of(run: Run) -> dict[int, TokenCounts]:
     return found
 
 
+def run_account(run: Run, accounts: Mapping[int, TokenCounts]) -> TokenCounts | None:
+    """Return the sum of the accounts, with the hub's count of the merged tokens if the hub is visible.
+
+    The accounts lag behind the hub, and are estimates for islands that have yet to follow a rollback. The sum stands if
+    that cannot explain the difference: a branch inherits merged tokens, and an island may have sent no report.
+    """
+    if not accounts:
+        return None
+    whole, hub = total(accounts.values()), run.current_hub_state()
+    more = (hub.merged_tokens or 0) - whole.merged if hub else 0
+    discarded = whole.lost.get("rollback", 0)
+    if (
+        hub is None or abs(more) <= len(accounts) or more > whole.pending + discarded
+    ):  # each account is rounded
+        return whole
+    if more > whole.pending or (more < 0 and hub.rollbacks):
+        discarded -= more - whole.pending if more > 0 else more
+    lost = {cause: tokens for cause, tokens in (whole.lost | {"rollback": discarded}).items() if tokens}
+    return replace(whole, merged=whole.merged + more, lost=lost)
+
+
 def _without_slots(summary: Summary) -> TokenCounts | None:
     """Each step of a method without slots is in the model at once, and is lost only if it has to be repeated."""
     if method_traits(summary.method).has_slots or not summary.step_tokens:
