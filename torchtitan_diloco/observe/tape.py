@@ -29,6 +29,8 @@ FIELDS = {
     "send": {"step", "fragment", "asked"},
     "discard": {"step"},
     "jump": {"step", "to"},
+    "wait": {"step"},
+    "train": {"step"},
     "end": {"step"},
 }
 """Kind -> the fields that a replay reads."""

@@ -1,6 +1,7 @@
-"""An island's view of the token budget: its position in the learning-rate schedule, and the events for `status`."""
+"""An island's view of the token budget: the learning-rate schedule, when to wait, and the events for `status`."""
 
 import logging
+from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -35,7 +36,7 @@ class MergedTokens(NamedTuple):
 
 
 class BudgetTracker:
-    """Follows the results that the island has applied. Equal on all ranks."""
+    """Follows the results that the island has applied. Equal on all ranks, except for ``is_covered``."""
 
     def __init__(self, setup: Setup, configured: int) -> None:
         self._setup, self._configured = setup, configured
@@ -43,6 +44,7 @@ class BudgetTracker:
         self.merged = MergedTokens()
         self._reported: tuple[int, int] | None = None
         self._last_step = ENDLESS
+        self._samples: deque[tuple[int, int]] = deque()  # the island's and the run's merged tokens
 
     def follow(self, clock: SlotClock, amendments: Sequence[Amendment], merged: MergedTokens | None) -> None:
         """Take the run's budget and, unless None, its merged tokens."""
@@ -60,6 +62,27 @@ class BudgetTracker:
             self._setup.trace.event(
                 "budget", tokens=self.tokens, merged=self.merged.tokens, configured=self._configured
             )
+
+    def is_covered(self, merged: int, own: int, unmerged: int, fragments: int) -> bool:
+        """Estimate whether the work that awaits a merge will spend the budget. Call on the gateway after every result.
+
+        The other islands are assumed to hold unmerged work in the proportion in which they have contributed to the last
+        two sync intervals of this one.
+
+        Args:
+            merged: The run's merged tokens.
+            own, unmerged: This island's part of them, and its tokens that can still be merged.
+        """
+        samples = self._samples
+        if samples and (own < samples[-1][0] or merged < samples[-1][1]):  # the run has left that history
+            samples.clear()
+        if not samples or own > samples[-1][0]:
+            samples.append((own, merged))
+        if len(samples) > 2 * fragments + 1:
+            samples.popleft()
+        (own_before, before), (own_after, after) = samples[0], samples[-1]
+        scale = (after - before) / (own_after - own_before) if len(samples) > fragments else 1.0
+        return merged + unmerged * max(1.0, scale) >= self.tokens
 
     def schedule_step(self, clock: SlotClock, step: int, own: Sequence[int]) -> int:
         """Return the position in the inner schedule after the island's ``step``.

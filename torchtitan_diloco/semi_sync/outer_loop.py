@@ -18,14 +18,14 @@ from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.island.routing import Shards
 from torchtitan_diloco.observe.tokens import Cause
 from torchtitan_diloco.outer.amendments import Amendment
-from torchtitan_diloco.outer.budget import AgreedBudget, Budget
+from torchtitan_diloco.outer.budget import AgreedBudget, Budget, merged_tokens
 from torchtitan_diloco.outer.fragments import Fragment, fingerprint
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.sharded import unsharded
-from torchtitan_diloco.outer.slots import SlotClock, own_steps
+from torchtitan_diloco.outer.slots import ENDLESS, SlotClock, own_steps
 from torchtitan_diloco.outer.state import OuterState, agreed_in
 from torchtitan_diloco.outer_factory import build_optimizer, with_lr_factors
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
@@ -408,6 +408,15 @@ class OuterLoop(SemiSync):
         if any(flight.landed and flight.fragment == index for flight in self.flights):
             return 0  # the result will replace the steps since the send
         return max(self.counters.tokens[index], self.token_account.in_flight(index))
+
+    def has_trained_enough(self) -> bool:
+        """Return whether the pending work will spend the token budget. False except on the gateway."""
+        if self.budget is None or self.outer is None or self.clock.steps != ENDLESS:
+            return False
+        sizes = [fragment.numel for fragment in self.fragments]
+        own = merged_tokens([fragment.merged for fragment in self.token_account.fragments], sizes)
+        unmerged = merged_tokens([self.unmerged_tokens(index) for index in range(len(sizes))], sizes)
+        return self.budget.is_covered(self.outer.merged_tokens, own, unmerged, len(sizes))
 
     def count_lost(self, cause: Cause, fragments: Sequence[int] | None = None) -> None:
         """Attribute to ``cause`` the pending tokens that these fragments, by default all, no longer hold."""

@@ -85,11 +85,11 @@ class StreamingLoop(OuterLoop):
         self._gateway.offer(flight, self.counters, asked, delta, moments, self.own_interval(flight.slot))
 
     def await_result(self, flight: PendingSync, at_once: bool) -> Outcome:
-        """Wait for a slot's outcome. During an outage it is "open", unless training cannot continue without it."""
+        """Wait for a slot's outcome. During an outage it is "open", unless training cannot or need not continue."""
         if flight.landed:
             return Outcome(flight.slot, "committed")
         # If the slot reassigns shards, training past it would read samples that go to other islands.
-        return self._outcome(flight, patient=at_once or self.data.reassigns)
+        return self._outcome(flight, patient=self.has_trained_enough() or at_once or self.data.reassigns)
 
     def poll(self, flight: PendingSync, patient: bool) -> Outcome | None:
         """Apply a slot's outcome to the outer state and return it; return None while it is unknown. Gateway only.

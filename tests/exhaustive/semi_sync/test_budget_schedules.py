@@ -37,7 +37,7 @@ def test_all_islands_end_at_the_same_slot(tmp_path, seed):
         fleet.run(*(partial(jobs, site, random.Random(rng.random())) for site in fleet.sites))
 
     state, spent = network.hub.run.state, fleet.sites[0].tokens
-    assert abs(state.merged_tokens - spent) < (3 * H + outage_s) * TOKENS
+    assert abs(state.merged_tokens - spent) < 3 * H * TOKENS
     for site in fleet.sites:
         if site.method.budget.tokens == spent:  # otherwise it had finished before the budget was raised
             assert site.method.outer.describe()["fragments"] == state.describe()["fragments"]

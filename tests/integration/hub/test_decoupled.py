@@ -119,6 +119,25 @@ def test_a_replay_with_other_timing_gives_the_same_bits(
         train(start(config, 60, *[hub.url] * 3, folder=tmp_path / "other"))
 
 
+def test_a_spool_island_waits_at_the_token_budget_and_a_replay_does_so_too(
+    start: Start, tmp_path: Path
+) -> None:
+    def spend(options: dict[str, Any], place: Any, **more: Any) -> torch.Tensor:
+        (island,) = start(config_of(1, options), ENDLESS, place, tokens=600, **more)
+        island.run(island.method.complete)
+        assert 600 <= island.method.outer.merged_tokens <= 600 + 10 * island.setup.config.sync_every
+        return island.toy.values()
+
+    mirror = Mirror(tmp_path / "near", tmp_path / "far", 0.5)
+    with mirror, serving(None, spools=[mirror.hub], log_size=1000):
+        recorded = spend({}, mirror.island)
+    tape = read_tape(str(tmp_path), 0)
+    assert any(line["kind"] == "wait" for line in tape)
+    with serving(None, script=read_script(str(tmp_path))) as hub:
+        again = spend({"replay": str(tmp_path)}, hub.url, folder=tmp_path / "again", pace_s=0)
+    assert torch.equal(again, recorded) and read_tape(str(tmp_path / "again"), 0) == tape
+
+
 @pytest.mark.parametrize("restarted_on", ["hub", "empty"])
 def test_islands_train_through_a_hub_outage(start: Start, tmp_path: Path, restarted_on: str) -> None:
     with serving(tmp_path / "hub") as hub:

@@ -114,6 +114,38 @@ def test_amend_lowers_the_budget_although_the_files_keep_theirs(network, tmp_pat
     assert_ended(fleet, BUDGET)
 
 
+@pytest.mark.parametrize("islands", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("mode", [pytest.param("streaming", marks=pytest.mark.slow), "decoupled"])
+def test_islands_that_are_cut_off_wait_instead_of_passing_the_budget(network, tmp_path, mode, islands):
+    budget = 60 * islands * TOKENS
+    fleet = fleet_of(network, tmp_path, mode, [1.0, 2.0, 2.0][:islands], budget)
+    for island in range(islands):
+        fleet.cut(island, 40, 400)
+    assert set(fleet.run()) == {"done"}
+    intervals = (network.hub.run.state.merged_tokens - budget) / (islands * H * TOKENS)
+    assert -0.5 < intervals < (1 if islands == 1 else 1.5)  # islands that reconnect in turn miss a slot
+
+
+@pytest.mark.parametrize("islands", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_exchanges_of_several_intervals_do_not_pass_the_budget(network, tmp_path, islands):
+    fleet = fleet_of(network, tmp_path, "decoupled", [1.0] * islands, 150 * islands * TOKENS)
+    for site in fleet.sites:
+        site.route.upload_s = site.route.download_s = 2.0 * H
+    assert set(fleet.run()) == {"done"}
+    assert_ended(fleet, 150 * islands * TOKENS, islands)
+
+
+@pytest.mark.slow
+def test_an_island_that_waits_at_the_budget_stops_at_its_walltime_and_resumes(network, tmp_path):
+    fleet = fleet_of(network, tmp_path, "decoupled", [1.0], 60 * TOKENS)
+    fleet.cut(0, 40, 200)
+    (site,) = fleet.sites
+    assert fleet.run(lambda: (site.run_job(100), site.trained, site.run_job())) == [
+        ("walltime", pytest.approx(60 * TOKENS, abs=H * TOKENS), "done")
+    ]
+    assert_ended(fleet, 60 * TOKENS, 1)
+
+
 def test_an_island_without_the_budget_is_refused(network, tmp_path):
     fleet = fleet_of(network, tmp_path, "decoupled")
     fleet.sites[1].tokens = None

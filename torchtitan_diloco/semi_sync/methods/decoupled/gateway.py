@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field, replace
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.follower import HubView
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
-from torchtitan_diloco.exchange.transport import Heal, LineageSuperseded, Outcome
+from torchtitan_diloco.exchange.transport import Heal, LineageSuperseded, Outcome, Waiting
 from torchtitan_diloco.island.data_path import Gather, completed, gathered
 from torchtitan_diloco.observe.tape import TapeWriter, has_fused_rda
 from torchtitan_diloco.outer.amendments import Amendment, Changes
@@ -17,6 +17,7 @@ from torchtitan_diloco.outer.moments import new_averages
 from torchtitan_diloco.outer.outcome import NOT_FINITE
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.quorum import Header
+from torchtitan_diloco.outer.slots import ENDLESS
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.budget import MergedTokens
 from torchtitan_diloco.semi_sync.guard import round_fields
@@ -46,6 +47,7 @@ class Plan:
         averaged, moments: By fragment, the moments to load from the outer state, and those to send for averaging.
         rejected: The guard has rejected a delta, so the island restarts from the anchors.
         duplicate: Whether the cause of ``rewind`` is instead that another island has leased its samples.
+        waits: Whether another turn follows instead of an inner step, because the token budget is covered.
     """
 
     step: int
@@ -61,6 +63,7 @@ class Plan:
     merged: MergedTokens | None = None
     rejected: bool = False
     duplicate: bool = False
+    waits: bool = False
 
 
 @dataclass(slots=True)
@@ -100,6 +103,7 @@ class Gateway:
         self._step_s = self._stall_s = 0.0
         self._reported = time.monotonic()
         self._stopping = self._cut_off = False
+        self._waiting: Waiting | None = None  # while the island waits instead of passing the token budget
         self._dropped = False  # the hub has dropped a stale delta since the last plan
         self._rejected = False  # or an outlier
         self._uplink = Uplink(loop.setup.trace, transport.address)
@@ -142,10 +146,11 @@ class Gateway:
             raise LineageSuperseded("the run is rolled back")
         loop, last = self.loop, self.loop.clock.last_step
         self.transport.report(step, self._step_s)
-        view = self.follower.take(POLL_S if step >= last and not self.gated else 0.0)
+        is_blocked = step >= last or self._waiting is not None
+        view = self.follower.take(POLL_S if is_blocked and not self.gated else 0.0)
         averaged = self._averaged_in(view.state)
         changed = self._adopt(view, step)
-        self._report_wait(step >= last)
+        self._report_wait(is_blocked)
         amendments, everything = self.outer.amendments, list(range(len(loop.fragments)))
         clock, merged = loop.clock.amended(amendments), MergedTokens.of(self.outer)
         if self.outer.slot >= clock.slots:
@@ -187,7 +192,25 @@ class Gateway:
             merged,
             rejected,
             duplicate,
+            self._note_wait(self.must_wait(view, target, send) and clock.steps == ENDLESS, step),
         )
+
+    def must_wait(self, view: HubView, step: int, send: list[int]) -> bool:
+        """Return whether to wait for the slots that are due, because further steps would pass the token budget.
+
+        The hub finalizes those slots without more steps, unless one of them still needs a delta from this island.
+        """
+        clock, slot = self.loop.clock, self.outer.slot
+        if not self.loop.has_trained_enough() or slot >= clock.reached(step):
+            return False
+        return {clock.fragment_of(each) for each in view.open if each >= slot} <= {*self._sent, *send}
+
+    def _note_wait(self, waits: bool, step: int) -> bool:
+        if waits != (self._waiting is not None):
+            self.tape.write("wait" if waits else "train", step)
+            why = "merges, since the pending work covers training.tokens"
+            self._waiting = Waiting(self.transport.address, time.time(), why) if waits else None
+        return waits
 
     def _averaged_in(self, state: OuterState) -> dict[int, tuple[str, ...]]:
         """Return, by fragment, the moments of which ``state`` has newer averages than the island's outer state."""
@@ -248,7 +271,7 @@ class Gateway:
             self._reported = time.monotonic()
         elif time.monotonic() - self._reported >= (REPORT_S if blocked else REMIND_S):
             self._reported = time.monotonic()
-            if waiting := self.transport.waiting():
+            if waiting := self.transport.waiting() or self._waiting:
                 report(self.loop.setup.trace, waiting)
 
     # ---- sending and applying --------------------------------------------------------------------------------------

@@ -39,7 +39,8 @@ class Decoupled(OuterLoop):
         apply:  local = anchor - (reference - local)      reference = anchor     apply = "rebase"
                 local = anchor                                                   apply = "overwrite"
 
-    The gateway broadcasts one ``Plan`` per step, so all ranks act together. The island waits only for the final results.
+    The gateway broadcasts one ``Plan`` per step, so all ranks act together. The island waits only for the final results,
+    and for overdue ones once its unmerged work covers the token budget.
 
     A stopping island checkpoints its unmerged deltas and then leaves them at the hub. When it resumes, the hub's receipts
     show which of them were merged, and it continues with the others.
@@ -55,6 +56,7 @@ class Decoupled(OuterLoop):
         self._off_anchor: set[int] = set()  # fragments whose reference is not their anchor
         self._saved = SavedProgress(setup.trace.folder)
         self._hub_keeps_deltas = False
+        self._waits = False  # see ``Plan.waits``
 
     # ---- training --------------------------------------------------------------------------------------------------
 
@@ -66,6 +68,8 @@ class Decoupled(OuterLoop):
 
     def exchange(self, step: int, at_once: bool = False) -> int:
         step = self.turn(step)
+        while self._waits and not self.group.any(self.setup.drain.is_set()):
+            step = self.turn(step)
         while step >= self.clock.last_step and not self.complete():
             if self.group.any(self.setup.drain.is_set()):
                 raise Resumable("stopped while waiting for the final results")
@@ -77,8 +81,9 @@ class Decoupled(OuterLoop):
         try:
             plan: Plan = self._wait(partial(self.gateway.plan, step) if self.gateway else None, "offer")
         except LineageSuperseded as reason:
+            self._waits = False
             return self._rejoin(step, str(reason))
-        began = time.monotonic()
+        began, self._waits = time.monotonic(), plan.waits
         self.next_slot = plan.next_slot
         self._follow(plan.amendments, plan.merged)
         self.data.weigh(self.live_config.weights(self.next_slot))

@@ -48,6 +48,9 @@ class ReplayGateway(Gateway):
             raise Resumable("stopped during a replay")
         return None
 
+    def must_wait(self, view: HubView, step: int, send: list[int]) -> bool:
+        return bool(self._recorded("wait") or (self._waiting and not self._recorded("train")))
+
     def choose(self, view: HubView, step: int, overwrite: list[int]) -> tuple[int, list[int]]:
         target = next((line["to"] for line in self._recorded("jump")), step)
         return target, [line["fragment"] for line in self._recorded("send")]
