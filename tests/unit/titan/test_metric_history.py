@@ -104,12 +104,10 @@ def recorded_wandb_runs(opened: dict[str, dict[int, Any]]) -> Any:
 
     def open_run(*_: Any, **__: Any) -> Any:
         steps = opened.setdefault(os.environ["WANDB_RUN_NAME"], {})
-        log = lambda metrics, step: (
-            step >= max(steps, default=0) and steps.setdefault(step, {}).update(metrics)
-        )
+        log = lambda values, step: step >= max(steps, default=0) and steps.setdefault(step, {}).update(values)
         return mock.Mock(log=log)
 
-    return mock.patch("torchtitan.components.metrics.WandBLogger", open_run)
+    return mock.patch.object(metrics, "WandBLogger", open_run)
 
 
 @pytest.mark.ci
