@@ -104,19 +104,32 @@ class Serve(SyncerOptions):
 
     def run(self, overrides: Sequence[str]) -> int:
         if self.restart:
-            log_to_stderr()
-            flags = ["--worker"] * self.worker + ["--resume-together"] * self.resume_together
-            serve = [sys.executable, "-m", "torchtitan_diloco", "hub", "serve", str(self.file.absolute())]
-            config = load_config(self.file, overrides).config
-            is_pushed = config.alerts.has_receiver and not self.worker
-            on_failure = lambda why: push_failure(config, why) if is_pushed else None
-            return supervise([*serve, *flags, *overrides], self.port_file, on_failure)
+            return self._supervise(overrides)
         try:
             start(self, overrides)
         except Replaced as error:
             print(f"stopped: {error}", file=sys.stderr)
             return EXIT_REPLACED
         return 0
+
+    def _supervise(self, overrides: Sequence[str]) -> int:
+        config = load_config(self.file, overrides).config
+        host, _, port = config.syncer.bind.rpartition(":")
+        serve = [sys.executable, "-m", "torchtitan_diloco", "hub", "serve", str(self.file.absolute())]
+        serve += [*overrides, *["--worker"] * self.worker]
+
+        def command(last_port: int) -> list[str]:
+            """After a crash, the hub keeps a port that was chosen for it, and does not wait for queued islands."""
+            if not last_port:
+                return serve + ["--resume-together"] * self.resume_together
+            return serve if int(port) else [*serve, "--syncer.bind", f"{host}:{last_port}"]
+
+        def on_failure(why: str) -> None:
+            if config.alerts.has_receiver and not self.worker:
+                push_failure(config, why)
+
+        log_to_stderr()
+        return supervise(command, self.port_file, on_failure)
 
 
 @dataclass(kw_only=True, slots=True)

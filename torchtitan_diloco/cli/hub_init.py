@@ -72,7 +72,12 @@ def show_certificate(hub: Identity) -> None:
 def _write(
     run: Resolved, folder: RunHubFolder, islands: list[int], files: dict[str, str], hosts: Sequence[str], days: int
 ) -> None:  # fmt: skip
-    if hosts and not folder.has_authority:
+    if run.config.transport.ca_file == CA_CERT and not folder.has_authority:
+        raise UserError(
+            f"transport.ca_file: the hub has no {CA_CERT} to give to the sites; remove the setting if the hub's "
+            "certificate is from a public CA, or put the CA's certificate in that file"
+        )
+    if hosts and not folder.can_issue:
         raise UserError(
             "--host applies only to a certificate of the hub's own CA; use transport.urls instead"
         )

@@ -28,14 +28,14 @@ POLL_S = 0.1
 
 
 def supervise(
-    command: Sequence[str],
+    command: Callable[[int], Sequence[str]],
     port_file: Path | None = None,
     on_failure: Callable[[str], None] = lambda why: None,
 ) -> int:
     """Run the hub until a stop signal, and return the exit code. Main thread only.
 
     Args:
-        command: Starts the hub, and accepts ``--port-file``.
+        command: Given the port on which the hub last listened, or 0, returns a command that accepts ``--port-file``.
         port_file: Receives the port whenever the hub listens.
         on_failure: Called with the reason when a restart ends before the hub listens, once per outage.
     """
@@ -43,20 +43,20 @@ def supervise(
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             signal.signal(number, lambda received, _: stops.append(received))
-    has_served, ends, delay_s = False, 0, FIRST_DELAY_S
+    last_port, ends, delay_s = 0, 0, FIRST_DELAY_S
 
     def on_listening(port: int) -> None:
-        nonlocal has_served, ends
-        has_served, ends = True, 0
+        nonlocal last_port, ends
+        last_port, ends = port, 0
         if port_file is not None:
             write_port(port_file, port)
 
     while not stops:
         began = time.monotonic()
-        code = _run_once(command, lambda: bool(stops), on_listening)
+        code = _run_once(command(last_port), lambda: bool(stops), on_listening)
         if stops and code == -signal.SIGTERM:  # it was still importing
             break
-        if stops or code == EXIT_REPLACED or not has_served:
+        if stops or code == EXIT_REPLACED or not last_port:
             return code if code >= 0 else EXIT_FAILED
         if time.monotonic() - began >= STABLE_S:
             delay_s = FIRST_DELAY_S

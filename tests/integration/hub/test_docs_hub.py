@@ -40,7 +40,7 @@ def test_documented_commands_work(tmp_path: Path) -> None:
         for language, block in BLOCKS:
             block = block.replace(HOST, "127.0.0.1")
             if language == "toml":
-                name = re.match(r"# (\w+\.toml)\n", block)[1]  # type: ignore[index]
+                name = re.match(r"# ([\w-]+\.toml)\n", block)[1]  # type: ignore[index]
                 (tmp_path / name).write_text(block.replace("0.0.0.0", "127.0.0.1").replace("29520", port))
                 load_config(tmp_path / name)
                 continue

@@ -174,6 +174,12 @@ def test_a_public_certificate_is_kept():
     assert hub("init run.toml") == 0
     assert Path("hub.pem").read_bytes() == Path("other/hub.pem").read_bytes() and not Path("ca.pem").exists()
     assert load_config("sites/island-0/run.toml").config.transport.ca_file == ""
+    edit('kind = "hub"', 'kind = "hub"\nca_file = "ca.pem"')
+    edit("hub.example.org", "alias.example.org")
+    assert hub("init run.toml") == 2
+    shutil.copy("other/ca.pem", ".")  # an institution's CA, without its key
+    assert (hub("init run.toml --host more.example.org"), hub("init run.toml")) == (2, 0)
+    assert Path("sites/island-0/ca.pem").read_bytes() == Path("ca.pem").read_bytes()
 
 
 def test_a_hub_of_hub_toml_keeps_its_credentials_and_its_state(capsys):

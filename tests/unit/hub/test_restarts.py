@@ -40,7 +40,7 @@ def supervise(tmp_path, monkeypatch):
     def run(*plan):
         failures = []
         (tmp_path / "plan").write_text("\n".join(plan))
-        code = restarts.supervise([sys.executable, "-Sc", HUB], tmp_path / "port", failures.append)
+        code = restarts.supervise(lambda _: [sys.executable, "-Sc", HUB], tmp_path / "port", failures.append)
         assert (tmp_path / "plan").read_text() == ""
         return code, failures
 

@@ -42,9 +42,14 @@ class RunHubFolder(HubFolder):
 
     @property
     def has_authority(self) -> bool:
-        """Whether the hub's certificate is from its own CA, or will be."""
+        """Whether the sites need the folder's CA, which may have yet to be created."""
         is_new = not Path(self._cert).exists()
         return bool(self._run.config.syncer.cert) and (is_new or (self.path / CA_CERT).exists())
+
+    @property
+    def can_issue(self) -> bool:
+        """Whether the folder has the key of that CA too, or will."""
+        return self.has_authority and (not Path(self._cert).exists() or (self.path / CA_KEY).exists())
 
     def is_revoked(self, island: int) -> bool:
         has_table = (self.path / self._table).exists()
@@ -89,7 +94,9 @@ class RunHubFolder(HubFolder):
         if Path(self._cert).exists():
             hub = self._identity(self._cert, self._key)
             known = {host.lower() for host in hub.hosts}
-            return hub if known.issuperset(map(str.lower, hosts)) else self._reissue(days, hosts)
+            # Without the CA's key, the certificate is an institution's, and may have wildcards.
+            is_kept = known.issuperset(map(str.lower, hosts)) or not self.can_issue
+            return hub if is_kept else self._reissue(days, hosts)
         if Path(self._key).exists():
             raise UserError(f"syncer.key: {self._key} would be replaced; remove it, or restore {self._cert}")
         if (self.path / CA_CERT).exists() or (self.path / CA_KEY).exists():
