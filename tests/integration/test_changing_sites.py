@@ -28,7 +28,7 @@ ROUND = 2 * SYNC_EVERY * SEQ_LEN  # tokens of the two islands that finish
 def settings_of(corpus):
     """The 14B recipe with a tiny model, for two islands."""
     settings = tomllib.loads((REPO / "train_configs/14b_decoupled.toml").read_text())
-    del settings["islands"], settings["syncer"]
+    del settings["islands"], settings["hub"]
     settings["model"] |= {
         "n_layers": 1, "dim": 32, "n_heads": 2, "n_kv_heads": 1, "head_dim": 16, "ffn_dim": 64, "vocab_size": 2048,
         "hf_assets_path": "bundled:bpe2048",

@@ -43,7 +43,7 @@ def test_two_stops_per_site_and_a_killed_hub_lose_nothing(tmp_path, corpus, monk
     authority, _, _ = make_certificates(tmp_path, "127.0.0.1")
     tokens = {f"island-{i}": f"{i}" * 32 for i in range(3)}
     write_secret(tmp_path / "tokens.toml", tomli_w.dumps(tokens))
-    hub, sites = HubProcess(tmp_path, **recipe["syncer"]), {}
+    hub, sites = HubProcess(tmp_path, **recipe["hub"]), {}
 
     def start(i, pace_s=0.5):
         write_secret(tmp_path / f"site{i}/island.token", tokens[f"island-{i}"])

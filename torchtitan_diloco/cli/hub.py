@@ -12,15 +12,17 @@ import tyro
 from torchtitan_diloco.cli import hub_init
 from torchtitan_diloco.cli.hub_init import MAX_ISLANDS, show_certificate
 from torchtitan_diloco.cli.overrides import split_overrides
-from torchtitan_diloco.cli.sources import SourceOptions
+from torchtitan_diloco.cli.sources import SourceOptions, is_url
 from torchtitan_diloco.cli.syncer import SyncerOptions, start
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.validation.ranges import FOLDER_NAME
 from torchtitan_diloco.errors import Replaced, UserError
 from torchtitan_diloco.hub.restarts import EXIT_REPLACED, push_failure, supervise
 from torchtitan_diloco.hub.setup.certificates import AUTHORITY_DAYS
-from torchtitan_diloco.hub.setup.folder import CONFIG, HubFolder
+from torchtitan_diloco.hub.setup.folder import CA_CERT, CONFIG, HubFolder
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
+from torchtitan_diloco.net.auth_tokens import OPERATOR
+from torchtitan_diloco.net.reachability import why_unreachable
 from torchtitan_diloco.observe.logs import log_to_stderr
 
 PORT, MILESTONE_INTERVAL = 29520, 1000
@@ -136,8 +138,8 @@ class Serve(SyncerOptions):
 class Evict(SourceOptions):
     """Remove an island from the running hub. The island exits, and can rejoin when it is started again."""
 
-    hub: Annotated[str, tyro.conf.Positional, tyro.conf.arg(metavar="URL")]
-    """The hub's URL."""
+    hub: Annotated[str, tyro.conf.Positional, tyro.conf.arg(metavar="URL|RUN.toml")]
+    """The hub's URL; or, in the hub's folder, the run's TOML file, which needs no options."""
     island: Island
     """The island's id."""
     token_file: Path | None = None
@@ -147,8 +149,20 @@ class Evict(SourceOptions):
         from torchtitan_diloco.net.eviction import RemoteEviction
 
         _require_range("ISLAND", self.island, 0, sys.maxsize)
-        RemoteEviction(self.hub, self.token(), str(self.ca_file or "")).evict(self.island)
+        url = self.hub if is_url(self.hub) else self._find_hub()
+        RemoteEviction(url, self.token(), str(self.ca_file or "")).evict(self.island)
         print(f"Island {self.island} is evicted. It rejoins at its next start, unless you run `hub revoke`.")
+
+    def _find_hub(self) -> str:
+        """Return the first address in the run's file that accepts connections, and default to the folder's credentials."""
+        run = load_config(self.hub)
+        folder, urls = RunHubFolder(run).path, run.config.transport.urls
+        if not urls:
+            raise UserError(f"transport.urls is empty in {self.hub}; give the hub's URL instead")
+        self.token_file = self.token_file or folder / f"{OPERATOR}.token"
+        if self.ca_file is None and (folder / CA_CERT).exists():
+            self.ca_file = folder / CA_CERT
+        return next((url for url in urls if not why_unreachable(url)), urls[0])
 
 
 @dataclass(kw_only=True, slots=True)

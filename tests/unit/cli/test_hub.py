@@ -113,6 +113,9 @@ def test_evict_needs_the_operators_token_and_a_member(capsys):
         evict = f"evict {server.url} 1 --ca-file hub/ca.pem --token-file hub/"
         assert hub(evict + "reader.token") == 2 and "the operator token" in capsys.readouterr().err
         assert hub(evict + "operator.token") == 2 and "island 1 is not in the run" in capsys.readouterr().err
+        with chdir("hub"), open("hub.toml", "a") as file:
+            print(f'[transport]\nkind = "hub"\nurls = ["{server.url}"]', file=file, flush=True)
+            assert hub("evict hub.toml 1") == 2 and "island 1 is not in the run" in capsys.readouterr().err
 
 
 def test_a_running_hub_serves_a_renewed_certificate_that_the_sites_trust():
