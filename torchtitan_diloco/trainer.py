@@ -46,6 +46,7 @@ from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model_check import record_model
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
 from torchtitan_diloco.titan.pipeline import last_stage_loss
+from torchtitan_diloco.titan.step_losses import StepLosses, own_share
 from torchtitan_diloco.titan.train_timeout import TrainTimeout
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 from torchtitan_diloco.titan.upstream_loader import partition_training_data
@@ -104,6 +105,10 @@ class DiLoCoTrainer(Trainer):
         self._setup = setup = build_setup(self, self.group, self.trace, self.drain, self.started)
         self._exchanged, setup.on_rollback = setup.parameters, self._roll_back
         setup.pack_record = self.record.pack
+        self._passes = 0  # backward passes of the current step
+        self._losses: StepLosses | None = None
+        if config.semi_sync.traits.outer_loop and config.semi_sync.guard.judges_loss:
+            self._losses = setup.losses = StepLosses(self, partial(self._global_model, setup))
         self.method = semi_sync.make_method(setup)
         # The LR schedule was built for the run's steps. From here on, the loop counts the island's steps.
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
@@ -209,6 +214,9 @@ class DiLoCoTrainer(Trainer):
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
         loss: torch.Tensor = super().forward_backward_step(**batch)
+        if self._losses:
+            self._losses.add(batch, own_share(self, loss), is_first=not self._passes)
+        self._passes += backward_passes(self)
         for _ in range(backward_passes(self)):
             self.method.after_backward()
         if self.parallel_dims.pp_enabled and self.metrics_processor.should_log(self.step):
@@ -247,7 +255,7 @@ class DiLoCoTrainer(Trainer):
             move_schedule(self.lr_schedulers, step - 1)
             self.step = self.trace.step = step
         self.metrics_processor.begin_step(step)
-        seen = self.ntokens_seen
+        seen, self._passes = self.ntokens_seen, 0
         try:
             super().train_step(data_iterator)
         except semi_sync.Discarded:

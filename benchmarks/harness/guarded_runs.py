@@ -1,6 +1,8 @@
 """The quality study's transformer on virtual sites, with faults and legitimate changes, to test the guard on deltas."""
 
+import json
 import math
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -29,6 +31,10 @@ from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.observe.requests import ask
 from torchtitan_diloco.outer import outliers
 from torchtitan_diloco.semi_sync import make_method
+from torchtitan_diloco.semi_sync.base import SemiSync, Setup
+from torchtitan_diloco.semi_sync.global_model import global_model
+from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
+from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 
 DIM, SEQ_LEN, LR = 32, 16, 0.005
 
@@ -39,8 +45,11 @@ class Island:
 
     Attributes:
         rate: The factor on its learning rate, by the run's progress and the number of its job.
-        reverse: Whether it reads the text backwards and with permuted characters, as a different language.
+        reverse: By the run's progress, the share of its sequences that it reads backwards and with permuted characters,
+            as a different language.
         starts, restarts: When its first job starts, and when that job is stopped and another one started.
+        leaves: The step after which it stops for good.
+        noise: By the run's progress, the share of its characters that are replaced at random.
         outage: When it cannot reach the hub.
         flip: The step after which the top exponent bit of one weight flips.
     """
@@ -49,7 +58,9 @@ class Island:
     batch: int = 8
     step_s: float = 1.0
     sync_every: int | None = None
-    reverse: bool = False
+    reverse: Callable[[float], float] = lambda progress: 0.0
+    noise: Callable[[float], float] = lambda progress: 0.0
+    leaves: float = math.inf
     starts: float = 0.0
     restarts: float = math.inf
     outage: tuple[float, float] | None = None
@@ -74,19 +85,24 @@ class Case:
 
 @dataclass
 class Result:
-    """``ends`` has how each island's last job ended. ``margin`` is the largest ratio that the threshold was compared with."""
+    """``ends`` has how each island's last job ended. ``margin`` is the largest ratio that the threshold was compared with.
+
+    ``weights`` are the global ones of the first island that finished, or else of the last island. ``rises`` has, for each
+    comparison of an island's loss with the anchors', their difference.
+    """
 
     weights: dict[str, torch.Tensor]
     ends: list[str]
     events: list[list[dict[str, Any]]]
     margin: float
+    rises: list[float]
 
     def of(self, kind: str) -> list[dict[str, Any]]:
         return [event for trace in self.events for event in trace if event["event"] == kind]
 
     @property
     def loss(self) -> float:
-        """The held-out loss of island 0's final model, in nats per character."""
+        """The held-out loss of the final model, in nats per character."""
         return Replicas(self.weights, 1).evaluate(torch.from_numpy(_text().held_out))
 
 
@@ -96,7 +112,10 @@ def _text() -> Domain:
 
 
 class Learner:
-    """AdamW or Muon with linear warm-up and decay. ``job`` returns the number of the current job."""
+    """AdamW or Muon with linear warm-up and decay. ``job`` returns the number of the current job.
+
+    Between steps, the optimizers' learning rate is 1, so that it shows the factor of a method's warm-up.
+    """
 
     def __init__(self, case: Case, number: int, sync_every: int) -> None:
         self.island, self.case, self.job = case.islands[number], case, lambda: 1
@@ -108,28 +127,76 @@ class Learner:
         optimizers += [torch.optim.Muon(matrices, adjust_lr_fn="match_rms_adamw")] if matrices else []
         self.replica = Replica([self.weights], optimizers)
         self._random = torch.Generator().manual_seed(1000 * case.seed + number)
+        self._batches: deque[torch.Tensor] = deque(maxlen=COMPARED_STEPS)
+        self._steps: list[tuple[float, float]] = []
+        for optimizer in optimizers:
+            optimizer.param_groups[0]["lr"] = 1.0
+        rises: list[float] = []
+        self.rises = lambda: rises  # shared with the checkpoints' copies
+
+    def begin(self, method: SemiSync, setup: Setup) -> None:
+        """Start a job."""
+        self._global_model = lambda: global_model(method, setup)
+        self._drain = lambda: setup.drain.request("it leaves")
+        self._steps.clear()
+        self._batches.clear()
+
+    def take(self) -> list[tuple[float, float]]:
+        steps, self._steps = self._steps, []
+        return steps
+
+    @torch.no_grad()
+    def compare(self, steps: int) -> tuple[list[float], list[float]]:
+        batches = [*self._batches][-steps:]
+        own = [self._loss(tokens).item() for tokens in batches]
+        with self._global_model():
+            anchors = [self._loss(tokens).item() for tokens in batches]
+        self.rises().append((sum(own) - sum(anchors)) / steps)
+        return own, anchors
+
+    def global_weights(self) -> dict[str, torch.Tensor]:
+        with self._global_model():
+            return {name: w.detach().clone() for name, w in self.weights.items()}
+
+    def _loss(self, tokens: torch.Tensor) -> torch.Tensor:
+        model = SimpleNamespace(stacked={name: w[None] for name, w in self.weights.items()}, layers=1)
+        return Replicas.losses(model, tokens[None]).sum()
 
     def train(self, step: int) -> int:
         text, progress, warmup = torch.from_numpy(_text().training), step / self.steps, self.case.warmup
         tokens = text[torch.randint(len(text), (self.island.batch,), generator=self._random)]
-        tokens = (95 - tokens).flip(1) if self.island.reverse else tokens
-        model = SimpleNamespace(stacked={name: w[None] for name, w in self.weights.items()}, layers=1)
-        Replicas.losses(model, tokens[None]).sum().backward()
+        count = round(self.island.reverse(progress) * len(tokens))
+        tokens[:count] = (95 - tokens[:count]).flip(1)
+        if share := self.island.noise(progress):
+            noise = torch.randint(96, tokens.shape, generator=self._random, dtype=tokens.dtype)
+            tokens = torch.where(torch.rand(tokens.shape, generator=self._random) < share, noise, tokens)
+        (loss := self._loss(tokens)).backward()
         nn.utils.clip_grad_norm_(self.weights.values(), MAX_GRAD_NORM, foreach=True)
         schedule = min(progress / warmup, (1 + 1 / self.steps - progress) / (1 - warmup))
         for optimizer in self.replica.optimizers:
-            optimizer.param_groups[0]["lr"] = LR * schedule * self.island.rate(progress, self.job())
+            group = optimizer.param_groups[0]
+            group["lr"] = rate = LR * schedule * self.island.rate(progress, self.job()) * group["lr"]
             optimizer.step()
             optimizer.zero_grad()
+            group["lr"] = 1.0
+        self._steps.append((loss.item(), rate))
+        self._batches.append(tokens)
+        if step >= self.island.leaves:
+            self._drain()
         if step == self.island.flip:
             self.weights["lm_head"].data.view(torch.int32)[0, -1] ^= 1 << 30
         return self.island.batch * SEQ_LEN
 
 
 class GuardedSite(Site):
-    """A job that ends with the guard's error returns its message."""
+    """A job that ends with the guard's error returns its message. ``latest`` is the latest job's learner."""
+
+    latest: Any = None
 
     def _train(self, learner: Any) -> str:
+        self.latest = learner
+        if isinstance(learner, Learner):
+            learner.begin(self.method, self.method.setup)
         try:
             return super()._train(learner)
         except Rejected as error:
@@ -156,14 +223,15 @@ def _ratios() -> Iterator[list[float]]:
 
 
 def run(case: Case, folder: Path) -> Result:
-    """Run a case through the hub, or for gossip in threads, where the islands' times have no effect."""
+    """Run a case through the hub, or for gossip in threads, where ``restarts`` is a step and other times have no effect."""
     settings = {"sync_every": 10, "num_islands": len(case.islands), "outer.momentum": 0.6, **case.settings}
     config = semi_sync_config(settings)
     learners = [Learner(case, number, config.sync_every) for number in range(len(case.islands))]
     with _ratios() as ratios:
         ends = (_gossip if config.traits.gossip else _through_hub)(case, config, learners, folder)
     traces = [events(folder / f"island-{number}") for number in range(len(learners))]
-    return Result({name: w.detach() for name, w in learners[0].weights.items()}, ends, traces, max(ratios))
+    final = learners[ends.index("done") if "done" in ends else -1].global_weights()
+    return Result(final, ends, traces, max(ratios), [rise for each in learners for rise in each.rises()])
 
 
 def _through_hub(case: Case, config: SemiSyncConfig, learners: list[Learner], folder: Path) -> list[str]:
@@ -191,7 +259,7 @@ def _through_hub(case: Case, config: SemiSyncConfig, learners: list[Learner], fo
         if case.amend:
             clock.at(case.steps / 2, partial(ask, folder / "island-0", "1", dict(case.amend)))
         clock.run(100 * case.steps, lambda: len(ends) == len(sites))
-    learners[:] = [site.learner for site in sites]
+    learners[:] = [site.latest for site in sites]
     return [ends.get(number, "stuck") for number in range(len(sites))]
 
 
@@ -199,21 +267,37 @@ def _gossip(case: Case, config: SemiSyncConfig, learners: list[Learner], folder:
     config = replace(config, gossip=replace(config.gossip, js_probe_every=0))
     mailbox = partial(MemoryMailbox, Inbox())
 
-    def job(number: int, learner: Learner) -> str:
+    def job(number: int, learner: Learner, saved: tuple[int, str, dict[str, Any]] | None = None) -> str:
         more = {"make_transport": None, "make_mailbox": mailbox, "sync_every": learner.island.sync_every}
+        more |= {
+            "losses": learner,
+            "rollback_rewarm_steps": DEFAULT_STEPS,
+            "incarnation": f"job{learner.job()}",
+        }
         replica = Replica([nn.Sequential(learner.weights)], learner.replica.optimizers)  # one block
         setup = setup_of(config, case.steps, number, replica, folder, **more)
-        method, end = make_method(setup), "done"
+        method, step, stop = make_method(setup), 0, math.inf if saved else learner.island.restarts
+        learner.begin(method, setup)
         try:
-            step = method.join(0)
-            while step < method.last_step():
-                step = method.after_inner_step(step + 1, learner.train(step + 1))
+            if saved:
+                step = saved[0]
+                method.restore(json.loads(saved[1]), saved[2])
+            step = method.join(step)
+            while step < min(method.last_step(), stop) and not setup.drain.is_set():
+                step = setup.trace.step = method.inner_step(step + 1, lambda step: None)
+                step = setup.trace.step = method.after_inner_step(step, learner.train(step))
+            if method.complete():
+                return "done"
+            method.save_and_leave(lambda: None)
         except Rejected as error:
-            end = str(error)
+            return str(error)
         finally:
             method.leave("done" if method.complete() else "failure")
             setup.trace.close()
-        return end
+        if setup.drain.is_set():
+            return setup.drain.reason
+        learner.job, (description, tensors) = lambda: 2, method.state()
+        return job(number, learner, (step, json.dumps(description), tensors))
 
     with ThreadPoolExecutor(len(learners)) as pool:
         return list(pool.map(job, range(len(learners)), learners))
@@ -238,6 +322,10 @@ HARDEST = ("streaming", "decoupled, no grace", "gossip")
 """The methods with the shortest first deltas, the fewest deltas per slot and the fewest peers."""
 
 _USUAL, _STILL = Island(), times(1e-3)
+_OTHER_DATA = Island(reverse=lambda progress: 1.0)
+_HARDER = Island(reverse=lambda progress: 0.75 * (progress > 0.53))
+_HARD_STRETCH = Island(noise=lambda progress: 0.3 * (0.53 < progress < 0.63))
+_OVERSHOOT = {"outer.lr": 1.5, "outer.momentum": 0.6}
 _RAISED = Island(rate=lambda progress, job: 0.2 if job == 1 else 2.0, restarts=80.0)
 
 HEALTHY: dict[str, Case] = {
@@ -250,22 +338,31 @@ HEALTHY: dict[str, Case] = {
     "a tenfold speed": Case(
         (_USUAL, *[Island(step_s=10.0, sync_every=2)] * 2), {"sync_every": 20, "fragments": 1}
     ),
-    "different data": Case((_USUAL, _USUAL, Island(reverse=True))),
+    "different data": Case((_USUAL, _USUAL, _OTHER_DATA)),
     "a rate that jumps tenfold everywhere": Case(
         (replace(times(1), rate=lambda p, job: 2.0 if p > 0.5 else 0.2),) * 3
     ),
     "one island that barely moves": Case((_USUAL, _USUAL, _STILL)),
     "one of two islands at 1% of the rate": Case((_USUAL, times(0.01))),
     "Muon": Case(muon=True),
+    "a change to a harder mixture": Case((_HARDER,) * 2),
+    "a change to a harder mixture on a lone island": Case((_HARDER,)),
+    "a stretch of hard documents": Case((_USUAL, _HARD_STRETCH)),
+    "a stretch of hard documents on a lone island": Case((_HARD_STRETCH,)),
+    "batches of one sequence": Case((Island(batch=1),) * 3),
+    "batches of one sequence on a lone island": Case((Island(batch=1),)),
+    "anchors that overshoot": Case((_USUAL,) * 2, _OVERSHOOT),
+    "anchors that overshoot on a lone island": Case((_USUAL,), _OVERSHOOT),
     **{f"codec {wire}": Case(settings={"codec.wire": wire}) for wire in ("bf16", "int8", "int4", "fp4_e3m0")},
 }
 """Runs in which the guard must find nothing, under every method."""
 
 HEALTHY_WITH_HUB: dict[str, Case] = {
     "a fresh joiner": Case((_USUAL, _USUAL, Island(starts=85.0))),
-    "a fresh joiner with other data": Case((_USUAL, _USUAL, Island(starts=85.0, reverse=True))),
+    "a fresh joiner with other data": Case((_USUAL, _USUAL, replace(_OTHER_DATA, starts=85.0))),
     "a fresh joiner at H = 4": Case((_USUAL, _USUAL, Island(starts=85.0)), {"sync_every": 4}),
     "a joiner of a run that barely moves": Case((_STILL, Island(starts=85.0))),
+    "a joiner of a run at a tenth of the rate": Case((times(0.1), Island(starts=85.0))),
     "an outage of one island": Case((_USUAL, _USUAL, Island(outage=(50.0, 110.0)))),
     "an outage of the hub in warm-up": Case((Island(outage=(35.0, 120.0)),) * 3, warmup=0.75),
     "an amended H": Case(settings={"sync_every": 4}, amend={"semi_sync.sync_every": 40}),
@@ -282,3 +379,31 @@ HEALTHY_WITH_HUB: dict[str, Case] = {
 def healthy_cases(method: str) -> dict[str, Case]:
     cases = HEALTHY if method.startswith("gossip") else HEALTHY | HEALTHY_WITH_HUB
     return {name: case.under(METHODS[method]) for name, case in cases.items()}
+
+
+def fault_cases(
+    method: str, islands: int, steps: int = 240, factor: float = 100.0, seed: int = 0
+) -> dict[str, tuple[Case, Case]]:
+    """Return runs whose last island has a fault, each with the run that never trains the faulty steps.
+
+    The seed also moves the fault's first step within a sync interval. In the cooldown, the rate is below a fifth of its peak.
+    """
+    half, late = (int(share * steps) + 7 * seed % 12 for share in (0.5, 0.83))
+    peers, absent = (_USUAL,) * (islands - 1), (Island(leaves=steps // 3),) * (islands - 1)
+    resumed = Island(rate=lambda progress, job: 1.0 if job == 1 else factor, restarts=half)
+    spike = lambda size: Island(
+        rate=lambda progress, job: size if half < progress * steps <= half + 4 else 1.0
+    )
+    pairs = {
+        "from the first step": ((*peers, times(factor)), peers or (times(0.0),)),
+        "from halfway": ((*peers, times(factor, half / steps)), (*peers, Island(leaves=half))),
+        "at a resume": ((*peers, resumed), (*peers, Island(leaves=half))),
+        "in the cooldown": ((*peers, times(factor, late / steps)), (*peers, Island(leaves=late))),
+        "after the peers have left": ((*absent, times(factor, half / steps)), (*absent, Island(leaves=half))),
+        "four steps on all islands": ((spike(factor),) * islands, (spike(0.0),) * islands),
+        "a flipped exponent bit": ((*peers, Island(flip=half)), (*peers, _USUAL)),
+    }
+    if islands == 1:
+        del pairs["after the peers have left"]
+    case = Case(settings=METHODS[method], steps=steps, seed=seed)
+    return {name: (replace(case, islands=a), replace(case, islands=b)) for name, (a, b) in pairs.items()}

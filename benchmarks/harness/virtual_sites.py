@@ -19,6 +19,7 @@ from torchtitan_diloco.config.schema.diloco import IslandConfig, SemiSyncConfig
 from torchtitan_diloco.data.auditing.ledger import Ledger
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.semi_sync import make_method
+from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 
 TIMED = (
     "exchange.hub_client.transport", "exchange.hub_client.connection", "exchange.hub_client.session",
@@ -51,7 +52,8 @@ class Site:
     """One island's jobs. They call the method as the trainer does.
 
     Attributes:
-        learner: The latest checkpoint's ``replica`` and ``train(step) -> tokens``. It may also be a data feed.
+        learner: The latest checkpoint's ``replica`` and ``train(step) -> tokens``. It may also be a data feed, and
+            provide the guard's ``Losses``.
         settings: Further ones that the islands must agree on.
         method: That of the current or latest job.
         trained: Tokens of all steps made.
@@ -94,6 +96,8 @@ class Site:
         data = {}
         if hasattr(learner, "holds"):
             data = {"feed": learner, "ledger": Ledger(self.folder / f"island-{number}", number, clock.time)}
+        if hasattr(learner, "compare"):
+            data |= {"losses": learner, "rollback_rewarm_steps": DEFAULT_STEPS}
         if self.tokens:
             data["tokens"] = self.tokens
         setup = setup_of(

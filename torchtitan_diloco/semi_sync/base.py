@@ -4,7 +4,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 
@@ -23,6 +23,18 @@ from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.registry import METHOD, Registry
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.data_assignment import SampleFeed
+
+
+class Losses(Protocol):
+    """The training losses, in nats per token. All ranks make each call together, and the gateway's result counts."""
+
+    def take(self) -> list[tuple[float, float]]:
+        """Return the loss and the learning rate of each inner step since the previous call."""
+        ...
+
+    def compare(self, steps: int) -> tuple[list[float], list[float]]:
+        """Return the losses on the latest steps' batches with the present weights, and with the global parameters."""
+        ...
 
 
 @dataclass(slots=True)
@@ -50,6 +62,7 @@ class Setup:
         on_rollback: Called on all ranks when the island follows a rollback, with the run's rollbacks and the last of the
             island's steps that survives.
         pack_record: Returns the packed model record, which a hub adds to its milestones.
+        losses: Lets the guard judge the island's progress by its loss.
     """
 
     config: SemiSyncConfig
@@ -81,6 +94,11 @@ class Setup:
     rollback_rewarm_steps: int = 0
     on_rollback: Callable[[Sequence[Rollback], int], None] = lambda rollbacks, step: None
     pack_record: Callable[[], bytes] = bytes
+    losses: Losses | None = None
+
+    @property
+    def judges_loss(self) -> bool:
+        return self.losses is not None and self.config.guard.judges_loss
 
 
 class Discarded(Exception):

@@ -2,7 +2,8 @@
 
 import math
 from collections.abc import Iterable, Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Any, TypeVar
 
 import msgspec
 import torch
@@ -12,12 +13,20 @@ from torchtitan_diloco.errors import Rejected
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.norms import square_norm
 from torchtitan_diloco.outer.outcome import SlotResult
-from torchtitan_diloco.outer.outliers import DeltaReport
+from torchtitan_diloco.outer.outliers import MIN_HISTORY, DeltaReport, describe_outliers
 from torchtitan_diloco.outer.sharded import map_parts
+from torchtitan_diloco.semi_sync.loss_guard import Rise
 
 HISTORY = 8  # merged deltas remembered per fragment
 CLEAN_INTERVALS = 8  # without an outlier, after which the earlier ones are forgotten
 ALERT = "outlier"
+FIRST_WEIGHTS = 0.2
+"""The share of the weights' norm that an island reports until it has a history, which tightens the limit on its deltas.
+
+The loss of initial weights falls even at a ruinous learning rate, and a wrong rejection by the norm ends no island.
+"""
+
+Result = TypeVar("Result", bound=SlotResult)
 
 
 class Stored(msgspec.Struct):
@@ -35,10 +44,16 @@ class Stored(msgspec.Struct):
 
 
 class DeltaGuard:
-    """Lives on the gateway. ``report`` may run on the data path, and the other methods run on the training thread."""
+    """Lives on the gateway. ``report`` may run on the data path, and the other methods run on the training thread.
 
-    def __init__(self, config: GuardConfig, trace: Trace, fragments: int) -> None:
-        self._config, self._trace = config, trace
+    Args:
+        judges_loss: Whether a ``LossGuard`` has passed every delta that is sent.
+    """
+
+    def __init__(self, config: GuardConfig, trace: Trace, fragments: int, judges_loss: bool = False) -> None:
+        self._config, self._trace, self._judges_loss = config, trace, judges_loss
+        self._jumps: set[int] = set()  # fragments whose latest delta was far above their history
+        self._unreported = ""  # the reason for withholding, until a slot's event has it
         self._stored = Stored([[] for _ in range(fragments)])
         self._weights: dict[int, tuple[int, float]] = {}  # fragment -> version and norm of an anchor
         self._latest = ""  # the reason for the latest rejection
@@ -52,9 +67,18 @@ class DeltaGuard:
         return math.sqrt(sum(square for flat in flats for square in map_parts(square_norm, flat)))
 
     def report(
-        self, index: int, norm: float, steps: int, version: int, anchor: Iterable[torch.Tensor]
+        self,
+        index: int,
+        norm: float,
+        steps: int,
+        version: int,
+        anchor: Iterable[torch.Tensor],
+        vouched: bool = False,
     ) -> DeltaReport:
-        """Describe a delta of fragment ``index``, whose ``anchor`` has this version."""
+        """Describe a delta of fragment ``index``, whose ``anchor`` has this version.
+
+        If the loss has ``vouched`` for the island's scale, a delta that is smaller than the weights is not judged.
+        """
         mode, threshold = self._config.mode, self._config.threshold
         if mode == "off":
             return DeltaReport(mode, threshold, 0.0, steps, 0.0)
@@ -63,6 +87,9 @@ class DeltaGuard:
         if not measured <= version < 2 * measured:
             self._weights[index] = _, weights = version, _rounded(self.norm_of(anchor))
         history = tuple(self._stored.history[index])
+        mode = "off" if vouched and norm <= weights else mode
+        if self._judges_loss and len(history) < MIN_HISTORY:
+            weights = _rounded(FIRST_WEIGHTS * weights)
         return DeltaReport(mode, threshold, _rounded(norm), steps, weights, history)
 
     def settle(self, index: int, outcome: SlotResult, delta: DeltaReport | None, resets: int) -> None:
@@ -76,39 +103,61 @@ class DeltaGuard:
     def merged(self, index: int, slot: int, delta: DeltaReport) -> None:
         """Record a delta that was merged and is no outlier."""
         stored = self._stored
-        if stored.probation:  # a faulty island must not raise its own limit with deltas that barely pass
+        is_vouched = delta.mode == "off"
+        has_jumped = bool(delta.established) and not replace(delta, mode="reject").is_exempt
+        # A faulty island must not raise its own limit. A jump counts once the loss has passed another interval.
+        is_doubtful = stored.probation or (self._judges_loss and has_jumped and index not in self._jumps)
+        self._jumps = self._jumps | {index} if has_jumped else self._jumps - {index}
+        if delta.norm and (is_vouched or not is_doubtful):
+            if not delta.history or has_jumped:
+                stored.steady_since = max(slot, stored.steady_since)
+            stored.history[index] = [*stored.history[index], (delta.norm, delta.steps)][-HISTORY:]
+        if stored.probation:
             stored.probation -= 1
             if not stored.probation:
                 stored.rejections = 0
                 self._trace.alert(ALERT, "")
-        elif delta.norm:
-            if not delta.history or (delta.established and not delta.is_exempt):
-                stored.steady_since = max(slot, stored.steady_since)
-            stored.history[index] = [*stored.history[index], (delta.norm, delta.steps)][-HISTORY:]
 
     def outlier(
         self, index: int, slot: int, delta: DeltaReport, why: str, rejected: bool, resets: int
     ) -> None:
         """Record an outlier. If ``rejected``, the caller resets the island."""
-        stored, self._latest = self._stored, why
-        stored.probation = CLEAN_INTERVALS * len(stored.history)
         if rejected and resets == self.resets:
-            self.resets += 1
-            stored.rejections += 1
+            self._count_rejection(why, is_harmful=not self._judges_loss)
+        self._announce(index, slot, why, rejected, norm=delta.norm)
+
+    def risen(self, index: int, slot: int, rise: Rise) -> None:
+        """Record a loss that rose before the delta for ``slot`` was sent. If it is rejected, the caller resets the island."""
+        if rise.rejected:
+            self._count_rejection(rise.why, is_harmful=True)
+            self._unreported = rise.why
+        self._announce(index, slot, rise.why, rise.rejected)
+
+    def with_withheld(self, outcome: Result) -> Result:
+        """Add a risen loss to the outcome of the first slot that lacks the island's progress, for its ``round`` event."""
+        why, self._unreported = self._unreported, ""
+        reasons = {**outcome.outliers, self._trace.island: why}
+        return replace(outcome, reason=describe_outliers(reasons)) if why else outcome
+
+    def _count_rejection(self, why: str, is_harmful: bool) -> None:
+        self.resets += 1
+        if is_harmful:
+            self._stored.rejections, self._latest = self._stored.rejections + 1, why
+
+    def _announce(self, index: int, slot: int, why: str, rejected: bool, **fields: float) -> None:
+        self._stored.probation = CLEAN_INTERVALS * len(self._stored.history)
         fate = "was rejected" if rejected else "was merged"
         message = f"its delta for slot {slot} is an outlier and {fate}: {why}"
-        self._trace.event(
-            "outlier", round=slot, fragment=index, norm=delta.norm, rejected=rejected, message=message
-        )
+        self._trace.event("outlier", round=slot, fragment=index, **fields, rejected=rejected, message=message)
         self._trace.alert(ALERT, f"{message}; check its optimizer settings, data and hardware")
 
     def error(self) -> Rejected | None:
         """Return the error with which the island must exit after a rejection, if it has had too many."""
-        if not 0 < self._config.max_rejections <= self._stored.rejections:
+        if not (self._latest and 0 < self._config.max_rejections <= self._stored.rejections):
             return None
         return Rejected(
             f"semi_sync.guard.max_rejections: {self._stored.rejections} deltas of this island were rejected as outliers, "
-            f"the last because {self._latest}; compare its optimizer settings with the other islands' and have its nodes "
+            f"the last because {self._latest}; check its optimizer settings and its data and have its nodes "
             'tested, or set semi_sync.guard.mode = "warn" if the difference is intended'
         )
 

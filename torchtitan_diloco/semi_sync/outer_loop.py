@@ -37,6 +37,7 @@ from torchtitan_diloco.semi_sync.gateways.build import build_gateways
 from torchtitan_diloco.semi_sync.healing import CatchUp, StateChange
 from torchtitan_diloco.semi_sync.leased_data import DUPLICATE, LeasedData
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
+from torchtitan_diloco.semi_sync.loss_guard import LossGuard
 from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import dump, partition
 from torchtitan_diloco.semi_sync.pending import PendingSync
@@ -80,6 +81,7 @@ class OuterLoop(SemiSync):
         self.catch_up = CatchUp()
         self.data_path, self.storage, self._wire = build_gateways(setup, self.fragments, self.make_wire)
         self.rewarm = Rewarm(setup.replica.optimizers if setup.replica else (), setup.rewarm_steps)
+        self.loss_guard = LossGuard(setup)
         self.token_account = TokenAccount(setup.trace, setup.run_id, [f.numel for f in self.fragments])
         self.moments = MomentSync(setup, self.fragments, self.data_path)
         # Shards can be reassigned only if every island stops reading until the slot ends.
@@ -268,6 +270,7 @@ class OuterLoop(SemiSync):
             if self.session:
                 self.session.guard.roll_back(self.session.state.slot)
             self.moments.drop()
+            self.loss_guard.restart()
             self.rewarm.start(setup.rollback_rewarm_steps)
         for index, tokens in enumerate(self.counters.tokens):
             self.token_account.retain(index, 0 if index in change.changed else tokens, "rollback")
@@ -359,6 +362,7 @@ class OuterLoop(SemiSync):
         """Set a fragment to ``alpha * local + (1 - alpha) * anchor`` and reset its counters."""
         self.data_path.load(self.fragments[index], self._anchor(index), alpha)
         self.counters.reset(index)
+        self.loss_guard.anchor_loaded()
 
     def fetch_anchor(self, index: int) -> Shards:
         """Return this rank's shards of a fragment's anchor."""
@@ -373,8 +377,34 @@ class OuterLoop(SemiSync):
 
     def reset_rejected(self) -> None:
         """Reset the island after the guard has rejected its delta. Raises Rejected if that has happened too often."""
+        self._restart_rejected()
+        if not self.complete():
+            self._check_rejections()
+
+    def check_loss(self, step: int, slot: int, may_exit: bool = True) -> bool:
+        """Judge the island's weights before it sends for ``slot`` or stops. Reset it and return True if they are rejected.
+
+        With ``may_exit``, raises Rejected if that has happened too often.
+        """
+        if (rise := self.loss_guard.check(step, self.own_interval(slot))) is None:
+            return False
+        if self.session:
+            self.session.guard.risen(self.clock.fragment_of(slot), slot, rise)
+        if rise.rejected:
+            self._restart_rejected()
+            self.data.discard(self.outer)
+            if may_exit:
+                self._check_rejections()
+        return rise.rejected
+
+    def _restart_rejected(self) -> None:
         self._reset("rejected")
-        if (error := self._ask(lambda session: session.guard.error())) and not self.complete():
+        if self.loss_guard.is_active:
+            self.loss_guard.restart(self.own_interval(self.next_slot))
+            self.rewarm.start(self.setup.rollback_rewarm_steps)
+
+    def _check_rejections(self) -> None:
+        if error := self._ask(lambda session: session.guard.error()):
             raise error
 
     def _reset(self, cause: Cause) -> None:
@@ -400,6 +430,7 @@ class OuterLoop(SemiSync):
 
     def _count_step(self, tokens: int) -> None:
         self.counters.count_step(tokens)
+        self.loss_guard.count_step()
         self.token_account.train(tokens)
         self.data.stepped(self.outer)
 
@@ -490,7 +521,7 @@ class OuterLoop(SemiSync):
             "landed": [(f.slot, f.fragment, f.apply_at) for f in self.flights if f.landed],
             "account": self.token_account.state(),
             **({"merged": self.budget.merged} if self.budget else {}),
-            "guard": self.session.guard.state(),
+            "guard": self.session.guard.state() | self.loss_guard.state(),
             **self.data.state(),
         }
         return {"outer": outer.describe(), "own": own}, outer.tensors() | self.session.wire.residuals()
@@ -520,6 +551,7 @@ class OuterLoop(SemiSync):
         self.counters.restore(own["steps"], own["tokens"])
         self.flights = [PendingSync(slot, i, at, landed=True) for slot, i, at in own.get("landed", ())]
         self.data.restore(own)
+        self.loss_guard.restore(own.get("guard"))
         self.token_account.restore(
             own.get("account"), self.counters.tokens, generation_of(description["outer"])
         )

@@ -40,6 +40,8 @@ class PendingSync:
         overdue: Set once training continues without the result.
         offered: On the gateway, completes when the transport has the payload and ``finite`` is known.
         report, resets: On the gateway, the delta's norm and ``DeltaGuard.resets`` when it was sent.
+        withheld: Whether the guard keeps the island's progress out of the slot.
+        vouched: ``LossGuard.vouches`` when it was sent.
     """
 
     slot: int
@@ -53,6 +55,8 @@ class PendingSync:
     offered: Future[None] = field(default_factory=completed, compare=False)
     report: DeltaReport | None = field(default=None, compare=False)
     resets: int = 0
+    withheld: bool = False
+    vouched: bool = False
 
 
 def trace_round(

@@ -49,7 +49,7 @@ class Session:
     ) -> None:
         self._setup, self._fragments, self._account = setup, fragments, account
         self.wire = wire
-        self.guard = DeltaGuard(setup.config.guard, setup.trace, len(fragments))
+        self.guard = DeltaGuard(setup.config.guard, setup.trace, len(fragments), setup.judges_loss)
         self.outer: OuterState | None = None
         self.transport: Transport | None = None
         self.rejoins = -1

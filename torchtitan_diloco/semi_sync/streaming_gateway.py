@@ -16,6 +16,7 @@ from torchtitan_diloco.outer.amendments import Changes
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
+from torchtitan_diloco.outer.outcome import IDLE
 from torchtitan_diloco.outer.sharded import map_parts
 from torchtitan_diloco.outer.state import OuterStepResult
 from torchtitan_diloco.semi_sync.base import Setup
@@ -70,7 +71,12 @@ class StreamingGateway:
         header = self._session.header(
             index, slot, counters, finite=True, asked=asked, **self._data.header(outer, interval=interval)
         )
-        self._account.send(index, slot, header.tokens, None if self._data.reassigns else header.positions)
+        if flight.withheld:
+            # A slot that reassigns the shards skips the samples of an unusable delta. Otherwise a later header does.
+            steps = max(1, header.steps) if self._data.reassigns else 0
+            header = replace(header, steps=steps, tokens=0, finite=not steps)
+        is_permanent = not (self._data.reassigns or flight.withheld)
+        self._account.send(index, slot, header.tokens, header.positions if is_permanent else None)
         transport, outer_step = self.transport, outer.outer_step(index, slot)
         path, fragment = self._path, outer.fragments[index]
         guard, anchor = self._session.guard, outer.states[index].anchor
@@ -84,19 +90,26 @@ class StreamingGateway:
 
         def encode() -> torch.Tensor:
             values = delta()
+            if flight.withheld:
+                for gather in moments.values():
+                    gather()
+                flight.report = guard.report(index, 0.0, 0, header.version, [anchor])
+                return wire.blank(index, slot)
             flat = {name: gathered(gather) for name, gather in moments.items()}
             values.finite &= all(all(map_parts(is_finite, moment)) for moment in flat.values())
             payload = wire.encode(index, slot, values, **flat)
             flight.finite = values.finite
             flight.report = guard.report(
-                index, math.sqrt(values.square), header.steps, header.version, [anchor]
+                index, math.sqrt(values.square), header.steps, header.version, [anchor], flight.vouched
             )
             return payload if values.finite else wire.blank(index, slot)
 
         def send() -> None:
             payload = encode()
             transport.offer(
-                replace(header, finite=flight.finite, guard=flight.report), payload, step_and_prefetch
+                replace(header, finite=header.finite and flight.finite, guard=flight.report),
+                payload,
+                step_and_prefetch,
             )
 
         flight.resets = guard.resets
@@ -119,6 +132,8 @@ class StreamingGateway:
             return Outcome(flight.slot, "open") if cut_off else None
         if outcome.status == "committed" and outer.states[index].version != flight.version:
             outcome = replace(outcome, status="behind", reason="taken from another island meanwhile")
+        if flight.withheld and outcome.reason == "no delta is finite":
+            outcome = replace(outcome, reason=IDLE)
         committed = outcome.status == "committed"
         counted = committed and self._setup.island in outcome.participants
         # Only the heal shows whether an overdue delta was merged.
@@ -146,6 +161,8 @@ class StreamingGateway:
 
     def record(self, flight: PendingSync, outcome: Outcome, stall_s: float) -> None:
         setup, state = self._setup, self._session.state.states[flight.fragment]
+        if flight.withheld:
+            outcome = self._session.guard.with_withheld(outcome)
         trace_round(
             setup.trace,
             setup.config.method,

@@ -118,16 +118,19 @@ class StreamingLoop(OuterLoop):
             self._gateway.end_outage()
         self.parameters.rebase(self.fragments[index], overdue.values, self.fetch_anchor(index), alpha)
         self.counters.add(index, -overdue.steps, -overdue.tokens)
+        self.loss_guard.anchor_loaded()
 
     def settle(self, outcome: Outcome, step: int, began: float) -> int:
         """Finalize the oldest pending sync on all ranks. Return the step to continue from."""
         flight = self.flights.pop(0)
         index = flight.fragment
-        failed = outcome.status == "failed" and self.counters.steps[index] > 0
+        failed = outcome.status == "failed" and self.counters.steps[index] > 0 and not flight.withheld
         rejected = self._is_rejected(outcome)
         if outcome.status == "committed":
             self.take_over(flight)
-            if flight.finite and not rejected:
+            if flight.withheld:
+                self.count_lost("rejected", [index])
+            elif flight.finite and not rejected:
                 self.count_lost(
                     "duplicate" if self.setup.island in outcome.contested else "overwrite", [index]
                 )
@@ -196,6 +199,7 @@ class StreamingLoop(OuterLoop):
                 flight.landed = True
             landed.append(self.flights.pop(0))
         self.flights = landed
+        self.check_loss(step, self.next_slot, may_exit=False)  # the next job may send before it has a batch
         self.count_lost("overwrite", [flight.fragment for flight in landed])
 
     def _outcome(self, flight: PendingSync, patient: bool = True) -> Outcome:

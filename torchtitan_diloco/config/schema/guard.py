@@ -6,11 +6,19 @@ from typing import Literal
 
 @dataclass(kw_only=True, slots=True)
 class GuardConfig:
-    """[semi_sync.guard]: the test of this island's deltas for an abnormal norm; islands may differ in it"""
+    """[semi_sync.guard]: the tests of this island's loss and of its deltas' norms; islands may differ in it"""
 
     mode: Literal["reject", "warn", "off"] = "reject"
     """Leave an outlier out of the merge and reset the island from the anchor; only raise an alert; or measure nothing."""
     threshold: float = 5.0
     """A delta is an outlier above this multiple of the other islands' norms and of the recent ones (docs/guard.md)."""
     max_rejections: int = 5
-    """Rejections, with fewer than 8 clean sync intervals between them, after which the island exits; 0 = no limit."""
+    """Rejections, with fewer than 8 clean sync intervals between them, after which the island exits; 0 = no limit.
+    A large delta with a healthy loss does not count."""
+    loss_rise: float = 0.2
+    """Progress is an outlier if the island's loss exceeds the global model's on the same batches by this many nats per
+    token; 0 = judge by the norm alone."""
+
+    @property
+    def judges_loss(self) -> bool:
+        return self.mode != "off" and self.loss_rise > 0

@@ -40,6 +40,7 @@ class DiLoCo(StreamingLoop):
         step = self.apply(step, at_once)
         while self.next_slot < self.clock.reached(step) and self.may_send(self.next_slot):
             with self.setup.drain.during("snapshot"):
+                self.check_loss(step, self.next_slot)
                 self.send(self.next_slot)
             self.next_slot += 1
             step = self.apply(step, at_once)
@@ -69,6 +70,7 @@ class DiLoCo(StreamingLoop):
         local = self.data_path.capture(fragment)
         moments = self.moments.capture(index, slot)
         flight = PendingSync(slot, index, self.clock.due(slot) + self.setup.config.overlap)
+        flight.withheld, flight.vouched = self.loss_guard.withholds, self.loss_guard.vouches
         self.flights.append(flight)
         self.flights.sort(key=lambda f: f.slot)
         if self.setup.dump_sends and (values := self.parameters.present(fragment)):

@@ -5,6 +5,8 @@ import time
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass, field, replace
 
+import torch
+
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.follower import HubView
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
@@ -71,7 +73,8 @@ class Sent:
     """A submission that no applied slot has consumed yet. ``receipt`` is the hub's response once a slot has.
 
     ``abandoned`` means that it has become too stale, and that the island reads its samples again. ``resets`` is
-    ``DeltaGuard.resets`` when it was sent, and ``report`` is set once it is encoded.
+    ``DeltaGuard.resets`` when it was sent, and ``report`` is set once it is encoded. ``withheld`` means that the guard
+    has kept the island's progress out of it.
     """
 
     header: Header
@@ -82,6 +85,7 @@ class Sent:
     abandoned: bool = False
     resets: int = 0
     report: DeltaReport | None = None
+    withheld: bool = False
 
 
 class Gateway:
@@ -279,13 +283,16 @@ class Gateway:
     def send(
         self,
         index: int,
-        delta: Gather,
+        delta: Gather | None,
         finite: bool,
         step: int,
         chosen: tuple[str, ...] = (),
         **moments: Gather,
     ) -> None:
-        """Have the data path encode and submit a fragment's unsent progress. The ``chosen`` moments are for averaging."""
+        """Have the data path encode and submit a fragment's unsent progress. The ``chosen`` moments are for averaging.
+
+        Without a ``delta``, the header has no steps.
+        """
         loop, outer, state = self.loop, self.outer, self.outer.states[index]
         slot, earlier = self.number(index), self._sent.get(index)
         header = self.session.header(
@@ -298,13 +305,20 @@ class Gateway:
             asked=self.amendments_for(slot),
             **loop.data.header(outer, index, loop.counters.steps[index], loop.own_interval(slot)),
         )
+        if delta is None:
+            header = replace(header, steps=0, tokens=0)
         self._bases[index] = state.version + 1
         self._forecast.sent(index, state.version)
         guard, version, anchor = self.session.guard, state.version, state.anchor
         nbytes = sum(self.session.wire.merge.sizes(index, slot, chosen)) if header.steps else 0
         sent = Sent(header, nbytes, time.monotonic(), completed(), resets=guard.resets)
+        sent.withheld, vouched = delta is None, loop.loss_guard.vouches
 
         def submit() -> None:
+            if delta is None:
+                if slot < loop.clock.slots:
+                    self.transport.submit(header, torch.empty(0, dtype=torch.uint8))
+                return
             if earlier:  # only when stopping: continue from its error feedback
                 self.session.wire.settle(index, earlier.header.slot, False, not earlier.abandoned)
             values = delta()
@@ -313,7 +327,7 @@ class Gateway:
             if earlier and earlier.report and loop.setup.config.codec.error_feedback:
                 # The payload includes the compression error of a delta that may yet be rejected.
                 norm, steps = max(norm, earlier.report.norm), max(steps, earlier.report.steps)
-            sent.report = guard.report(index, norm, steps, version, [anchor])
+            sent.report = guard.report(index, norm, steps, version, [anchor], vouched)
             payload = self.session.wire.encode(
                 index, slot, values, **{name: gathered(m) for name, m in moments.items()}
             )
@@ -397,14 +411,14 @@ class Gateway:
         """Write a slot to the ledger, the events and the tape. Raises UserError after too many failed slots."""
         setup, outcome = self.loop.setup, replayed.outcome
         index = self.loop.clock.fragment_of(outcome.slot)
-        state, own = replayed.after.states[index], None
+        state, own, withheld = replayed.after.states[index], None, False
         if setup.island in replayed.takers and index in self._sent:
             sent = self._settle(index, outcome)
             self._forecast.merged(index, state.version)
-            own = sent.report
+            own, withheld = sent.report, sent.withheld
             outcome = replace(outcome, bytes_sent=sent.nbytes, exchange_s=time.monotonic() - sent.began)
         self._write_ledger(replayed)
-        self._trace(replayed, outcome, own)
+        self._trace(replayed, self.session.guard.with_withheld(outcome) if withheld else outcome, own)
         merged = {"participants": outcome.participants, "weights": outcome.weights, "digest": state.digest}
         adopted = {"asked": outcome.asked} if outcome.asked else {}
         self.tape.write("apply", step, slot=outcome.slot, takers=replayed.takers, **merged, **adopted)

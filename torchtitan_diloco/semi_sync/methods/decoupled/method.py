@@ -108,8 +108,13 @@ class Decoupled(OuterLoop):
             self.data.follow(self.outer)
         self.count_lost("run_ended" if self.complete() else "overwrite", plan.overwrite)
         with self.setup.drain.during("snapshot"):
+            if plan.send:
+                self.check_loss(step, plan.next_slot + (plan.send[0] - plan.next_slot) % len(self.fragments))
             for index in plan.send:
-                self._send(index, step, plan.moments[index])
+                if self.loss_guard.withholds:
+                    self._send_nothing(index, step)
+                else:
+                    self._send(index, step, plan.moments[index])
         if self.gateway:
             self.gateway.end_turn(time.monotonic() - began)
         self.token_account.publish()
@@ -132,6 +137,7 @@ class Decoupled(OuterLoop):
         anchor = self.fetch_anchor(index)
         self.parameters.rebase(self.fragments[index], self._references[index], anchor, alpha)
         self._references[index] = anchor
+        self.loss_guard.anchor_loaded()
         self._off_anchor.discard(index)
 
     def _send(self, index: int, step: int, chosen: tuple[str, ...] = ()) -> None:
@@ -153,11 +159,18 @@ class Decoupled(OuterLoop):
             self.reset_non_finite()
             self.data.discard(self.outer)
 
+    def _send_nothing(self, index: int, step: int) -> None:
+        """Answer a slot without a delta, so that it need not wait. The fragment keeps its unsent progress."""
+        self._in_flight[index] = dict
+        if self.gateway:
+            self.gateway.send(index, None, True, step)
+
     def begin_at_anchor(self, index: int, alpha: float = 0.0) -> None:
         self._references[index] = self.fetch_anchor(index)
         self._off_anchor.discard(index)
         self.parameters.load(self.fragments[index], self._references[index], alpha)
         self.counters.reset(index)
+        self.loss_guard.anchor_loaded()
         if self.gateway:
             self.gateway.restart(index)
 
@@ -252,6 +265,10 @@ class Decoupled(OuterLoop):
         step, gateway = self.setup.trace.step, self.gateway
         if not self._ask(lambda _: gateway is not None and self._saved.deltas is None):
             return
+        self.check_loss(step, self.next_slot, may_exit=False)
+        if self.loss_guard.withholds:  # its progress has yet to pass a whole interval
+            self._restart_rejected()
+            self.data.discard(self.outer)
         self._saved.stop(self._ask(lambda _: gateway.stop(step, self._hub_keeps_deltas) if gateway else []))
         for delta in self._saved.deltas or ():
             if delta.in_flight:

@@ -12,6 +12,7 @@ from torchtitan_diloco.outer.outliers import DeltaReport, find_outliers, judge
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.guard import DeltaGuard
+from torchtitan_diloco.semi_sync.loss_guard import Rise
 from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState
 
 
@@ -45,23 +46,31 @@ def largest_history(headers: Mapping[int, Mapping[str, Any]]) -> dict[str, Any] 
 
 
 class GossipGuard:
-    """Lives on the gateway. Only ``settle`` changes its state, so that an interrupted round can be repeated.
+    """Lives on the gateway. The mixes do not change its state, so that an interrupted round can be repeated.
 
     Attributes:
         in_anchor: The report of the delta that made the island's anchor.
     """
 
     def __init__(self, setup: Setup, state: GossipState) -> None:
-        self._state, self._guard = state, DeltaGuard(setup.config.guard, setup.trace, 1)
+        self._state, self._guard = state, DeltaGuard(setup.config.guard, setup.trace, 1, setup.judges_loss)
         self._blank = DeltaReport(setup.config.guard.mode, setup.config.guard.threshold, 0.0, 0, 0.0)
         self.in_anchor, self.error = self._blank, self._guard.error
 
-    def screen(self, deltas: Blocks, of_anchor: Finding | None) -> tuple[DeltaReport, Finding | None]:
-        """Return the report to send with Mix2, and the finding about the deltas alone. Zero them if they are unusable."""
+    def risen(self, rise: Rise) -> None:
+        self._guard.risen(0, self._state.round, rise)
+
+    def screen(
+        self, deltas: Blocks, of_anchor: Finding | None, withheld: bool = False, vouched: bool = False
+    ) -> tuple[DeltaReport, Finding | None]:
+        """Return the report to send with Mix2, and the finding about the deltas alone. Zero them if they are unusable.
+
+        ``withheld`` and ``vouched`` are the verdicts of the ``LossGuard``.
+        """
         state, found = self._state, None
-        if not (of_anchor and of_anchor.rejected):
+        if not (withheld or (of_anchor and of_anchor.rejected)):
             norm = self._guard.norm_of(deltas.values())
-            report = self._guard.report(0, norm, state.counts[0], state.round, state.anchor.values())
+            report = self._guard.report(0, norm, state.counts[0], state.round, state.anchor.values(), vouched)
             if not (why := judge(report, ())):
                 return report, None
             found = Finding(report, why, report.mode == "reject")

@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import asdict
@@ -21,6 +21,7 @@ from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.guard import round_fields
+from torchtitan_diloco.semi_sync.loss_guard import LossGuard
 from torchtitan_diloco.semi_sync.methods.gossip.data import FixedShards
 from torchtitan_diloco.semi_sync.methods.gossip.gateway import Gateway
 from torchtitan_diloco.semi_sync.methods.gossip.guard import GossipGuard
@@ -28,6 +29,7 @@ from torchtitan_diloco.semi_sync.methods.gossip.guidance import Guidance, initia
 from torchtitan_diloco.semi_sync.methods.gossip.mixer import digest_of
 from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState
 from torchtitan_diloco.semi_sync.methods.gossip.tokens import count_merged, stretch_name
+from torchtitan_diloco.semi_sync.rewarm import Rewarm
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.semi_sync.token_account import TokenAccount
 from torchtitan_diloco.semi_sync.waiting import in_background
@@ -61,15 +63,22 @@ class Gossip(SemiSync):
         self.data = FixedShards(setup)
         self.token_account = TokenAccount(setup.trace, setup.run_id, [1])
         self.guard = GossipGuard(setup, self.outer)
+        self.loss_guard = LossGuard(setup)
+        self.rewarm = Rewarm(setup.replica.optimizers if setup.replica else (), setup.rollback_rewarm_steps)
         self._mix1: Future[Blocks] | None = None
         self._restored = self._pretrained = False
         self._non_finite_rounds = 0
 
     # ---- rounds ----------------------------------------------------------------------------------------------------
 
+    def inner_step(self, step: int, train: Callable[[int], None]) -> int:
+        self.rewarm.before_step()
+        return super().inner_step(step, train)
+
     def after_inner_step(self, step: int, tokens: int) -> int:
         self.outer.counts = self.outer.counts[0] + 1, self.outer.counts[1] + tokens
         self.data.stepped()
+        self.loss_guard.count_step()
         self.token_account.train(tokens)
         self.token_account.publish()
         if self.gateway.connected and (reason := self.gateway.mailbox.offline_too_long()):
@@ -83,7 +92,7 @@ class Gossip(SemiSync):
             if self.group.any(self.setup.drain.is_set(exchange=True)):
                 break
             if self.outer.round < self.clock.slots:
-                self._finish_round()
+                self._finish_round(step)
             else:
                 self._finish_run()
             if self.group.broadcast(
@@ -103,15 +112,18 @@ class Gossip(SemiSync):
             if self.outer.round < self.clock.slots:
                 self._mix1 = in_background(self.gateway.mixer.mix1)
 
-    def _finish_round(self) -> None:
+    def _finish_round(self, step: int) -> None:
         began, outer, gateway = time.monotonic(), self.outer, self.gateway
+        has_risen, withheld = self._check_loss(step), self.loss_guard.withholds
         deltas, finite = self._deltas()
         mixed = self._await_mix1()
         report = alone = None
         if self.group.is_gateway:
-            report, alone = self.guard.screen(deltas, gateway.mixer.of_anchor)
+            report, alone = self.guard.screen(
+                deltas, gateway.mixer.of_anchor, withheld, self.loss_guard.vouches
+            )
         discarded = self.group.is_gateway and any(f and f.rejected for f in (alone, gateway.mixer.of_anchor))
-        counts = outer.counts if finite and not discarded else (0, 0)
+        counts = outer.counts if finite and not (discarded or withheld) else (0, 0)
         distance = self.guidance.probe(deltas)
         ranking = self.guidance.ranks_blocks(distance)
         gateway.run(lambda: gateway.mixer.mix2(deltas, counts, ranking, report), "Mix2")
@@ -124,20 +136,50 @@ class Gossip(SemiSync):
             rejected = self.guard.settle(report, of_anchor, of_delta)
             if of_anchor and of_anchor.rejected:
                 outer.momentum = {}  # it includes the rejected delta
-            norms = outer.outer_step(self.optimizer.at(outer.round), mixed, deltas).metrics()
+            if withheld and not any(delta.any() for delta in deltas.values()):
+                outer.skip_step(mixed)  # the momentum alone would carry the anchor away
+            else:
+                norms = outer.outer_step(self.optimizer.at(outer.round), mixed, deltas).metrics()
+            if has_risen:
+                gateway.mixer.count_rejected()
             norms |= round_fields(alone.report if alone else report)
             outer.origin = mixed if gateway.mixer.keeps_origin else {}
         rejected = self.group.broadcast(rejected)
-        self.data.commit(outer.round, finite and not rejected)
+        self.data.commit(outer.round, finite and not (rejected or withheld))
         outer.anchor_counts, outer.counts = outer.counts, (0, 0)
-        if not rejected:
-            self._advance(began, counts[1], None, "non_finite", **norms)
-            return
-        self._advance(began, 0, None, "rejected", **norms)
+        self._advance(
+            began,
+            0 if rejected else counts[1],
+            None,
+            "rejected" if rejected or withheld else "non_finite",
+            **norms,
+        )
+        if rejected:
+            self._restart_rejected()
+        if (rejected or has_risen) and (error := self.group.broadcast(self.guard.error())):
+            raise error
+
+    def _check_loss(self, step: int) -> bool:
+        """Return whether the island's weights are rejected, after returning to its anchor."""
+        if (rise := self.loss_guard.check(step, self._interval)) is None:
+            return False
+        if self.group.is_gateway:
+            self.guard.risen(rise)
+        if rise.rejected:
+            self._scatter()
+            self._restart_rejected()
+        return rise.rejected
+
+    def _restart_rejected(self) -> None:
         if self.setup.replica is not None:
             self.setup.replica.drop_moments()
-        if error := self.group.broadcast(self.guard.error()):
-            raise error
+        if self.loss_guard.is_active:
+            self.loss_guard.restart(self._interval)
+            self.rewarm.start()
+
+    @property
+    def _interval(self) -> int:
+        return self.setup.sync_every or self.setup.config.sync_every
 
     def _deltas(self) -> tuple[Blocks, bool]:
         """Return anchor - local parameters, or zeros if any value is not finite, and whether all are."""
@@ -224,6 +266,7 @@ class Gossip(SemiSync):
         with self.setup.drain.during("apply"):
             for block, flat in self.global_parameters():
                 self.setup.parameters.scatter(block, flat)
+        self.loss_guard.anchor_loaded()
 
     def global_parameters(self) -> Sequence[tuple[Fragment, torch.Tensor | None]]:
         """Return this island's anchor, which is global only after the final average."""
@@ -290,6 +333,10 @@ class Gossip(SemiSync):
         log_skipped_steps(self.setup, step, target, "the other islands are ahead")
         return target
 
+    def pause(self) -> None:
+        """Judge the weights now, because the next job may finish the round before it has a batch."""
+        self._check_loss(self.setup.trace.step)
+
     def leave(self, reason: str) -> None:
         self.token_account.close(reason)
         self.gateway.close(reason)
@@ -305,7 +352,7 @@ class Gossip(SemiSync):
         description, tensors = self.outer.snapshot()
         data = [self.data.lineage, self.data.positions]
         own = {"data": data, "settings": self._fixed_settings(), "account": self.token_account.state()}
-        return {"gossip": description, "guard": self.guard.state(), **own}, tensors
+        return {"gossip": description, "guard": self.guard.state() | self.loss_guard.state(), **own}, tensors
 
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
         if "gossip" not in description:
@@ -317,6 +364,7 @@ class Gossip(SemiSync):
         self.data.lineage, self.data.positions = description["data"]
         self.token_account.restore(description.get("account"), [self.outer.counts[1]])
         self.guard.restore(description.get("guard"))
+        self.loss_guard.restore(description.get("guard"))
         self._restored = True
 
     def _fixed_settings(self) -> dict[str, Any]:

@@ -133,6 +133,10 @@ class Mixer:
                 break
         raise Resumable(f"the final average failed: {self.missed() or 'the results differ'}")
 
+    def count_rejected(self) -> None:
+        """List this island among the round's rejected ones, although it has withheld its delta itself."""
+        self._rejected.add(self.mailbox.status.island)
+
     def absent(self) -> list[int]:
         """Return the islands that had no part in the last mix."""
         return sorted(set(range(self.config.num_islands)) - self._weights.keys())

@@ -66,6 +66,11 @@ class GossipState:
                     self.momentum[name] = momentum
         return norms
 
+    def skip_step(self, mixed: Blocks) -> None:
+        """Continue from ``mixed``, and keep the momentum."""
+        with self._lock:
+            self.anchor = dict(mixed)
+
     def snapshot(self) -> tuple[dict[str, Any], Blocks]:
         """Return JSON metadata and named tensors. Callable from any thread."""
         with self._lock:

@@ -1,0 +1,159 @@
+"""Judge an island's progress by its loss, before any of it is sent. This needs no peer and no support from the hub.
+
+The training losses only raise a suspicion, since harder data raises them too. The verdict comes from evaluating the latest
+batches with both the island's weights and the anchors, which cancels the effect of the data.
+"""
+
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from statistics import fmean, median, stdev
+from typing import Any, NamedTuple
+
+from torchtitan_diloco.outer.outliers import MIN_HISTORY
+from torchtitan_diloco.semi_sync.base import Setup
+
+COMPARED_STEPS = 4
+"""The latest steps whose batches are evaluated again."""
+LEVEL_STEPS, WINDOW = 8, 128
+"""The usual loss is the lowest mean of ``LEVEL_STEPS`` steps within ``WINDOW`` steps, or two sync intervals if longer."""
+SIGMAS = 3.0
+"""Standard errors by which the training loss must exceed its usual level to be suspicious."""
+RATE_JUMP = 16.0
+"""After the learning rate jumps by this factor, progress is withheld until ``COMPARED_STEPS`` losses show its effect."""
+PROOF_SHARE = 0.25
+"""The share of ``loss_rise`` that an island must stay within to show that its larger deltas are useful."""
+
+
+class Rise(NamedTuple):
+    """A loss that is clearly above the anchors'."""
+
+    why: str
+    rejected: bool
+
+
+def has_risen(earlier: Sequence[float], latest: Sequence[float], margin: float) -> bool:
+    """Return whether the ``latest`` losses end above the usual level of the ``earlier`` ones, beyond margin and noise."""
+    ends = range(len(earlier), min(len(earlier), LEVEL_STEPS) - 1, -LEVEL_STEPS)
+    level = min(fmean(earlier[max(0, end - LEVEL_STEPS) : end]) for end in ends)
+    changes = [abs(a - b) for a, b in pairwise(earlier)]
+    # The median change is not inflated by a trend or a spike.
+    noise = median(changes) / (0.6745 * math.sqrt(2)) if len(changes) >= LEVEL_STEPS else 0.0
+    return any(
+        fmean(latest[-count:]) - level > max(margin, SIGMAS * noise / math.sqrt(count))
+        for count in (1, min(len(latest), COMPARED_STEPS), min(len(latest), 4 * COMPARED_STEPS))
+    )
+
+
+class LossGuard:
+    """Exists on every rank, with the same state. ``check`` and ``restart`` are collectives.
+
+    It does nothing unless the setup has ``losses`` and the guard's ``loss_rise`` is positive.
+    """
+
+    def __init__(self, setup: Setup) -> None:
+        self._config, self._group = setup.config.guard, setup.group
+        self._source = setup.losses if setup.judges_loss else None
+        self._warmup = setup.rollback_rewarm_steps
+        self._losses: list[float] = []  # since the latest restart or rise
+        self._rates: deque[float] = deque(maxlen=COMPARED_STEPS + 1)  # the latest steps' learning rates
+        self._lowest_rate: float | None = None  # since the latest comparison
+        self._withheld = 0  # healthy steps until the island contributes again
+        self._proven = 0  # steps for which the latest comparison vouches
+        self._steady_steps = 0  # since the island last loaded an anchor
+
+    @property
+    def is_active(self) -> bool:
+        return self._source is not None
+
+    @property
+    def withholds(self) -> bool:
+        """Whether the island has yet to complete a healthy sync interval since a rejection, or its loss is awaited."""
+        return self._withheld > 0
+
+    @property
+    def vouches(self) -> bool:
+        """Whether the island has recently done as well as trained anchors, at about its present learning rate."""
+        return self._proven > 0
+
+    def count_step(self) -> None:
+        self._steady_steps += 1
+
+    def anchor_loaded(self) -> None:
+        self._steady_steps = 0
+
+    def check(self, step: int, interval: int) -> Rise | None:
+        """Judge the weights after ``step``. ``interval`` is the island's H. If they are rejected, call ``restart``."""
+        if self._source is None or not (steps := self._group.broadcast(self._source.take())):
+            return None
+        latest, rates = ([each[i] for each in steps] for i in (0, 1))
+        was_withheld, self._withheld = self.withholds, max(0, self._withheld - len(steps))
+        self._proven = max(0, self._proven - len(steps))
+        if not all(map(math.isfinite, latest)):
+            self._losses.clear()
+            # The sync resets weights that are not finite, but it does not look at withheld ones.
+            return Rise("its loss is not finite", True) if was_withheld else None
+        is_trained = step > MIN_HISTORY * interval
+        # No loss shows the latest update yet, so a new process and a higher learning rate call for a comparison too.
+        is_new = self._lowest_rate is None and not step == len(steps) > 1
+        is_faster = is_trained and rates[-1] > 2 * (self._lowest_rate or rates[-1])
+        is_suspicious = self._add_losses(latest, max(WINDOW, 2 * interval))
+        is_due = is_new or is_faster or is_suspicious or (was_withheld and not self.withholds)
+        self._lowest_rate = (
+            rates[-1] if is_due or not is_trained else min(rates[-1], self._lowest_rate or math.inf)
+        )
+        self._rates.extend(rates)
+        if 0 < RATE_JUMP * self._rates[0] < rates[-1] and self._config.mode == "reject":
+            self._withheld = max(self._withheld, COMPARED_STEPS)
+        if not is_due:
+            return None
+        return self._compare(is_suspicious or was_withheld, (MIN_HISTORY + 1) * interval if is_trained else 0)
+
+    def _add_losses(self, latest: Sequence[float], window: int) -> bool:
+        """Return whether they have risen. If so they replace the earlier ones, since the data may be the cause."""
+        losses = [*self._losses, *latest]
+        split = max(1, len(losses) - min(len(latest), 4 * COMPARED_STEPS))
+        risen = split < len(losses) and has_risen(losses[:split], losses[split:], self._config.loss_rise)
+        self._losses = losses[-(COMPARED_STEPS if risen else window) :]
+        return risen
+
+    def _compare(self, is_doubted: bool, proof_steps: int) -> Rise | None:
+        """Evaluate the latest batches. If the weights do as well as the anchors, vouch for ``proof_steps`` steps."""
+        assert self._source is not None
+        trained, margin = self._losses[-COMPARED_STEPS:], self._config.loss_rise
+        own, anchors = self._group.broadcast(self._source.compare(len(trained)))
+        rise = fmean(own) - fmean(anchors)
+        # The weights have been trained on these batches, which flatters them. The training losses have no such bias, but
+        # they are comparable only if the anchors have not changed since.
+        count = min(self._steady_steps, len(trained))
+        unseen = [a - b for a, b in zip(trained, anchors, strict=True)][len(trained) - count :]
+        is_useful = max(rise, fmean(unseen or [0.0])) <= PROOF_SHARE * margin
+        self._proven = proof_steps if is_useful else 0
+        if is_doubted and count > 1 and fmean(unseen) - _standard_error(unseen) > margin:
+            rise = max(rise, fmean(unseen))
+        if not rise > margin:
+            return None
+        why = f"its loss on the latest batches is {rise:.3g} above the global model's {fmean(anchors):.3f}"
+        return Rise(why, self._config.mode == "reject")
+
+    def restart(self, interval: int = 0) -> None:
+        """Forget the losses of replaced weights. With an ``interval``, withhold that many steps and the whole warm-up."""
+        if self._source is not None:
+            self._source.take()
+            self._losses.clear()
+            self._withheld, self._proven = max(interval, self._warmup) if interval else 0, 0
+
+    def state(self) -> dict[str, Any]:
+        """The losses are left out, because a new process begins with a comparison."""
+        return {"withheld": self._withheld, "lr": self._rates[-1]} if self._rates else {}
+
+    def restore(self, state: Mapping[str, Any] | None) -> None:
+        """Load the result of ``state``; older checkpoints have none."""
+        if self.is_active and state and "lr" in state:
+            self._withheld = int(state["withheld"])
+            self._rates.append(float(state["lr"]))
+
+
+def _standard_error(values: Sequence[float]) -> float:
+    return stdev(values) / math.sqrt(len(values)) if all(map(math.isfinite, values)) else math.inf

@@ -1,0 +1,93 @@
+"""Keep the inner steps' losses on the device, and the latest batches, for the guard."""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+import torch
+from torchtitan.distributed import utils as dist_utils
+
+from torchtitan_diloco.island.parameters import local_part
+from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
+from torchtitan_diloco.titan.api import Trainer
+
+Batch = dict[str, Any]
+"""The arguments of one call of ``Trainer.forward_backward_step``."""
+
+
+def own_share(trainer: Trainer, loss: torch.Tensor) -> torch.Tensor:
+    """Return this rank's term of the island's loss as a new float32 scalar. A CUDA graph would overwrite ``loss``."""
+    value = local_part(loss.detach()).to(torch.float32, copy=True).reshape(())
+    return value.zero_() if trainer.parallel_dims.pp_enabled and not trainer.pp_has_last_stage else value
+
+
+def island_sum(trainer: Trainer, shares: torch.Tensor) -> torch.Tensor:
+    """Sum results of ``own_share`` over the ranks, on the device. All ranks must call it."""
+    for name in ("loss", "pp"):
+        shares = dist_utils.dist_sum_tensor(shares, trainer.parallel_dims.get_optional_mesh(name))
+    return shares
+
+
+class StepLosses:
+    """Implements ``semi_sync.base.Losses``. Only ``take`` and ``compare`` wait for the device.
+
+    Args:
+        global_model: Loads the global parameters for the duration of a context.
+    """
+
+    def __init__(self, trainer: Trainer, global_model: Callable[[], AbstractContextManager[None]]) -> None:
+        self._trainer, self._global_model = trainer, global_model
+        self._batches: deque[list[Batch]] = deque(maxlen=COMPARED_STEPS)
+        self._losses: list[torch.Tensor] = []
+        self._rates: list[Any] = []
+
+    def add(self, batch: Batch, share: torch.Tensor, is_first: bool) -> None:
+        """Record one backward pass, which may be the first of its step."""
+        if is_first:
+            rate = self._trainer.optimizers.optimizers[0].param_groups[0]["lr"]
+            self._rates.append(rate.clone() if isinstance(rate, torch.Tensor) else rate)
+            self._batches.append([batch])
+            self._losses.append(share)
+        else:
+            self._batches[-1].append(batch)
+            self._losses[-1] = self._losses[-1] + share
+
+    def take(self) -> list[tuple[float, float]]:
+        losses, rates, self._losses, self._rates = self._losses, self._rates, [], []
+        values = island_sum(self._trainer, torch.stack(losses)).tolist() if losses else []
+        return list(zip(values, map(float, rates), strict=True))
+
+    def compare(self, steps: int) -> tuple[list[float], list[float]]:
+        batches = list(self._batches)[-steps:]
+        own = self._evaluate(batches)
+        with self._global_model():
+            return own, self._evaluate(batches)
+
+    def _evaluate(self, steps: Sequence[Sequence[Batch]]) -> list[float]:
+        """Repeat the training passes, which suit every parallelism and need no new compilation or pipeline schedule."""
+        trainer = self._trainer
+        with self._preserving_state():
+            shares = [
+                torch.stack(
+                    [own_share(trainer, Trainer.forward_backward_step(trainer, **batch)) for batch in step]
+                ).sum()
+                for step in steps
+            ]
+        return island_sum(trainer, torch.stack(shares)).tolist()
+
+    @contextmanager
+    def _preserving_state(self) -> Iterator[None]:
+        """Undo what passes do to the token count, the routing statistics and the random numbers.
+
+        The next step clears their gradients.
+        """
+        trainer, device = self._trainer, self._trainer.device
+        buffers = [local_part(buffer) for part in trainer.model_parts for buffer in part.buffers()]
+        saved, seen = [buffer.clone() for buffer in buffers], trainer.ntokens_seen
+        with torch.random.fork_rng([] if device.type == "cpu" else [device], device_type=device.type):
+            yield
+        trainer.ntokens_seen = seen
+        with torch.no_grad():
+            for buffer, values in zip(buffers, saved, strict=True):
+                buffer.copy_(values)
