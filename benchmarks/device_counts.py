@@ -31,6 +31,7 @@ OUTER_LOOPS = {
     "diloco": "--semi_sync.method=diloco",
     "streaming": "--semi_sync.fragments=2 --semi_sync.overlap=1 --semi_sync.mix_alpha=0.5 --island.gateways=2",
     "decoupled": "--semi_sync.method=decoupled --semi_sync.fragments=5 --transport.kind=hub --debug.pace_step_seconds=0.2",
+    "skipping": "--semi_sync.method=diloco --semi_sync.guard.skip_bad_steps=true",
     "gossip": "--semi_sync.method=gossip --semi_sync.gossip.js_probe_every=0",
 }
 ARMS = {

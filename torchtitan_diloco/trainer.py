@@ -22,6 +22,7 @@ from torchtitan_diloco import semi_sync
 from torchtitan_diloco.errors import Resumable, RunEnded
 from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
+from torchtitan_diloco.island.bad_steps import StepSkipper
 from torchtitan_diloco.island.fault_injection import StepInjector
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.island.lifecycle.drain import drain_flag, outlast_signals
@@ -34,7 +35,7 @@ from torchtitan_diloco.outer.identity import as_settings
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.titan import cpu
-from torchtitan_diloco.titan.api import Trainer, backward_passes, local_batch_size
+from torchtitan_diloco.titan.api import Trainer, backward_passes, gradient_norm, local_batch_size
 from torchtitan_diloco.titan.branch import BranchRecord, start_branch
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.hyperparameters import keep_hyperparameters
@@ -46,7 +47,7 @@ from torchtitan_diloco.titan.metrics import IslandMetrics
 from torchtitan_diloco.titan.model_check import record_model
 from torchtitan_diloco.titan.monitoring import start_fields, start_reporter
 from torchtitan_diloco.titan.pipeline import last_stage_loss
-from torchtitan_diloco.titan.step_losses import StepLosses, own_share
+from torchtitan_diloco.titan.step_losses import StepLosses, island_sum, own_share
 from torchtitan_diloco.titan.train_timeout import TrainTimeout
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 from torchtitan_diloco.titan.upstream_loader import partition_training_data
@@ -105,10 +106,7 @@ class DiLoCoTrainer(Trainer):
         self._setup = setup = build_setup(self, self.group, self.trace, self.drain, self.started)
         self._exchanged, setup.on_rollback = setup.parameters, self._roll_back
         setup.pack_record = self.record.pack
-        self._passes = 0  # backward passes of the current step
-        self._losses: StepLosses | None = None
-        if config.semi_sync.traits.outer_loop and config.semi_sync.guard.judges_loss:
-            self._losses = setup.losses = StepLosses(self, partial(self._global_model, setup))
+        self._build_guards(setup)
         self.method = semi_sync.make_method(setup)
         # The LR schedule was built for the run's steps. From here on, the loop counts the island's steps.
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
@@ -125,6 +123,15 @@ class DiLoCoTrainer(Trainer):
         if notice := os.environ.get(FEWER_NODES):
             trace.alert("fewer_nodes", notice)
         return trace
+
+    def _build_guards(self, setup: semi_sync.Setup) -> None:
+        guard, replica = setup.config.guard, setup.replica
+        self._passes: list[tuple[dict[str, Any], torch.Tensor]] = []  # the current step's batches and losses
+        self._losses: StepLosses | None = None
+        if setup.config.traits.outer_loop and guard.judges_loss:
+            self._losses = setup.losses = StepLosses(self, partial(self._global_model, setup))
+        skips = guard.skip_bad_steps and not setup.config.traits.per_step
+        self._skipper = StepSkipper(replica, self.device) if skips and replica else None
 
     def _watch_walltime(self, folder: Path) -> Walltime:
         checkpoint, specs = self.config.checkpoint, self._exchanged.specs | self._exchanged.omitted
@@ -214,9 +221,8 @@ class DiLoCoTrainer(Trainer):
 
     def forward_backward_step(self, **batch: Any) -> torch.Tensor:
         loss: torch.Tensor = super().forward_backward_step(**batch)
-        if self._losses:
-            self._losses.add(batch, own_share(self, loss), is_first=not self._passes)
-        self._passes += backward_passes(self)
+        if self._losses or self._skipper:
+            self._record_pass(batch, own_share(self, loss))
         for _ in range(backward_passes(self)):
             self.method.after_backward()
         if self.parallel_dims.pp_enabled and self.metrics_processor.should_log(self.step):
@@ -255,13 +261,37 @@ class DiLoCoTrainer(Trainer):
             move_schedule(self.lr_schedulers, step - 1)
             self.step = self.trace.step = step
         self.metrics_processor.begin_step(step)
-        seen, self._passes = self.ntokens_seen, 0
+        seen, self._passes = self.ntokens_seen, []
         try:
             super().train_step(data_iterator)
         except semi_sync.Discarded:
             self.ntokens_seen = seen
             raise
         self.train_timeout.warmed_up = True
+        if self._skipper:
+            self._skipper.end_step()
+            if self.metrics_processor.should_log(step):  # logging has waited for the device
+                self._report_skipped_steps()
+
+    def _record_pass(self, batch: dict[str, Any], share: torch.Tensor) -> None:
+        """Show the guards a step's loss after its last backward pass, before the update."""
+        self._passes.append((batch, share))
+        if len(self._passes) * backward_passes(self) < self.gradient_accumulation_steps:
+            return
+        batches, shares = zip(*self._passes, strict=True)
+        total = sum(shares[1:], shares[0])
+        if self._losses:
+            self._losses.add(batches, total)
+        if self._skipper:
+            self._skipper.judge(island_sum(self, total), gradient_norm(self))
+
+    def _report_skipped_steps(self) -> None:
+        if self._skipper and (count := self._skipper.take_count()):
+            self.trace.event("skip", count=count)
+            if self.group.is_gateway:
+                logger.warning(
+                    "skipped %d steps with an abnormal loss or gradient norm, up to step %d", count, self.step
+                )
 
     def _roll_back(self, rollbacks: Sequence[Rollback], step: int) -> None:
         """See ``Setup.on_rollback``."""
@@ -309,6 +339,7 @@ class DiLoCoTrainer(Trainer):
         asked = self.group.all_gather((self.drain.reason, self.drain.phase))
         reason, phase = next(one for one in asked if one[0])
         self.drained = True
+        self._report_skipped_steps()
         self.trace.event("drain", reason=reason, phase=phase, deadline=self.walltime and self.walltime.end)
         # This state remains if the process is killed during the save.
         self.trace.state(

@@ -72,7 +72,8 @@ KINDS: dict[str, dict[str, Check]] = {
     },
     "budget": {"tokens": POSITIVE, "merged": WHOLE},
     "alert": {"kind": TEXT, "message": lambda v: isinstance(v, str)},
-    "outlier": {"round": WHOLE, "fragment": WHOLE, "norm": SECONDS, "rejected": FLAG, "message": TEXT},
+    "outlier": {"round": WHOLE, "fragment": WHOLE, "rejected": FLAG, "message": TEXT},
+    "skip": {"count": POSITIVE},
     "error": {"kind": TEXT, "message": TEXT},
     "end": {"tokens": POSITIVE},
 }
@@ -88,6 +89,7 @@ OPTIONAL: dict[str, dict[str, Check]] = {
         "package_version": TEXT,
     },
     "alert": {"source": TEXT},
+    "outlier": {"norm": SECONDS},
     "inner": {"mfu": SECONDS, "deadline": SECONDS, "steps": POSITIVE},
     "validation": {
         "tokens": WHOLE,

@@ -63,6 +63,12 @@ FEATURES = (
         lambda m: m.outer_loop,
         unused=lambda m: m.per_step,
     ),
+    Feature(
+        "[Skipping bad steps](guard.md#skipping-bad-steps)",
+        "--semi_sync.guard.skip_bad_steps true",
+        lambda m: not m.per_step,
+        unused=lambda m: m.per_step,
+    ),
     Feature("Top-k deltas", "--semi_sync.codec.wire topk", lambda m: m.shared_anchor),
     Feature(
         "[SparseLoCo](compression.md#sparseloco)",

@@ -71,10 +71,13 @@ class Replica:
             average(means)
             counts.copy_(means)
 
-    def forget_routing(self) -> None:
-        """Discard the routing statistics of an aborted step."""
+    def forget_routing(self, when: torch.Tensor | None = None) -> None:
+        """Discard the routing statistics of an aborted step, or only ``when`` a scalar on the device is not zero."""
         for counts in self._routing():
-            counts.zero_()
+            if when is None:
+                counts.zero_()
+            else:
+                counts.mul_(when == 0)
 
     def _routing(self) -> Iterator[torch.Tensor]:
         for part in self.model_parts:

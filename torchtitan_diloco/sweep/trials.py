@@ -175,12 +175,15 @@ class _StopAtFirstFailure:
 
 
 def _has_diverged(folder: Path) -> bool:
-    """Whether a run that ended badly raised the alert, or had a loss or weights that were not finite."""
+    """Whether a run that ended badly raised the alert, had a loss or weights that were not finite, or was rejected."""
     run = read_folders(folder)
     events = (event for log in folder.glob("island-*/events.jsonl") for event in EventTail(log).read())
     return (
         has_diverged(run)
-        or any(account.lost.get("non_finite") for account in accounts_of(run).values())
+        or any(
+            account.lost.get("non_finite") or account.lost.get("rejected")
+            for account in accounts_of(run).values()
+        )
         or any(event["event"] == "error" and event.get("kind") == "loss" for event in events)
     )
 

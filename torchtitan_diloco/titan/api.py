@@ -1,7 +1,11 @@
 """The TorchTitan classes that we extend, with the interface of 0.3 whichever version is installed."""
 
 import logging
+import math
 from typing import TYPE_CHECKING
+
+import torch
+from torchtitan.distributed import utils as dist_utils
 
 from torchtitan_diloco.titan.version import V04, require_supported_pair
 
@@ -54,6 +58,7 @@ __all__ = [
     "Trainer",
     "Validator",
     "backward_passes",
+    "gradient_norm",
     "init_logger",
     "local_batch_size",
     "metrics",
@@ -68,6 +73,18 @@ def local_batch_size(trainer: Trainer) -> int:
             trainer.num_pp_microbatches * training.num_tokens_per_microbatch_per_dp_rank // training.seq_len
         )
     return training.local_batch_size
+
+
+def gradient_norm(trainer: Trainer) -> torch.Tensor:
+    """Return the norm of the island's gradients on the device, without changing finite ones. All ranks must call it."""
+    parameters, dims = [p for part in trainer.model_parts for p in part.parameters()], trainer.parallel_dims
+    if V04:
+        return trainer.engine.optim.gradient_clipper.clip_grad_norm_(
+            parameters, math.inf, parallelism_context=dims
+        )
+    return dist_utils.clip_grad_norm_(
+        parameters, math.inf, foreach=True, pp_mesh=dims.get_optional_mesh("pp"), ep_enabled=dims.ep_enabled
+    )
 
 
 def backward_passes(trainer: Trainer) -> int:

@@ -38,20 +38,16 @@ class StepLosses:
 
     def __init__(self, trainer: Trainer, global_model: Callable[[], AbstractContextManager[None]]) -> None:
         self._trainer, self._global_model = trainer, global_model
-        self._batches: deque[list[Batch]] = deque(maxlen=COMPARED_STEPS)
+        self._batches: deque[Sequence[Batch]] = deque(maxlen=COMPARED_STEPS)
         self._losses: list[torch.Tensor] = []
         self._rates: list[Any] = []
 
-    def add(self, batch: Batch, share: torch.Tensor, is_first: bool) -> None:
-        """Record one backward pass, which may be the first of its step."""
-        if is_first:
-            rate = self._trainer.optimizers.optimizers[0].param_groups[0]["lr"]
-            self._rates.append(rate.clone() if isinstance(rate, torch.Tensor) else rate)
-            self._batches.append([batch])
-            self._losses.append(share)
-        else:
-            self._batches[-1].append(batch)
-            self._losses[-1] = self._losses[-1] + share
+    def add(self, batches: Sequence[Batch], share: torch.Tensor) -> None:
+        """Record a step before its update. ``share`` is the sum of ``own_share`` over its batches."""
+        rate = self._trainer.optimizers.optimizers[0].param_groups[0]["lr"]
+        self._rates.append(rate.clone() if isinstance(rate, torch.Tensor) else rate)
+        self._batches.append(batches)
+        self._losses.append(share)
 
     def take(self) -> list[tuple[float, float]]:
         losses, rates, self._losses, self._rates = self._losses, self._rates, [], []

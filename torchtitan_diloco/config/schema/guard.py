@@ -18,6 +18,9 @@ class GuardConfig:
     loss_rise: float = 0.2
     """Progress is an outlier if the island's loss exceeds the global model's on the same batches by this many nats per
     token; 0 = judge by the norm alone."""
+    skip_bad_steps: bool = False
+    """Skip the update of a step whose loss or gradient norm is more than 6 standard deviations above the last 128 steps'
+    mean, whatever `mode` is."""
 
     @property
     def judges_loss(self) -> bool:

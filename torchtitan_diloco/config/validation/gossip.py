@@ -16,7 +16,10 @@ SUPPORTED = {
     ),
     *(f"semi_sync.outer.{key}" for key in ("lr", "momentum", "nesterov", "schedule", "min_lr_factor")),
     *(f"semi_sync.codec.{key}" for key in ("wire", "rounding", "block")),
-    *(f"semi_sync.guard.{key}" for key in ("mode", "threshold", "max_rejections")),
+    *(
+        f"semi_sync.guard.{key}"
+        for key in ("mode", "threshold", "max_rejections", "loss_rise", "skip_bad_steps")
+    ),
 }
 """The keys of [semi_sync] that gossip reads, apart from its own section."""
 

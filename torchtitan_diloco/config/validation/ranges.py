@@ -277,6 +277,7 @@ RANGES: dict[str, Range] = {
     "semi_sync.gossip.wait_s": SECONDS,
     "semi_sync.guard.threshold": Range(lambda v: 1 < v <= 1e9, "greater than 1 and at most 1e9"),
     "semi_sync.guard.max_rejections": AT_LEAST_0,
+    "semi_sync.guard.loss_rise": AT_LEAST_0,
     "semi_sync.mix_alpha": BELOW_1,
     "semi_sync.num_islands": AT_LEAST_1,
     "semi_sync.max_failed_slots": AT_LEAST_0,

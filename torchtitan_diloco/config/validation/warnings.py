@@ -14,7 +14,7 @@ from torchtitan_diloco.config.validation.tuning import tuning_notes
 
 _MODEL_OF_BASE = ("model.name", "model.flavor", "parallelism.expert_parallel_comm_backend")
 
-_WITHOUT_EXCHANGE = ("semi_sync.method", "semi_sync.num_islands")
+_WITHOUT_EXCHANGE = ("semi_sync.guard.skip_bad_steps", "semi_sync.method", "semi_sync.num_islands")
 
 _OUTER_IS_NOT_USED = {
     "sync": "there is no outer optimizer",

@@ -69,6 +69,9 @@ class SummaryBuilder:
                 self.summary.budget = latest.tokens, latest.merged
                 self.summary.configured_budget = latest.configured
                 continue
+            if kind is records.Skip:  # likewise
+                self.summary.skipped_steps += sum(event.count for event in group)
+                continue
             handle = getattr(self, HANDLERS[kind])
             for event in group:
                 handle(event, self._advance(event))

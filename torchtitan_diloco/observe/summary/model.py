@@ -113,6 +113,7 @@ class Summary(Struct):
         earlier_accounts: The token counts of one and two ``LOSS_WINDOW`` ago.
         delta_norms: The norm of the island's own delta, over the latest slot of each fragment.
         outliers: The same at each of its outliers.
+        skipped_steps: Those that ``semi_sync.guard.skip_bad_steps`` left without an update.
         rejections: Island -> how many of its deltas this one saw rejected, and the latest such slot.
         budget: The run's token budget and its merged tokens, as the island last saw them.
         configured_budget: The budget in the island's own configuration.
@@ -188,6 +189,7 @@ class Summary(Struct):
     rollbacks: dict[int, int] = {}
     package_version: str = ""
     merge_tokens: dict[int, tuple[int, int]] = {}
+    skipped_steps: int = 0
 
     def curve(self) -> list[Totals]:
         """Return the counters over time, from zero to their current values."""

@@ -85,6 +85,10 @@ class Outlier(Record):
     norm: float | None = None
 
 
+class Skip(Record):
+    count: int = 0
+
+
 class Amend(Record):
     changes: dict[str, tuple[Any, Any]] = {}
 
@@ -149,7 +153,7 @@ class End(Record):
 
 Known = (
     Start | Join | Rewind | Inner | Validation | Round | Outlier | Amend | Account | Budget | Alert | Consensus
-    | Waiting | Heal | Checkpoint | Milestone | Branch | Drain | Leave | Error | End
+    | Waiting | Heal | Checkpoint | Milestone | Branch | Drain | Leave | Error | End | Skip
 )  # fmt: skip
 KINDS = frozenset(kind.__struct_config__.tag for kind in get_args(Known))
 _DECODER = msgspec.json.Decoder(Known)

@@ -17,6 +17,10 @@ JUMP, DRIFT = (0.08, 0.2, 8.0), (0.03, 0.05, 5.0)
 """Rise of the held-out loss in one validation, and in ``LATEST`` consecutive ones. It must exceed all of: this share of the
 best loss, this many nats, and this multiple of the noise."""
 NOISE_SAMPLES = 16
+FINAL_NATS = 0.5
+"""A finished model has diverged if its held-out loss is this far above its best."""
+LEARNED_NATS = 1.0
+"""After an explosion, a finished model must be this far below its untrained loss. A dead one ends at ln(vocabulary)."""
 
 
 def diverged_training(summary: Summary) -> str:
@@ -32,21 +36,39 @@ def diverged_training(summary: Summary) -> str:
 
 def diverged_held_out(reports: Sequence[IslandReport]) -> str:
     """``reports`` are those of the islands that validate one model."""
+    summaries = [report.summary for report in reports]
+    has_ended = any(one.state == "done" for one in summaries)
+    accounts = [one.account for one in summaries if one.account]
+    if (
+        has_ended
+        and not any(each.merged for each in accounts)
+        and any("rejected" in each.lost for each in accounts)
+    ):
+        return "the training has diverged: the guard has rejected all of it"
     samples = _held_out(reports)
     if not samples:
         return ""
     values = [_value(one.value) for one in samples]
     last, best = samples[-1], min(values)
     limit = DIVERGED_FACTOR * best + DIVERGED_NATS
-    summaries = (report.summary for report in reports)
     if untrained := [one.first_loss for one in summaries if one.first_step == 1 and one.first_loss]:
         # Early in a run, the best loss is still close to that of the initial weights.
         limit = min(limit, max(*untrained, values[0], UNTRAINED) + DIVERGED_NATS)
     # A diverged loss fluctuates around the limit, so it has recovered only when it is near its best again.
     since_healthy = takewhile(lambda value: value > best + DIVERGED_NATS, reversed(values))
-    if last.value is not None and all(value <= limit for value in since_healthy):
-        return ""
-    return _diverged("held-out", last.value, last.step, best)
+    has_risen = has_ended and values[-1] > best + FINAL_NATS
+    if last.value is None or has_risen or any(value > limit for value in since_healthy):
+        return _diverged("held-out", last.value, last.step, best)
+    if (
+        has_ended
+        and untrained
+        and (first := min(untrained)) > UNTRAINED
+        and last.value > first - LEARNED_NATS
+    ):
+        peak = max(*values, min(max(_levels(one), default=0.0) for one in summaries))
+        if peak > DIVERGED_FACTOR * first + DIVERGED_NATS:
+            return f"the held-out loss has diverged: after an explosion, it ends at an untrained {last.value:.3f}"
+    return ""
 
 
 def rising_held_out(reports: Sequence[IslandReport]) -> str:

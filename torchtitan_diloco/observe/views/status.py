@@ -88,6 +88,7 @@ def _figures(report: IslandReport) -> dict[str, Any]:
         "walltime_left_s": max(0.0, summary.deadline - now) if summary.deadline and state in ACTIVE else None,
         "bytes_sent": totals.bytes_sent,
         "bytes_received": totals.bytes_received,
+        "skipped_steps": summary.skipped_steps,
         "failed_slots": summary.failed_slots,
         "restarts": max(0, totals.starts - 1),
         "quiet_s": report.quiet_s,
@@ -127,6 +128,7 @@ def _notes(run: Run, recent: RecentMerges) -> list[str]:
 def headline(status: Row) -> str:
     running = sum(row["state"] in ACTIVE for row in status["islands"])
     retired = sum(row["state"] == "retired" for row in status["islands"])
+    skipped = sum(row.get("skipped_steps") or 0 for row in status["islands"])
     parts = [
         status["method"],
         f"{running} of {len(status['islands']) - retired} islands running",
@@ -138,6 +140,7 @@ def headline(status: Row) -> str:
             status
         ),
         budget.progress_text(status),
+        f"{skipped:,} bad steps skipped" if skipped else "",
         status.get("hub_version") and f"hub version {status['hub_version']}",
     ]
     return ", ".join(filter(None, parts))

@@ -1,0 +1,132 @@
+"""The guard's hooks in the real trainer, on each layout: the losses that it reads, and the steps that it skips."""
+
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from benchmarks.harness.events import events
+from tests.helpers import event_schema
+from tests.helpers.checkpointed_island import on_ranks, train
+from tests.helpers.forked_ranks import facts, run_cases
+from torchtitan_diloco.island import bad_steps
+from torchtitan_diloco.island.parameters import local_part
+from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.observe.views.status import headline, run_status
+from torchtitan_diloco.semi_sync import loss_guard
+from torchtitan_diloco.titan.api import Trainer
+from torchtitan_diloco.titan.step_losses import StepLosses
+from torchtitan_diloco.trainer import DiLoCoTrainer
+
+HERE = "tests.integration.test_step_guards"
+PIPELINE = {"parallelism.pipeline_parallel_degree": 2, "parallelism.pipeline_parallel_microbatch_size": 1}
+LAYOUTS: dict[str, tuple[int, dict[str, Any]]] = {
+    "single": (1, {"optimizer.implementation": "foreach"}),
+    "accumulating": (2, {"training.global_batch_size": 4}),
+    "pipeline": (2, {"batch": 2, "layers": 2, **PIPELINE}),
+    "tensor": (2, {"parallelism.tensor_parallel_degree": 2}),
+}
+BAD_STEP = 10
+
+
+def compared(*, folder: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Train with a comparison at every slot, and return what the guard has read."""
+    seen: dict[str, list[Any]] = {"take": [], "compare": []}
+
+    def recording(name: str) -> Any:
+        method = getattr(StepLosses, name)
+        return lambda *arguments: seen[name].append(method(*arguments)) or seen[name][-1]
+
+    with (
+        mock.patch.object(loss_guard, "has_risen", return_value=True),
+        mock.patch.multiple(StepLosses, take=recording("take"), compare=recording("compare")),
+    ):
+        return on_ranks(folder=folder, steps=8, options=options) | seen
+
+
+def with_bad_step(*, folder: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Multiply one step's gradients, and return the steps that changed neither the weights nor the moments."""
+    unchanged, passes, attempt = [], Trainer.forward_backward_step, DiLoCoTrainer._attempt
+
+    def faulty(self: Any, **batch: Any) -> Any:
+        loss = passes(self, **batch)
+        for parameter in self.model_parts[0].parameters() if self.step == BAD_STEP else ():
+            local_part(parameter.grad).mul_(100.0)
+        return loss
+
+    def watched(self: Any, batches: Any, step: int) -> None:
+        state = lambda: [float(t.double().sum()) for t in self._setup.replica.tensors(moments=step > 1)]
+        before = state()
+        attempt(self, batches, step)
+        unchanged.extend([step] if state() == before else [])
+
+    with (
+        mock.patch.object(Trainer, "forward_backward_step", faulty),
+        mock.patch.object(DiLoCoTrainer, "_attempt", watched),
+        mock.patch.object(bad_steps, "MIN_STEPS", BAD_STEP - 2),
+    ):
+        on_ranks(folder=folder, steps=12, options=options | {"semi_sync.guard.skip_bad_steps": True})
+    return {"unchanged": unchanged}
+
+
+@pytest.fixture(scope="module", params=LAYOUTS)
+def folder(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder, (size, options) = tmp_path_factory.mktemp("guards"), LAYOUTS[request.param]
+    cases = {
+        "on": ("compared", {"semi_sync.guard.loss_rise": 9.0}),
+        "off": ("compared", {"semi_sync.guard.loss_rise": 0.0}),
+        "skip": ("with_bad_step", {}),
+    }
+    common = lambda name: {"size": size, "folder": str(folder / name / "island-0")}
+    run_cases(
+        folder,
+        {
+            name: common(name) | {"call": f"{HERE}:{call}", "options": options | more}
+            for name, (call, more) in cases.items()
+        },
+    )
+    return folder
+
+
+def test_the_guard_reads_the_logged_losses(folder: Path) -> None:
+    logged, seen = events(folder / "on" / "island-0", "inner"), facts(folder, "on")[0]
+    taken = [step for steps in seen["take"] for step in steps]
+    assert taken == [pytest.approx([event["loss"], event["lr"]], rel=1e-5) for event in logged]
+    # The first step of each interval was trained from the anchor.
+    assert [anchors[0] for _, anchors in seen["compare"]] == pytest.approx(
+        [taken[0][0], taken[4][0]], rel=1e-5
+    )
+    assert all(sum(own) < sum(anchors) for own, anchors in seen["compare"])
+
+
+def test_comparisons_change_neither_the_weights_nor_the_token_count(folder: Path) -> None:
+    on, off = ([rank["weights"] for rank in facts(folder, name)] for name in ("on", "off"))
+    assert on == off and facts(folder, "off")[0]["take"] == []
+    assert len({events(folder / name / "island-0", "end")[0]["tokens"] for name in ("on", "off")}) == 1
+
+
+def test_a_bad_step_changes_nothing_and_is_counted(folder: Path) -> None:
+    assert all(rank["unchanged"] == [BAD_STEP] for rank in facts(folder, "skip"))
+    assert event_schema.problems(events(folder / "skip" / "island-0", "skip")) == []
+    status = run_status(RunFolder(folder / "skip").read())
+    assert status["islands"][0]["skipped_steps"] == 1 and "1 bad steps skipped" in headline(status)
+
+
+@pytest.mark.ci
+def test_a_lone_island_keeps_its_model_when_its_next_job_has_100_times_the_rate(tmp_path: Path) -> None:
+    constant, rates = {"lr_scheduler.min_lr_factor": 1.0}, []
+    healthy = train(tmp_path, 16, **constant)
+    with register_optimizer_step_pre_hook(
+        lambda optimizer, *_: rates.append(optimizer.param_groups[0].get("lr"))
+    ):
+        faulty = train(tmp_path, 24, lr=1.0, **constant)
+    assert faulty["weights"] == healthy["weights"]
+    assert [rate for rate in rates if rate][3:6] == pytest.approx([1.0, 0.05, 0.1]), "it warms up"
+    assert (
+        events(tmp_path, "outlier")[0]["step"] == 20
+        and event_schema.problems(events(tmp_path, "outlier")) == []
+    )
+    assert not any(event["committed"] for event in events(tmp_path, "round")[4:])
+    assert events(tmp_path, "account")[-1]["counts"]["lost"]["rejected"] > 0
