@@ -1,8 +1,8 @@
 """Measure the guard on deltas.
 
-    python -m benchmarks.guard faults      # held-out loss with one faulty island of three: about 2 minutes
+    python -m benchmarks.guard faults      # held-out loss with a fault on one to three islands: about 3 minutes
     python -m benchmarks.guard smallest    # the smallest faults that are detected: about 2 minutes
-    python -m benchmarks.guard healthy     # how close healthy runs come to the threshold: about 4 minutes
+    python -m benchmarks.guard healthy     # false alarms, and how close healthy runs come to the limits: about 2 minutes
     python -m benchmarks.guard cost        # the guard's share of a slot at 50M parameters: about 3 minutes, 8 GB
 
 The first three train a one-layer character transformer in one process, with the production methods and hub on a virtual
@@ -13,10 +13,13 @@ for NaN. Under "decoupled" the norm is a separate pass, which is timed within an
 """
 
 import argparse
+import itertools
 import logging
+import math
 import statistics
 import tempfile
 import time
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -26,7 +29,17 @@ import torch
 
 from benchmarks.exchange import sides
 from benchmarks.exchange_sides import STEP, UNGUARDED, Clock, Shape
-from benchmarks.harness.guarded_runs import HARDEST, METHODS, Case, Island, Result, healthy_cases, run, times
+from benchmarks.harness.guarded_runs import (
+    HARDEST,
+    METHODS,
+    Case,
+    Island,
+    Result,
+    fault_cases,
+    healthy_cases,
+    run,
+    times,
+)
 from benchmarks.harness.virtual_hub import VirtualRun
 from benchmarks.paired import interval, machine, order_of_turns, require_counts
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
@@ -34,8 +47,8 @@ from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.semi_sync.guard import DeltaGuard
 
-STEPS, FLIP_AT = 240, 120
-FACTORS = (2, 3, 4, 6, 8, 12, 16, 24, 32, 48)
+STEPS = 240
+FACTORS = (4, 8, 12, 16, 24, 32, 48)
 USUAL = Island()
 
 
@@ -45,52 +58,64 @@ def result_of(case: Case) -> Result:
 
 
 def faults(arguments: argparse.Namespace) -> None:
-    """Compare the final loss with that of the two healthy islands alone."""
-    faulty = {
-        "100x rate from the start": times(100),
-        "100x rate from halfway": times(100, since=0.5),
-        "flipped exponent bit": Island(flip=FLIP_AT),
-    }
-    print("| Method | Fault | Without that island | With the guard | Guard off |\n|---|---|---|---|---|")
-    for method in arguments.methods:
-        cases = [Case((USUAL, USUAL), METHODS[method], STEPS, seed=seed) for seed in range(arguments.seeds)]
-        without = statistics.mean(result_of(case).loss for case in cases)
-        for name, island in faulty.items():
-            cells = []
-            for mode in ("reject", "off"):
-                changed = [
-                    replace(c, islands=(USUAL, USUAL, island)).under({"guard.mode": mode}) for c in cases
-                ]
-                loss = statistics.mean(result_of(case).loss for case in changed)
-                cells.append(f"{loss:.4g} ({loss / without - 1:+.1%})" if loss < 100 else f"{loss:.2g}")
-            print(f"| {method} | {name} | {without:.4g} | {' | '.join(cells)} |", flush=True)
+    """Compare the final loss with that of a run that never trains the faulty steps. Show the worst seed."""
+    columns = [(method, islands) for method in arguments.methods for islands in arguments.islands]
+    rows: dict[str, dict[tuple[str, int], float]] = defaultdict(dict)
+    for column in columns:
+        for seed in range(arguments.seeds):
+            for name, (faulty, without) in fault_cases(*column, STEPS, seed=seed).items():
+                change = (
+                    result_of(faulty.under({"guard.mode": arguments.mode})).loss / result_of(without).loss - 1
+                )
+                rows[name][column] = max(change, rows[name].get(column, -math.inf))
+    print(f"| Fault | {' | '.join(f'`{method}`, {islands}' for method, islands in columns)} |")
+    print("|---" * (len(columns) + 1) + "|")
+    for name, row in rows.items():
+        print(f"| {name} | {' | '.join(f'{row[each]:+.1%}' if each in row else '' for each in columns)} |")
 
 
 def smallest(arguments: argparse.Namespace) -> None:
-    """Raise one island's rate from halfway until a delta is rejected, and report the loss with the last undetected factor."""
-    for method in arguments.methods:
-        case = Case(settings=METHODS[method], steps=STEPS)
-        without, missed = result_of(replace(case, islands=(USUAL, USUAL))).loss, ""
+    """Raise one island's rate from halfway until it is rejected. Report the largest harm of the undetected factors.
+
+    The harm is relative to the run in which that island keeps its rate.
+    """
+    for method, islands in itertools.product(arguments.methods, arguments.islands):
+        peers, case = (USUAL,) * (islands - 1), Case(settings=METHODS[method], steps=STEPS)
+        usual, worst, found = result_of(replace(case, islands=(*peers, USUAL))).loss, -math.inf, "none"
         for factor in FACTORS:
-            result = result_of(replace(case, islands=(USUAL, USUAL, times(factor, since=0.5))))
-            change = f"{result.loss / without - 1:+.1%}"
+            result = result_of(replace(case, islands=(*peers, times(factor, since=0.5))))
             if result.of("outlier"):
-                print(f"{method}: detects {factor}x the rate (loss {change}); misses {missed}", flush=True)
+                found = f"{factor}x"
                 break
-            missed = f"{factor}x (loss {change})"
-        else:
-            print(f"{method}: misses {missed}")
+            worst = max(worst, result.loss / usual - 1)
+        print(
+            f"{method}, {islands} islands: detects {found}; smaller factors cost at most {worst:+.1%}",
+            flush=True,
+        )
 
 
 def healthy(arguments: argparse.Namespace) -> None:
-    print(f"The largest ratio of a norm to its reference; the threshold is {GuardConfig().threshold:g}.")
-    for method in arguments.methods:
+    """Count the false alarms in each island's sync intervals."""
+    config, totals = GuardConfig(), Counter[str]()
+    print(
+        f"The largest ratio of norms (limit {config.threshold:g}) and rise of the loss (limit {config.loss_rise:g})."
+    )
+    for method, seed in itertools.product(
+        arguments.methods, range(arguments.first_seed, arguments.first_seed + arguments.seeds)
+    ):
         for name, case in healthy_cases(method).items():
-            result = result_of(case)
+            result = result_of(replace(case, seed=seed))
+            deltas = sum("local_steps" in event for event in result.of("round"))
+            intervals, alarms = deltas / case.settings.get("fragments", 1), len(result.of("outlier"))
+            totals.update(runs=1, intervals=round(intervals), alarms=alarms, comparisons=len(result.rises))
+            rise = max(result.rises, default=0.0)
             print(
-                f"{method:20} {name:45} {result.margin:5.2f}  {len(result.of('outlier'))} outliers",
+                f"{method:20} {seed} {name:48} {result.margin:5.2f} {rise:5.2f}  {alarms} outliers",
                 flush=True,
             )
+    print(
+        dict(totals), f"{1e4 * totals['alarms'] / totals['intervals']:.1f} false alarms per 10,000 intervals"
+    )
 
 
 def cost(arguments: argparse.Namespace) -> None:
@@ -136,7 +161,14 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("part", choices=parts)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=[], help="variants of the run")
-    parser.add_argument("--seeds", type=int, default=1, help="runs to average for `faults`")
+    parser.add_argument("--seeds", type=int, default=1, help="seeds for `faults` and `healthy`")
+    parser.add_argument("--first-seed", type=int, default=0, help="the first seed for `healthy`")
+    parser.add_argument(
+        "--islands", nargs="+", type=int, choices=(1, 2, 3), default=[1, 2, 3], help="island counts"
+    )
+    parser.add_argument(
+        "--mode", choices=("reject", "off"), default="reject", help="the guard's mode for `faults`"
+    )
     parser.add_argument("--pairs", type=int, default=60, help="pairs of slots for `cost`")
     parser.add_argument("--layers", type=int, default=Shape().layers, help="model layers for `cost`")
     arguments = parser.parse_args(argv)

@@ -1,14 +1,18 @@
 """The guard on deltas with real trainers, sockets and a released peer."""
 
 from contextlib import ExitStack
+from statistics import fmean
 from unittest import mock
 
+import psutil
 import pytest
 
 from benchmarks.harness import real_run
 from benchmarks.harness.events import events
+from benchmarks.harness.hub_islands import RUN
 from benchmarks.harness.real_run import REPO, HandStarted, local_run, write_config
-from tests.helpers import event_schema
+from tests.helpers import event_schema, hub_process
+from tests.helpers.hub_process import HubProcess
 from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from tests.integration.hub.test_released_peers import package_of, released  # noqa: F401 - fixtures
 from tests.integration.test_gateways import FEEDBACK, STREAMING, runs  # noqa: F401 - a fixture
@@ -73,3 +77,48 @@ def test_over_gloo_a_released_peer_turns_a_rejection_into_a_warning(tmp_path, co
     assert [event["rejected"] for event in run.events(2, "outlier")] == [False]
     assert [event["participants"] for event in run.events(0, "round")] == [[0, 1, 2]]
     assert run.digests(0) == run.digests(1) == run.digests(2)
+
+
+@pytest.mark.real_processes
+@pytest.mark.titan03
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("method, peers", [("decoupled", 0), ("decoupled", 1), ("diloco", 1)])
+def test_a_next_job_at_100_times_the_rate_does_not_reach_a_released_hub(
+    tmp_path, corpus, package_of, method, peers
+):  # noqa: F811
+    """The hub is of 0.3.0. A healthy island joins while the faulty one trains, and finishes the run."""
+    config, hub = write_config(tmp_path, corpus), HubProcess(tmp_path, heartbeat_timeout_s=60.0)
+    with ExitStack() as stack:
+        stack.callback(hub.kill)
+        with mock.patch.object(hub_process, "REPO", package_of("0.3.0")):
+            hub.start()
+
+        def start(island, own=""):
+            settings = (
+                f"--island.id {island} --transport.kind=hub --transport.urls={hub.url} --semi_sync.method={method} "
+                f"--semi_sync.num_islands={1 + peers} --semi_sync.fragments=2 --semi_sync.sync_every=10 --model.n_layers=1 "
+                "--training.steps=160 --checkpoint.interval=1000 --data.assignment=elastic --debug.pace_step_seconds=0.1 "
+                f"--lr_scheduler.min_lr_factor=1 --semi_sync.guard.max_rejections=2 {own}"
+            )
+            job = HandStarted(tmp_path, config, *settings.split(), name=RUN)
+            stack.callback(job.stop)
+            return job
+
+        first, others = start(0), [start(1, "--debug.pace_step_seconds=0.2") for _ in range(peers)]
+        first.until(lambda: len(first.events(0, "inner")) >= 40)
+        for process in psutil.Process(first.process.pid).children():
+            process.terminate()
+        first.end()
+        faulty = start(0, FAULT)
+        faulty.end(300)
+        assert "semi_sync.guard.max_rejections" in faulty.state(0)["reason"], faulty.output[-4000:]
+        healthy = others[0] if others else start(1)
+        assert healthy.end(300) == 0, healthy.output[-4000:]
+    later = faulty.incarnations(0)[-1]
+    rejected = next(event["round"] for event in later if event["event"] == "outlier")
+    assert not any(0 in e["participants"] and e["round"] >= rejected for e in healthy.events(1, "round"))
+    assert event_schema.problems(later) == [] and healthy.events(1, "outlier") == []
+    before = [event["loss"] for event in faulty.incarnations(0)[0] if event["event"] == "inner"]
+    after = [event["loss"] for event in healthy.events(1, "inner")]
+    assert fmean(after[-20:]) < fmean(before[-20:]) and max(after[-100:]) < before[0]
+    assert audit_run([healthy.path]).problems == []

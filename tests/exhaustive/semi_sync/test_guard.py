@@ -14,6 +14,7 @@ from benchmarks.harness.guarded_runs import (
     Case,
     GuardedSite,
     Island,
+    fault_cases,
     healthy_cases,
     run,
     times,
@@ -222,7 +223,18 @@ def test_a_healthy_run_has_no_outlier(tmp_path, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["streaming", "decoupled, no grace"])
-@pytest.mark.parametrize("name", ["a slow island in warm-up", "a rate raised tenfold at a restart"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "a slow island in warm-up",
+        "a rate raised tenfold at a restart",
+        "a rate that jumps tenfold everywhere",
+        "a change to a harder mixture",
+        "a stretch of hard documents",
+        "batches of one sequence",
+        "anchors that overshoot",
+    ],
+)
 def test_the_guard_changes_no_digest_of_a_healthy_run(tmp_path, method, name):
     case = healthy_cases(method)[name]
     on, off = (run(case.under({"guard.mode": mode}), tmp_path / mode) for mode in ("reject", "off"))
@@ -238,3 +250,52 @@ def test_a_faulty_island_costs_at_most_a_percent_of_the_loss(tmp_path, method):
         result = run(replace(case, islands=(USUAL, USUAL, island)), tmp_path / name)
         assert {e["island"] for e in result.of("outlier")} == {2}, name
         assert math.isfinite(result.loss) and result.loss < 1.01 * without, name
+
+
+FAULTS = {
+    f"{method}, {islands}: {name}": cases
+    for method in ("diloco", "decoupled", "gossip")
+    for islands in (1, 2, 3)
+    for name, cases in fault_cases(method, islands, seed=islands).items()
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FAULTS)
+def test_the_model_is_that_of_a_run_without_the_faulty_steps(tmp_path, name):
+    faulty, without = (run(case, tmp_path / str(i)) for i, case in enumerate(FAULTS[name]))
+    assert faulty.loss < 1.01 * without.loss
+    assert event_schema.problems(faulty.of("outlier")) == [] and "stuck" not in faulty.ends
+    if "all islands" not in name:
+        assert {e["island"] for e in faulty.of("outlier")} == {len(faulty.ends) - 1}
+
+
+@pytest.mark.parametrize("method", ["streaming", slow("decoupled"), slow("gossip")])
+def test_a_risen_loss_withholds_every_fragment_until_an_interval_and_the_warm_up_are_healthy(
+    tmp_path, method
+):
+    spike = Island(rate=lambda progress, job: 100.0 if 40 < 84 * progress < 44 else 1.0)
+    result = run(Case((spike,), METHODS[method], steps=84), tmp_path)
+    (outlier,) = result.of("outlier")
+    sent = [e["step"] for e in result.of("round") if "local_steps" in e and e["round"] >= outlier["round"]]
+    assert outlier["step"] + 20 <= min(sent) <= outlier["step"] + 24 and result.ends == ["done"]
+    assert [e["rejected"] for e in result.of("round") if "rejected" in e] == [[0]]
+    assert result.of("account")[-1]["counts"]["lost"]["rejected"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["diloco", "decoupled", "gossip"])
+def test_a_lone_faulty_island_exits_unless_it_only_warns(tmp_path, method):
+    case = Case((times(100, 0.3),), METHODS[method])
+    assert run(case, tmp_path / "reject").ends[0].startswith("semi_sync.guard.max_rejections: 5 deltas")
+    warned, off = (run(case.under({"guard.mode": mode}), tmp_path / mode) for mode in ("warn", "off"))
+    assert warned.loss == off.loss and {e["rejected"] for e in warned.of("outlier")} == {False}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["diloco", "decoupled"])
+def test_a_large_delta_with_a_healthy_loss_ends_no_island(tmp_path, method):
+    settings = METHODS[method] | {"guard.max_rejections": 1}
+    result = run(Case((times(0.05), times(0.05), USUAL), settings), tmp_path)
+    assert result.ends == ["done"] * 3 and result.of("outlier")[0]["rejected"]
+    assert 2 in result.of("round")[-1]["participants"], "it has shown that its deltas are useful"

@@ -126,6 +126,25 @@ def test_a_diverged_model_has_recovered_only_near_its_best_loss():
     assert active(validate(log, 7.0, 9.4)) == [("held_out", None)]
 
 
+@pytest.mark.parametrize(
+    "losses, diverged",
+    [((6.3, 1e6, 7.62), True), ((6.3, 7.0), True), ((5.3, 1e6, 5.4), False), ((6.3, 6.6), False)],
+)
+def test_a_model_that_ends_far_above_its_best_loss_has_diverged(losses, diverged):
+    assert has_diverged(read(validate(started(), 8.0, *losses).event("end"))) == diverged
+
+
+@pytest.mark.parametrize("losses, diverged", [((1e6, 7.62), True), ((1e6, 5.0), False), ((7.9, 7.62), False)])
+def test_a_model_that_explodes_before_it_learns_and_then_collapses_has_diverged(losses, diverged):
+    log = validate(started().train(1, loss=8.1), *losses).event("end")
+    assert has_diverged(read(log)) == diverged
+
+
+def test_a_run_whose_training_was_all_rejected_is_no_success():
+    log = started().train(10).event("account", counts={"trained": 100, "lost": {"rejected": 100}})
+    assert not has_diverged(read(log)) and has_diverged(read(log.event("end")))
+
+
 def test_a_rollback_clears_a_divergence_also_far_above_the_best_loss():
     logs = [validate(started(i, 2), 8.0, 7.5, 5.6, 16.0) for i in range(2)]
     assert active(*logs) == [("diverged", None)]

@@ -46,6 +46,20 @@ def test_deltas_that_pass_after_a_rejection_do_not_raise_the_limit():
     assert report(guard).history == ((1.0, 10),) * 3
 
 
+def test_a_jump_becomes_history_only_after_another_interval_with_a_healthy_loss():
+    guard = DeltaGuard(GuardConfig(), Recorder(), 1, judges_loss=True)
+    for slot, norm in enumerate([1.0, 1.0, 1.0, 50.0, 1.0, 40.0, 41.0]):
+        guard.merged(0, slot, report(guard, norm))
+    assert [norm for norm, _ in report(guard).history] == [1.0] * 4 + [41.0]
+
+
+def test_the_loss_vouches_only_for_a_delta_below_the_weights():
+    modes = [
+        guard_after([]).report(0, norm, 10, 1, [torch.ones(400)], vouched=True).mode for norm in (19.0, 21.0)
+    ]
+    assert modes == ["off", "reject"]
+
+
 @pytest.mark.parametrize(
     "norms, first_slot, kept",
     [([1.0] * 20, 0, True), ([1.0] * 12 + [50.0] * 8, 0, False), ([50.0] * 8, 12, False)],

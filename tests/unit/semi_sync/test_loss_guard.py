@@ -1,0 +1,101 @@
+"""When an island compares its loss with the anchors', and what follows."""
+
+import math
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from torchtitan_diloco.config.schema.guard import GuardConfig
+from torchtitan_diloco.island.group import IslandGroup
+from torchtitan_diloco.semi_sync.loss_guard import LossGuard, has_risen
+
+H = 10
+
+
+class Scripted:
+    """An island after 40 steps at a loss of 3, whose comparisons return the given losses."""
+
+    def __init__(self, steps=40, state=None):
+        config = SimpleNamespace(guard=GuardConfig())
+        setup = SimpleNamespace(
+            config=config, group=IslandGroup(), losses=self, judges_loss=True, rollback_rewarm_steps=0
+        )
+        self.guard, self.step, self.pending, self.compared = LossGuard(setup), 0, [], 0
+        self.guard.restore(state)
+        for _ in range(steps // H):
+            self.train([3.0] * H)
+
+    def train(self, losses, own=3.0, anchors=3.0, rate=1.0):
+        self.answer = own, anchors
+        self.pending, self.step = [(loss, rate) for loss in losses], self.step + len(losses)
+        for _ in losses:
+            self.guard.count_step()
+        return self.guard.check(self.step, H)
+
+    def take(self):
+        pending, self.pending = self.pending, []
+        return pending
+
+    def compare(self, steps):
+        self.compared += 1
+        return [[loss] * steps for loss in self.answer]
+
+
+def test_a_steady_loss_costs_no_comparison():
+    assert Scripted(400).compared == 0
+
+
+def test_noise_is_rarely_suspicious():
+    noise = random.Random(0)
+    losses = [noise.gauss(3.0, 0.5) for _ in range(2000)]
+    assert sum(has_risen(losses[i - 128 : i], losses[i : i + H], 0.2) for i in range(128, 1990, H)) < 50
+
+
+def test_harder_data_costs_one_comparison():
+    island = Scripted()
+    assert [island.train([5.0] * H, own=5.0, anchors=5.2) for _ in range(3)] == [None] * 3
+    assert island.compared == 1
+
+
+@pytest.mark.parametrize("own", [4.0, 3.0], ids=["worse", "overfitted"])
+def test_a_loss_above_the_anchors_is_rejected(own):
+    assert Scripted().train([4.0] * H, own=own).rejected
+
+
+def test_losses_from_before_a_new_anchor_are_no_evidence():
+    island = Scripted()
+    island.pending, island.answer = [(4.0, 1.0)] * H, (3.0, 3.0)
+    island.guard.anchor_loaded()
+    assert island.guard.check(50, H) is None and island.compared == 1
+
+
+def test_a_jump_of_the_rate_waits_for_the_losses_that_show_it_also_after_a_restart():
+    island = Scripted(0, Scripted().guard.state())
+    island.step = 40
+    assert island.train([3.0], rate=100.0) is None and island.guard.withholds
+    assert island.train([4.0] * 4, rate=100.0).rejected
+
+
+def test_a_rejected_island_withholds_a_whole_interval_across_a_restart():
+    island = Scripted()
+    island.guard.restart(H)
+    island.train([3.0] * (H - 1))
+    resumed = Scripted(0, island.guard.state())
+    assert resumed.guard.withholds
+    assert resumed.train([3.0]) is None and not resumed.guard.withholds
+
+
+def test_only_withheld_weights_are_rejected_for_a_loss_that_is_not_finite():
+    island = Scripted()
+    assert island.train([math.nan]) is None
+    island.guard.restart(H)
+    assert island.train([math.nan]).rejected
+
+
+@pytest.mark.parametrize("own, vouches", [(3.0, True), (3.1, False)])
+def test_a_higher_rate_is_vouched_for_if_it_does_as_well_as_the_anchors(own, vouches):
+    island = Scripted()
+    assert island.train([3.0] * H, own=own, rate=10.0) is None and island.guard.vouches == vouches
+    island.train([3.0] * 4 * H, rate=10.0)
+    assert not island.guard.vouches
