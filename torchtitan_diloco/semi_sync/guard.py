@@ -20,7 +20,7 @@ from torchtitan_diloco.semi_sync.loss_guard import Rise
 HISTORY = 8  # merged deltas remembered per fragment
 CLEAN_INTERVALS = 8  # without an outlier, after which the earlier ones are forgotten
 ALERT = "outlier"
-FIRST_WEIGHTS = 0.2
+FIRST_WEIGHTS = 0.25
 """The share of the weights' norm that an island reports until it has a history, which tightens the limit on its deltas.
 
 The loss of initial weights falls even at a ruinous learning rate, and a wrong rejection by the norm ends no island.
