@@ -325,7 +325,7 @@ _USUAL, _STILL = Island(), times(1e-3)
 _OTHER_DATA = Island(reverse=lambda progress: 1.0)
 _HARDER = Island(reverse=lambda progress: 0.75 * (progress > 0.53))
 _HARD_STRETCH = Island(noise=lambda progress: 0.3 * (0.53 < progress < 0.63))
-_OVERSHOOT = {"outer.lr": 1.5, "outer.momentum": 0.6}
+_OVERSHOOT = {"outer.lr": 2.0}
 _RAISED = Island(rate=lambda progress, job: 0.2 if job == 1 else 2.0, restarts=80.0)
 
 HEALTHY: dict[str, Case] = {

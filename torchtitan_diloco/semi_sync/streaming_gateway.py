@@ -146,7 +146,9 @@ class StreamingGateway:
             self._account.settle(index, flight.slot, counted, state.version, state.lineage)
             self._session.guard.settle(index, outcome, flight.report, flight.resets)
         if committed:
-            self._data.committed(parent, positions, outer, outcome, REJECTED if outcome.rejected else "")
+            self._data.committed(
+                parent, positions, outer, outcome, REJECTED if outcome.rejected or flight.withheld else ""
+            )
         self.transport.publish(outer)
         return replace(outcome, advance=None)
 

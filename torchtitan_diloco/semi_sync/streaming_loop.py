@@ -199,7 +199,8 @@ class StreamingLoop(OuterLoop):
                 flight.landed = True
             landed.append(self.flights.pop(0))
         self.flights = landed
-        self.check_loss(step, self.next_slot, may_exit=False)  # the next job may send before it has a batch
+        # The next job may send before it has a batch. A reset outdates a periodic checkpoint of this step.
+        self.taken += self.check_loss(step, self.next_slot, may_exit=False)
         self.count_lost("overwrite", [flight.fragment for flight in landed])
 
     def _outcome(self, flight: PendingSync, patient: bool = True) -> Outcome:
