@@ -1,6 +1,6 @@
 """Measure the guard on deltas.
 
-    python -m benchmarks.guard faults      # held-out loss with a fault on one to three islands: about 3 minutes
+    python -m benchmarks.guard faults      # held-out loss with a fault on one to three islands: about 4 minutes
     python -m benchmarks.guard smallest    # the smallest faults that are detected: about 2 minutes
     python -m benchmarks.guard healthy     # false alarms, and how close healthy runs come to the limits: about 2 minutes
     python -m benchmarks.guard cost        # the guard's share of a slot at 50M parameters: about 3 minutes, 8 GB
@@ -59,19 +59,18 @@ def result_of(case: Case) -> Result:
 
 def faults(arguments: argparse.Namespace) -> None:
     """Compare the final loss with that of a run that never trains the faulty steps. Show the worst seed."""
-    columns = [(method, islands) for method in arguments.methods for islands in arguments.islands]
-    rows: dict[str, dict[tuple[str, int], float]] = defaultdict(dict)
-    for column in columns:
-        for seed in range(arguments.seeds):
-            for name, (faulty, without) in fault_cases(*column, STEPS, seed=seed).items():
-                change = (
-                    result_of(faulty.under({"guard.mode": arguments.mode})).loss / result_of(without).loss - 1
-                )
-                rows[name][column] = max(change, rows[name].get(column, -math.inf))
-    print(f"| Fault | {' | '.join(f'`{method}`, {islands}' for method, islands in columns)} |")
-    print("|---" * (len(columns) + 1) + "|")
-    for name, row in rows.items():
-        print(f"| {name} | {' | '.join(f'{row[each]:+.1%}' if each in row else '' for each in columns)} |")
+    names = [*fault_cases("diloco", 2)]
+    print(f"| Method | Islands | {' | '.join(names)} |\n{'|---' * (len(names) + 2)}|")
+    for islands, method in itertools.product(arguments.islands, arguments.methods):
+        changes, references = defaultdict(list), dict[tuple[int, tuple[Island, ...]], float]()
+        for seed in range(arguments.first_seed, arguments.first_seed + arguments.seeds):
+            for name, (faulty, without) in fault_cases(method, islands, STEPS, seed=seed).items():
+                if (key := (seed, without.islands)) not in references:
+                    references[key] = result_of(without).loss
+                loss = result_of(faulty.under({"guard.mode": arguments.mode})).loss
+                changes[name].append(loss / references[key] - 1)
+        cells = (f"{max(changes[name]):+.1%}" if name in changes else "" for name in names)
+        print(f"| `{method}` | {islands} | {' | '.join(cells)} |", flush=True)
 
 
 def smallest(arguments: argparse.Namespace) -> None:
@@ -162,7 +161,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("part", choices=parts)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=[], help="variants of the run")
     parser.add_argument("--seeds", type=int, default=1, help="seeds for `faults` and `healthy`")
-    parser.add_argument("--first-seed", type=int, default=0, help="the first seed for `healthy`")
+    parser.add_argument("--first-seed", type=int, default=0, help="the first of those seeds")
     parser.add_argument(
         "--islands", nargs="+", type=int, choices=(1, 2, 3), default=[1, 2, 3], help="island counts"
     )

@@ -256,7 +256,7 @@ FAULTS = {
     f"{method}, {islands}: {name}": cases
     for method in ("diloco", "decoupled", "gossip")
     for islands in (1, 2, 3)
-    for name, cases in fault_cases(method, islands, seed=islands).items()
+    for name, cases in fault_cases(method, islands).items()
 }
 
 
