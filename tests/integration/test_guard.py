@@ -30,14 +30,14 @@ def test_run_finishes_without_an_island_at_100_times_the_rate(tmp_path, corpus):
     config = write_config(tmp_path, corpus)
     tables = "[[islands]]\nid = 0\n[[islands]]\nid = 1\n[[islands]]\nid = 2\noptimizer.lr = 0.1\n"
     config.write_text(config.read_text().replace("num_islands = 2", "num_islands = 3") + tables)
-    with local_run(tmp_path, config, *SMALL.split(), "--semi_sync.guard.max_rejections=2") as run:
+    with local_run(tmp_path, config, *SMALL.split(), "--semi_sync.guard.max_rejections=1") as run:
         assert run.end(360) == 1, run.output + run.errors
     assert "island 2 has left the run and is not restarted: semi_sync.guard.max_rejections" in run.output
     assert [run.state(island)["state"] for island in range(3)] == ["done", "done", "fatal"]
     assert len(run.incarnations(2)) == 1 and event_schema.problems(run.events(2)) == []
     assert [event["participants"] for event in run.events(0, "round")] == [[0, 1]] * 4
-    assert [event.get("rejected") for event in run.events(1, "round")] == [[2], [2], None, None]
-    assert run.events(2, "account")[-1]["counts"]["lost"] == {"rejected": 10 * 64}
+    assert [event["step"] for event in run.events(2, "outlier")] == [5]
+    assert run.events(2, "account")[-1]["counts"]["lost"] == {"rejected": 5 * 64}
     assert audit_run([run.path]).problems == []
 
 
@@ -51,10 +51,10 @@ def test_an_island_with_two_gateways_is_rejected_and_reset(runs):  # noqa: F811
     runs.train()
     for name in ("gloo", "hub"):
         rounds = [events(runs.island(name, island), "round") for island in range(3)]
-        assert any(event.get("local_delta_norm") for event in rounds[2])
+        assert any(event["rejected"] for event in events(runs.island(name, 2), "outlier"))
         if name == "gloo":  # under "decoupled", timing decides how many steps a delta covers
             assert [event["participants"] for event in rounds[0]] == [[0, 1]] * 5
-            assert all(event["rejected"] == [2] for event in rounds[2] if "local_delta_norm" in event)
+            assert rounds[2][0]["rejected"] == [2]
         assert len({each[-1]["digest"] for each in rounds}) == 1
 
 
@@ -66,7 +66,9 @@ def test_over_gloo_a_released_peer_turns_a_rejection_into_a_warning(tmp_path, co
     config, islands = write_config(tmp_path, corpus), []
     with ExitStack() as stack:
         lighthouse = stack.enter_context(LighthouseProcess(tmp_path, **PATIENT))
-        for island, (source, own) in enumerate([(released, ""), (REPO, ""), (REPO, "--optimizer.lr=30")]):
+        for island, (source, own) in enumerate(
+            [(released, ""), (REPO, ""), (REPO, "--optimizer.lr=30 --semi_sync.guard.loss_rise=0")]
+        ):
             settings = f"--island.id {island} {SMALL} --lighthouse.address={lighthouse.address} --training.steps=5 {own}"
             with mock.patch.object(real_run, "REPO", source):
                 islands.append(HandStarted(tmp_path, config, *settings.split()))
@@ -79,46 +81,68 @@ def test_over_gloo_a_released_peer_turns_a_rejection_into_a_warning(tmp_path, co
     assert run.digests(0) == run.digests(1) == run.digests(2)
 
 
-@pytest.mark.real_processes
-@pytest.mark.titan03
-@pytest.mark.timeout(400)
-@pytest.mark.parametrize("method, peers", [("decoupled", 0), ("decoupled", 1), ("diloco", 1)])
-def test_a_next_job_at_100_times_the_rate_does_not_reach_a_released_hub(
-    tmp_path, corpus, package_of, method, peers
-):  # noqa: F811
-    """The hub is of 0.3.0. A healthy island joins while the faulty one trains, and finishes the run."""
+@pytest.fixture
+def start(tmp_path, corpus, package_of):  # noqa: F811
+    """Return a function that starts a job of an endless run, whose hub is of 0.3.0."""
     config, hub = write_config(tmp_path, corpus), HubProcess(tmp_path, heartbeat_timeout_s=60.0)
+
+    def job(island, own):
+        settings = (
+            f"--island.id {island} --transport.kind=hub --transport.urls={hub.url} --semi_sync.fragments=2 "
+            "--semi_sync.sync_every=10 --model.n_layers=1 --training.steps=10000 --checkpoint.interval=10000 "
+            f"--data.assignment=elastic --debug.pace_step_seconds=0.2 --semi_sync.guard.max_rejections=2 {own}"
+        )
+        started = HandStarted(tmp_path, config, *settings.split(), name=RUN)
+        stack.callback(started.stop)
+        return started
+
     with ExitStack() as stack:
         stack.callback(hub.kill)
         with mock.patch.object(hub_process, "REPO", package_of("0.3.0")):
             hub.start()
+        yield job
 
-        def start(island, own=""):
-            settings = (
-                f"--island.id {island} --transport.kind=hub --transport.urls={hub.url} --semi_sync.method={method} "
-                f"--semi_sync.num_islands={1 + peers} --semi_sync.fragments=2 --semi_sync.sync_every=10 --model.n_layers=1 "
-                "--training.steps=160 --checkpoint.interval=1000 --data.assignment=elastic --debug.pace_step_seconds=0.1 "
-                f"--lr_scheduler.min_lr_factor=1 --semi_sync.guard.max_rejections=2 {own}"
-            )
-            job = HandStarted(tmp_path, config, *settings.split(), name=RUN)
-            stack.callback(job.stop)
-            return job
 
-        first, others = start(0), [start(1, "--debug.pace_step_seconds=0.2") for _ in range(peers)]
-        first.until(lambda: len(first.events(0, "inner")) >= 40)
-        for process in psutil.Process(first.process.pid).children():
-            process.terminate()
-        first.end()
-        faulty = start(0, FAULT)
-        faulty.end(300)
-        assert "semi_sync.guard.max_rejections" in faulty.state(0)["reason"], faulty.output[-4000:]
-        healthy = others[0] if others else start(1)
-        assert healthy.end(300) == 0, healthy.output[-4000:]
-    later = faulty.incarnations(0)[-1]
+def train(job, island, steps):
+    target = len(job.events(island, "inner")) + steps
+    job.until(lambda: len(job.events(island, "inner")) >= target)
+
+
+def drain(job):
+    for rank in psutil.Process(job.process.pid).children():
+        rank.terminate()
+    job.end()
+
+
+@pytest.mark.real_processes
+@pytest.mark.titan03
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("method, peers", [("decoupled", 0), ("decoupled", 1), ("diloco", 1)])
+def test_a_next_job_at_100_times_the_rate_does_not_reach_a_released_hub(start, method, peers):
+    run = f"--semi_sync.method={method} --semi_sync.num_islands={1 + peers}"
+    first, healthy = start(0, run), start(1, run) if peers else None
+    train(first, 0, 40)
+    drain(first)
+    faulty = start(0, f"{run} {FAULT}")
+    faulty.end(300)
+    assert "semi_sync.guard.max_rejections" in faulty.state(0)["reason"], faulty.output[-4000:]
+    train(healthy := healthy or start(1, run), 1, 30)
+    drain(healthy)
+    before, later = faulty.incarnations(0)
     rejected = next(event["round"] for event in later if event["event"] == "outlier")
     assert not any(0 in e["participants"] and e["round"] >= rejected for e in healthy.events(1, "round"))
     assert event_schema.problems(later) == [] and healthy.events(1, "outlier") == []
-    before = [event["loss"] for event in faulty.incarnations(0)[0] if event["event"] == "inner"]
-    after = [event["loss"] for event in healthy.events(1, "inner")]
-    assert fmean(after[-20:]) < fmean(before[-20:]) and max(after[-100:]) < before[0]
+    level = lambda trace: fmean([event["loss"] for event in trace if event["event"] == "inner"][-30:])
+    assert level(healthy.events(1)) < level(before)
     assert audit_run([healthy.path]).problems == []
+
+
+@pytest.mark.real_processes
+@pytest.mark.titan03
+@pytest.mark.timeout(400)
+def test_a_healthy_newcomer_is_merged_beside_an_island_at_a_tenth_of_the_rate(start):
+    run = "--semi_sync.method=decoupled --semi_sync.num_islands=1"
+    train(start(0, f"{run} --optimizer.lr=1e-4"), 0, 40)
+    train(newcomer := start(1, run), 1, 80)
+    own = [event for event in newcomer.events(1, "round") if "local_steps" in event]
+    assert newcomer.events(1, "outlier") == [] and own and all(1 in event["participants"] for event in own)

@@ -14,6 +14,7 @@ from tests.helpers.forked_ranks import facts, run_cases
 from torchtitan_diloco.island import bad_steps
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.observe.views.status import headline, run_status
 from torchtitan_diloco.semi_sync import loss_guard
 from torchtitan_diloco.titan.api import Trainer
@@ -130,3 +131,8 @@ def test_a_lone_island_keeps_its_model_when_its_next_job_has_100_times_the_rate(
     )
     assert not any(event["committed"] for event in events(tmp_path, "round")[4:])
     assert events(tmp_path, "account")[-1]["counts"]["lost"]["rejected"] > 0
+
+
+def test_a_run_that_explodes_from_its_first_step_has_diverged(tmp_path: Path) -> None:
+    train(tmp_path / "island-0", 12, lr=30.0)
+    assert has_diverged(RunFolder(tmp_path).read())
