@@ -1,12 +1,14 @@
-"""A real run that diverges is no success, and its hub's milestones hold the islands' model."""
+"""Real runs: one that diverges is no success and keeps its milestones, and one that is amended pushes its end."""
 
 import json
 
+import pytest
 import torch
 from safetensors.torch import load_file
 
 from benchmarks.harness.real_run import local_run, write_config
 from tests.helpers import event_schema
+from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.checkpoint.milestones import milestones
 from torchtitan_diloco.cli import dispatch
 
@@ -42,3 +44,24 @@ def test_a_run_whose_islands_all_diverge_fails_and_keeps_its_milestones(tmp_path
         )
     first, second = (load_file(next((tmp_path / name).glob("*.safetensors"))) for name in ("hub", "island"))
     assert first.keys() == second.keys() and all(torch.equal(first[name], second[name]) for name in first)
+
+
+@pytest.mark.parametrize(
+    "link", ["--transport.kind gloo", "--transport.kind hub --semi_sync.method decoupled"]
+)
+def test_a_run_scales_the_rate_of_all_islands_and_pushes_its_end_once(link, tmp_path, corpus):
+    with webhook(tmp_path / "webhook") as hook:
+        settings = f"{link} --training.steps 40 --debug.pace_step_seconds 0.2 --lr_scheduler.decay_ratio 0"
+        config = write_config(tmp_path, corpus)
+        with local_run(tmp_path, config, *settings.split(), "--alerts.webhook_file", str(hook.file)) as run:
+            run.until_step(1)
+            assert dispatch(["amend", str(run.island(0).parent), "--lr-scale", "0.5"]) == 0
+            assert run.end() == 0, run.output + run.errors
+    assert hook.events() == [("finished", None)]
+    for island in (0, 1):
+        assert run.events(island, "inner")[-1]["lr"] == pytest.approx(0.5e-3)
+        assert event_schema.problems(run.events(island)) == []
+    assert (
+        SECRET
+        not in run.output + run.errors + run.logs() + (run.island(0).parent / "config.toml").read_text()
+    )

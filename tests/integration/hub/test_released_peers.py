@@ -25,9 +25,11 @@ from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reports import RemoteRun
+from torchtitan_diloco.observe.requests import ask
 from torchtitan_diloco.observe.summary.model import UNVERSIONED
 from torchtitan_diloco.observe.tape import has_fused_rda
 from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.outer.amendments import LR_SCALE
 
 RELEASES = {"0.1.0": "3be8548", "0.2.0": "0724af7", "0.3.0": "20a7717"}
 
@@ -257,3 +259,35 @@ def test_a_tape_of_release_0_3_with_rda_replays(package_of, corpus, tmp_path):
     with local_run(tmp_path, config, *settings, *replay, name="again") as new:
         assert new.end() == 0, new.output + new.errors
     assert new.common_digests() == old.common_digests() and not has_fused_rda(str(new.path))
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("kind, old", [("gloo", "island"), ("hub", "island"), ("hub", "hub")])
+def test_a_learning_rate_scale_is_not_adopted_beside_an_old_release(kind, old, package_of, corpus, tmp_path):
+    """An old island would adopt it from a hub and train on at the full rate."""
+    config, flags, released = write_config(tmp_path, corpus), "--model.n_layers=1", package_of("0.3.0")
+    (asking := tmp_path / "outputs" / RUN / "island-0").mkdir(parents=True)
+    ask(asking, "1", {LR_SCALE: 0.5})
+    with ExitStack() as stack:
+        if kind == "hub":
+            hub = HubProcess(tmp_path, heartbeat_timeout_s=60.0)
+            stack.callback(hub.kill)
+            with mock.patch.object(hub_process, "REPO", released if old == "hub" else REPO):
+                hub.start()
+            flags += f" --transport.kind=hub --transport.urls={hub.url}"
+        else:
+            flags += f" --lighthouse.address={stack.enter_context(LighthouseProcess(tmp_path)).address}"
+        sources, islands = [REPO] if old == "hub" else [REPO, released], []
+        for number, source in enumerate(sources):
+            own = f"{flags} --semi_sync.num_islands={len(sources)} --island.id {number}"
+            with mock.patch.object(real_run, "REPO", source):
+                islands.append(HandStarted(tmp_path, config, *own.split(), name=RUN))
+            stack.callback(islands[-1].stop)
+        for island in islands:
+            assert island.end(300) == 0, island.output[-4000:]
+        said = islands[0].output
+        if (kind, old) == ("hub", "island"):
+            until(lambda: "held back" in hub.log.read_text())
+            said = hub.log.read_text()
+    assert f"to 0.4.0 or newer on {'the hub' if old == 'hub' else 'island 1'}" in said
+    assert islands[0].events(0, "amend") == []
