@@ -74,15 +74,5 @@ class RemoteAmendments(RemoteRun):
         return self._decode(self._send("POST", ROUTE, json=msgspec.to_builtins(AmendRequest(changes))), Entry)
 
     def _decode(self, response: httpx.Response, kind: type[T]) -> T:
-        if response.status_code in (httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED):
-            raise UserError(
-                f"{self._url} takes no amendments; give the address of a hub, upgrade that hub, or run amend at a site"
-            )
-        try:
-            if response.is_success:
-                return msgspec.json.decode(response.content, type=kind)
-            raise UserError(str(response.json()["error"]))
-        except (ValueError, KeyError, TypeError):
-            raise UserError(
-                f"{self._url} answered HTTP {response.status_code}; see with --list whether it has the request"
-            ) from None
+        unknown = "takes no amendments; give the address of a hub, upgrade that hub, or run amend at a site"
+        return self._reply(response, kind, unknown, "see with --list whether it has the request")

@@ -367,9 +367,10 @@ class Hello:
         join = Join.from_json(data)
         spec = RunSpec.from_json(join.spec | {"run_id": run_id})
         state = described(join.state, len(spec.sizes))
-        flags = join.overdue, join.amend, join.follows_rollbacks, join.rejoins
-        hello = cls(member, spec, join.step, state, *(flag is True for flag in flags))
-        return replace(hello, record_bytes=join.record_bytes, amendable=join.amendable)
+        return cls(
+            member, spec, join.step, state, join.overdue is True, join.amend is True,
+            join.follows_rollbacks is True, join.rejoins is True, join.record_bytes, join.amendable,
+        )  # fmt: skip
 
     def taken_over(self, old: RunSpec, state: OuterState, returning: Collection[int], why: str) -> OuterState:
         """Return a stopped run's state under this island's spec.

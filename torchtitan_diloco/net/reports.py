@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 import httpx
@@ -13,6 +13,8 @@ from torchtitan_diloco.net.http_client import make_client, route_to
 from torchtitan_diloco.net.spool_files import folders
 from torchtitan_diloco.net.tls import client_context, distrust
 from torchtitan_diloco.observe.summary.model import IslandReport, Run, Summary, Totals
+
+T = TypeVar("T")
 
 ROUTE = "/report"
 TIMEOUT_S = 15.0
@@ -69,6 +71,17 @@ class RemoteRun:
             raise UserError(
                 f"{self._url} did not return a run (HTTP {response.status_code}); give the address of a hub"
             ) from None
+
+    def _reply(self, response: httpx.Response, kind: type[T], unknown: str, remedy: str) -> T:
+        """Decode a response. ``unknown`` describes a server that lacks the route; ``remedy`` follows a garbled reply."""
+        if response.status_code in (httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED):
+            raise UserError(f"{self._url} {unknown}")
+        try:
+            if response.is_success:
+                return msgspec.json.decode(response.content, type=kind)
+            raise UserError(str(response.json()["error"]))
+        except (ValueError, KeyError, TypeError):
+            raise UserError(f"{self._url} answered HTTP {response.status_code}; {remedy}") from None
 
     def _get(self, path: str) -> httpx.Response:
         return self._send("GET", path)

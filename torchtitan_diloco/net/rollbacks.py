@@ -90,13 +90,5 @@ class RemoteRollback(RemoteRun):
         self._decode(self._send("POST", ROUTE, json=msgspec.to_builtins(request), timeout=timeout))
 
     def _decode(self, response: httpx.Response) -> History:
-        if response.status_code in (httpx.codes.NOT_FOUND, httpx.codes.METHOD_NOT_ALLOWED):
-            raise UserError(f"{self._url} cannot roll back; give the address of a hub, or upgrade that hub")
-        try:
-            if response.is_success:
-                return msgspec.json.decode(response.content, type=History)
-            raise UserError(str(response.json()["error"]))
-        except (ValueError, KeyError, TypeError):
-            raise UserError(
-                f"{self._url} answered HTTP {response.status_code}; see with --list whether the run is rolled back"
-            ) from None
+        unknown = "cannot roll back; give the address of a hub, or upgrade that hub"
+        return self._reply(response, History, unknown, "see with --list whether the run is rolled back")

@@ -84,7 +84,7 @@ def rates(folder):
     return {event["step"]: event["lr"] for event in events(folder, "inner")}
 
 
-@pytest.mark.ci
+@pytest.mark.slow
 def test_a_scale_reaches_a_queued_site_and_lasts_through_its_restarts(tmp_path):
     def job(name, steps):
         with serving(tmp_path / f"hub-{name}") as hub:
