@@ -4,7 +4,7 @@ import logging
 import shutil
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,6 +14,7 @@ from torchtitan_diloco import __version__
 from torchtitan_diloco.checkpoint.disk_space import little_space
 from torchtitan_diloco.hub.backlog import Backlog
 from torchtitan_diloco.hub.core.run import HubRun
+from torchtitan_diloco.hub.spool_mirrors import failing_mirrors
 from torchtitan_diloco.observe.summary.model import POINTS, HubReport, Outage
 from torchtitan_diloco.observe.summary.stored import load_hub_report, save_hub_report
 from torchtitan_diloco.units import duration
@@ -33,9 +34,9 @@ class HubHealth:
 
     def __init__(
         self, run: HubRun, folder: Path | None, cert: str, now: Callable[[], float] = time.time,
-        backlog: Backlog | None = None,
+        backlog: Backlog | None = None, spools: Callable[[], Iterable[Path]] = tuple,
     ) -> None:  # fmt: skip
-        self._backlog = backlog
+        self._backlog, self._spools = backlog, spools
         self._run, self._folder, self._cert, self._now = run, folder, cert, now
         before = (load_hub_report(folder) if folder else None) or HubReport(now(), running=False)
         self._crashes = before.crashes
@@ -66,6 +67,7 @@ class HubHealth:
             "certificate": self._certificate(),
             "hub_crashed": self._crash() if running else "",
             "amend": self._dropped_amendment(),
+            "mirror": failing_mirrors(self._spools(), self._now()) if running else "",
             "hub_behind": self._backlog.alert if self._backlog and running else "",
             "checkpoint": failures.get("state") and f"its state is not saved: {failures['state']}",
             "milestone": failures.get("milestone"),

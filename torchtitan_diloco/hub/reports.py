@@ -60,7 +60,9 @@ class Reports:
         self._heard: set[Member] = set()  # seen with a heartbeat by this process
         self._warning = ""
         self._backlog = Backlog(service.hub)
-        self._health = HubHealth(service.hub.run, folder, cert, backlog=self._backlog)
+        self._health = HubHealth(
+            service.hub.run, folder, cert, backlog=self._backlog, spools=lambda: list(self._spools)
+        )
         self._for_islands: dict[str, str] = {}  # the alerts that a site cannot find in its own folder
 
     def serve(self) -> None:

@@ -8,19 +8,22 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from torchtitan_diloco.config.schema.diloco import MirrorConfig, SyncerConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.standalone import mirror
+from torchtitan_diloco.units import duration
 
 logger = logging.getLogger(__name__)
 
 RESTART_S = 2.0
 STOP_S = 5.0
 POLL_S = 0.1
+ALERT_S = 600.0
+"""Length of a mirror's outage from which it is an alert."""
 
 
 def spool_of(entry: MirrorConfig, hub_folder: Path) -> Path:
@@ -30,6 +33,16 @@ def spool_of(entry: MirrorConfig, hub_folder: Path) -> Path:
     remote = entry.remote.rstrip("/")
     label = re.sub(r"[^A-Za-z0-9]+", "-", remote)[-60:].strip("-")
     return hub_folder / "spools" / f"{label}-{hashlib.sha256(remote.encode()).hexdigest()[:8]}"
+
+
+def failing_mirrors(spools: Iterable[Path], now: float) -> str:
+    """Describe the long outages of the spools' mirrors, whoever has started them, or return "". Blocks."""
+    outages = filter(None, map(mirror.read_outage, spools))
+    return "; ".join(
+        f"a mirror has been failing for {duration(now - began)}: {reason}"
+        for began, reason in outages
+        if now - began >= ALERT_S
+    )
 
 
 class Mirrors:

@@ -1,6 +1,8 @@
 """[[syncer.mirrors]]: the settings, and the processes that the hub runs for them."""
 
+import os
 import shutil
+import time
 from pathlib import Path
 
 import psutil
@@ -10,9 +12,12 @@ from tests.helpers.timeouts import until
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.diloco import MirrorConfig, SyncerConfig
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.hub import spool_mirrors
+from torchtitan_diloco.hub import reports, spool_mirrors
+from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.spool_mirrors import Mirrors, spool_of
 from torchtitan_diloco.launcher import server
+from torchtitan_diloco.observe.views.alerts import find_alerts
 from torchtitan_diloco.standalone import mirror
 
 needs_rsync = pytest.mark.skipif(
@@ -58,6 +63,25 @@ def test_each_spool_is_served_once_from_a_folder_of_its_own(tmp_path):
     spools = Mirrors(SyncerConfig(spools=[f"{tmp_path}/b/"], mirrors=entries), tmp_path).spools
     assert len(spools) == len(set(spools)) == 3
     assert set(spools) == {spool_of(entry, tmp_path) for entry in entries}
+
+
+def test_a_long_outage_is_an_alert_until_it_ends(tmp_path, monkeypatch):
+    monkeypatch.setattr(reports, "SAVE_S", 0.02)
+    short, long = spools = [tmp_path / "short", tmp_path / "long"]
+    hub = HubServer("127.0.0.1", 0, "run", Timeouts(), tmp_path / "hub", spools=spools)
+    alerts = lambda: [alert.message for alert in find_alerts(hub.reports.run()) if alert.kind == "mirror"]
+    thread = hub.in_thread()
+    try:
+        mirror.record_outage(short, "timeout")
+        mirror.record_outage(long, "Permission denied")
+        os.utime(long / mirror.OUTAGE_FILE, 2 * (time.time() - 3600,))
+        (message,) = until(alerts)
+        assert "Permission denied" in message and "timeout" not in message
+        mirror.record_outage(long, "")
+        until(lambda: not alerts())
+    finally:
+        hub.stop()
+        thread.join()
 
 
 @needs_rsync

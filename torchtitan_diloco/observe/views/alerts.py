@@ -20,7 +20,7 @@ from torchtitan_diloco.units import duration
 KINDS = (
     "diverged", "held_out", "different_models", "outlier", "lost_work", "no_merge", "optimizer", "failed",
     "disk", "checkpoint", "milestone", "certificate", "link", "alone", "final_average", "guard", "load_step",
-    "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "amend",
+    "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "mirror", "amend",
 )  # fmt: skip
 """The kinds of this package. Plug-ins may raise others."""
 OF_THE_RESULT = ("diverged", "held_out", "different_models", "final_average")
