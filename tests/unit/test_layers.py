@@ -208,9 +208,10 @@ def test_benchmarks_do_not_import_tests():
 def test_the_parts_of_the_hub_import_downwards():
     order = [
         "__init__",
-        "setup",
         "remote_tensor",
         "storage",
+        "restarts",
+        "setup",
         "core",
         "http",
         "workers",
