@@ -22,6 +22,8 @@ SIGMAS = 3.0
 """Standard errors by which the training loss must exceed its usual level to be suspicious."""
 RATE_JUMP = 16.0
 """After the learning rate jumps by this factor, progress is withheld until ``COMPARED_STEPS`` losses show its effect."""
+PROBATION_SHARE = 0.5
+"""The share of ``loss_rise`` that is allowed until an island contributes again after a rejection or such a jump."""
 PROOF_SHARE = 0.25
 """The share of ``loss_rise`` that an island must stay within to show that its larger deltas are useful."""
 
@@ -60,6 +62,7 @@ class LossGuard:
         self._rates: deque[float] = deque(maxlen=COMPARED_STEPS + 1)  # the latest steps' learning rates
         self._lowest_rate: float | None = None  # since the latest comparison
         self._withheld = 0  # healthy steps until the island contributes again
+        self._on_probation = False  # they follow a rejection or a jump of the learning rate
         self._proven = 0  # steps for which the latest comparison vouches
         self._steady_steps = 0  # since the island last loaded an anchor
 
@@ -88,6 +91,7 @@ class LossGuard:
         if self._source is None or not (steps := self._group.broadcast(self._source.take())):
             return None
         latest, rates = ([each[i] for each in steps] for i in (0, 1))
+        self._on_probation &= self.withholds
         was_withheld, self._withheld = self.withholds, max(0, self._withheld - len(steps))
         self._proven = max(0, self._proven - len(steps))
         if not all(map(math.isfinite, latest)):
@@ -105,10 +109,15 @@ class LossGuard:
         )
         self._rates.extend(rates)
         if 0 < RATE_JUMP * self._rates[0] < rates[-1] and self._config.mode == "reject":
-            self._withheld = max(self._withheld, COMPARED_STEPS)
+            self._withheld, self._on_probation = max(self._withheld, COMPARED_STEPS), True
         if not is_due:
             return None
-        return self._compare(is_suspicious or was_withheld, (MIN_HISTORY + 1) * interval if is_trained else 0)
+        rise = self._compare(is_suspicious or was_withheld, (MIN_HISTORY + 1) * interval if is_trained else 0)
+        if rise and rise.rejected and self._steady_steps < 2 and not (was_withheld or is_new or is_faster):
+            # Local progress on top of a new anchor can overshoot for a few steps. Only a lasting rise is a fault.
+            self._withheld = max(self._withheld, COMPARED_STEPS)
+            return None
+        return rise
 
     def _add_losses(self, latest: Sequence[float], window: int) -> bool:
         """Return whether they have risen. If so they replace the earlier ones, since the data may be the cause."""
@@ -130,6 +139,7 @@ class LossGuard:
         unseen = [a - b for a, b in zip(trained, anchors, strict=True)][len(trained) - count :]
         is_useful = max(rise, fmean(unseen or [0.0])) <= PROOF_SHARE * margin
         self._proven = proof_steps if is_useful else 0
+        margin *= PROBATION_SHARE if self._on_probation else 1.0
         if is_doubted and count > 1 and fmean(unseen) - _standard_error(unseen) > margin:
             rise = max(rise, fmean(unseen))
         if not rise > margin:
@@ -142,6 +152,7 @@ class LossGuard:
         if self._source is not None:
             self._source.take()
             self._losses.clear()
+            self._on_probation = True
             self._withheld, self._proven = max(interval, self._warmup) if interval else 0, 0
 
     def state(self) -> dict[str, Any]:
@@ -151,7 +162,7 @@ class LossGuard:
     def restore(self, state: Mapping[str, Any] | None) -> None:
         """Load the result of ``state``; older checkpoints have none."""
         if self.is_active and state and "lr" in state:
-            self._withheld = int(state["withheld"])
+            self._withheld, self._on_probation = int(state["withheld"]), True
             self._rates.append(float(state["lr"]))
 
 

@@ -70,6 +70,14 @@ def test_losses_from_before_a_new_anchor_are_no_evidence():
     assert island.guard.check(50, H) is None and island.compared == 1
 
 
+@pytest.mark.parametrize("later, rejected", [(3.0, False), (4.0, True)])
+def test_a_rise_at_a_new_anchor_is_rejected_only_if_it_lasts(later, rejected):
+    island = Scripted()
+    island.guard.anchor_loaded()
+    assert island.train([4.0], own=4.0) is None and island.guard.withholds
+    assert bool(island.train([later] * 4, own=later)) == rejected and not island.guard.withholds
+
+
 def test_a_jump_of_the_rate_waits_for_the_losses_that_show_it_also_after_a_restart():
     island = Scripted(0, Scripted().guard.state())
     island.step = 40
@@ -84,6 +92,14 @@ def test_a_rejected_island_withholds_a_whole_interval_across_a_restart():
     resumed = Scripted(0, island.guard.state())
     assert resumed.guard.withholds
     assert resumed.train([3.0]) is None and not resumed.guard.withholds
+
+
+def test_the_margin_is_halved_until_a_rejected_island_contributes_again():
+    island = Scripted()
+    island.guard.restart(H)
+    assert island.train([3.15] * H, own=3.15).rejected
+    island.guard.restart(H)
+    assert island.train([3.0] * H) is None and island.train([3.3] * H, own=3.3, anchors=3.15) is None
 
 
 def test_only_withheld_weights_are_rejected_for_a_loss_that_is_not_finite():
