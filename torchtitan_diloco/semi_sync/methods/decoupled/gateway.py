@@ -110,6 +110,7 @@ class Gateway:
         self._waiting: Waiting | None = None  # while the island waits instead of passing the token budget
         self._dropped = False  # the hub has dropped a stale delta since the last plan
         self._rejected = False  # or an outlier
+        self._has_peers = loop.setup.config.num_islands > 1  # as of the latest slot
         self._uplink = Uplink(loop.setup.trace, transport.address)
         self._forecast = MomentForecast(loop.setup.config.optimizer_state.periods)
         for replayed in transport.replayed:  # possibly committed after every island had stopped
@@ -342,6 +343,17 @@ class Gateway:
         counts = {"base": header.version, "steps": header.steps, "tokens": header.tokens}
         self.tape.write("send", step, fragment=index, **counts, asked=header.asked)
 
+    def withhold(self, index: int, step: int) -> None:
+        """Send an empty delta if the slot needs it. Otherwise it would start the grace window before the others' deltas."""
+        if self._has_peers and self.options.quorum == 1 and step < self.loop.clock.last_step:
+            self.restart(index)
+            # A replay must judge the loss in the same turns.
+            self.tape.write(
+                "send", step, fragment=index, base=self._bases[index], steps=0, tokens=0, asked={}
+            )
+        else:
+            self.send(index, None, True, step)
+
     def restart(self, index: int) -> None:
         """Record that a fragment was overwritten with its anchor."""
         self._bases[index] = self.outer.states[index].version
@@ -411,7 +423,9 @@ class Gateway:
         """Write a slot to the ledger, the events and the tape. Raises UserError after too many failed slots."""
         setup, outcome = self.loop.setup, replayed.outcome
         index = self.loop.clock.fragment_of(outcome.slot)
-        state, own, withheld = replayed.after.states[index], None, False
+        self._has_peers = any(island != setup.island for island in outcome.participants)
+        withheld = self.loop.loss_guard.withholds and setup.island not in replayed.takers
+        state, own = replayed.after.states[index], None
         if setup.island in replayed.takers and index in self._sent:
             sent = self._settle(index, outcome)
             self._forecast.merged(index, state.version)

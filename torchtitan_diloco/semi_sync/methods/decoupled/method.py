@@ -160,10 +160,10 @@ class Decoupled(OuterLoop):
             self.data.discard(self.outer)
 
     def _send_nothing(self, index: int, step: int) -> None:
-        """Answer a slot without a delta, so that it need not wait. The fragment keeps its unsent progress."""
+        """Leave a slot without a delta. The fragment keeps its unsent progress."""
         self._in_flight[index] = dict
         if self.gateway:
-            self.gateway.send(index, None, True, step)
+            self.gateway.withhold(index, step)
 
     def begin_at_anchor(self, index: int, alpha: float = 0.0) -> None:
         self._references[index] = self.fetch_anchor(index)
