@@ -23,6 +23,8 @@ from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.data.reading.checks import corpus_problems, initial_load_warnings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
+from torchtitan_diloco.planning.batches import estimated_shares, share_warnings
+from torchtitan_diloco.planning.display import share_lines
 from torchtitan_diloco.planning.length import estimated_clock_warnings
 from torchtitan_diloco.preflight.disk_space import parameters
 from torchtitan_diloco.sites.load import site_names
@@ -147,14 +149,19 @@ def render_islands(resolved: Resolved) -> Iterator[Text]:
 
 
 def remarks(resolved: Resolved) -> Iterator[Text]:
-    """Warnings about paths and sites, each once for all islands, then the notes."""
+    """The islands' shares, the warnings about paths and sites, each once for all islands, and then the notes."""
     config, views = resolved.config, _views(resolved)
     warnings = (
         s for view in views for s in (*absent_paths(view), *unexpanded(view, HUB_PATHS + SLURM_PATHS))
     )
     clock = estimated_clock_warnings(config, resolved.path)
     merging = merging_warnings(config, parameters(config))
-    for warning in (*dict.fromkeys(warnings), *merging, *clock, *initial_load_warnings(config)):
+    shares = estimated_shares(config, resolved.path)
+    if shares:
+        yield Text("  Estimated shares while all islands train; `plan --step-s` takes measured step times:")
+    yield from (Text(f"    {line}") for line in share_lines(shares))
+    others = *merging, *clock, *share_warnings(shares), *initial_load_warnings(config)
+    for warning in (*dict.fromkeys(warnings), *others):
         yield Text(f"warning: {warning}", style="bold yellow")
     known = site_names(resolved.path)
     for table in config.islands:

@@ -1,7 +1,36 @@
-"""Compare an island's share of the merge weight with its share of the tokens. Does not import torch."""
+"""An island's share of the merge weight, and how it compares with its share of the tokens. Does not import torch."""
+
+import math
+from collections.abc import Sequence
+from typing import Literal
+
+Weight = Literal["tokens", "steps", "equal", "adaptive"]
 
 LEAST_RATIO = 0.5
 """An island gets a warning if its share of the weight is under this fraction of its share of the tokens."""
+
+
+def weights(counts: Sequence[tuple[int, int]], kind: Weight, factors: Sequence[float] = ()) -> list[float]:
+    """Normalised weights (float64, sum 1) from each island's (steps, tokens) and optional factor.
+
+    "tokens" is tokens^2 / steps: quantity times effective batch (Decoupled DiLoCo, arXiv 2604.21428, section 3.2).
+    "adaptive" is sqrt(tokens). An island without steps has weight zero. Raises ValueError if no island has any steps.
+    """
+    if kind == "equal":
+        raw = [1.0 if steps else 0.0 for steps, _ in counts]
+    elif kind == "adaptive":
+        raw = [math.sqrt(tokens) if steps else 0.0 for steps, tokens in counts]
+    elif kind == "steps":
+        raw = [float(steps) for steps, _ in counts]
+    else:
+        raw = [tokens * tokens / steps if steps else 0.0 for steps, tokens in counts]
+    if factors:
+        raw = [value * factor for value, factor in zip(raw, factors, strict=True)]
+    # sum() rounds differently from Python 3.12 on, and islands need not run the same one.
+    total = math.fsum(raw)
+    if total == 0.0:
+        raise ValueError("no island made an inner step since its last slot")
+    return [value / total for value in raw]
 
 
 def low_weight_warning(

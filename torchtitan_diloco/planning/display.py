@@ -6,6 +6,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from torchtitan_diloco.planning.batches import Batch, Share
 from torchtitan_diloco.planning.estimate import Estimate
 from torchtitan_diloco.planning.failures import Availability
 from torchtitan_diloco.planning.recommend import Recommendation
@@ -59,11 +60,13 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console) -> None:
         f"Host memory on the first node of island {fullest.id}: {_itemized(fullest.host_memory) or 'negligible'}",
         f"Disk of island {largest.id}: {_itemized(largest.disk) or 'negligible'}",
         *_gpu_lines(plan),
+        *share_lines(plan.shares),
         *(f"warning: {warning}" for warning in plan.warnings),
         f"\nRecommended: {settings}",
         f"  {advice.utilization:.1%} utilization, bottleneck: {advice.bottleneck}",
         f"  {' '.join(advice.flags) or 'These are the current settings.'}",
         *(f"  {note}" for note in advice.notes),
+        *(f"  {line}" for line in _batch_lines(advice.batches)),
     ):
         console.print(line, soft_wrap=True)
 
@@ -78,6 +81,27 @@ def show_goodput(rows: Mapping[str, Sequence[Availability]], chips: Sequence[int
             names.get(name, f"{name} islands"), *(f"{c.goodput:.0f} / {c.uptime:.0f}" for c in cells)
         )
     console.print(table)
+
+
+def share_lines(shares: Sequence[Share]) -> Iterator[str]:
+    for each in shares:
+        yield (
+            f"Island {each.island}: {each.batch_tokens:,} tokens per step, {each.tokens:.0%} of all tokens, "
+            f"{each.weight:.0%} of the merge weight"
+        )
+
+
+def _batch_lines(batches: Sequence[Batch]) -> Iterator[str]:
+    for each in batches:
+        if not each.is_current:
+            every = f" and semi_sync.sync_every = {each.sync_every}" if each.sync_every else ""
+            yield (
+                f"In the [[islands]] table of island {each.island}, set training.global_batch_size = "
+                f"{each.global_batch_size}{every}. It then accumulates {each.accumulation} gradients of "
+                f"{each.local_batch_size} sequence{'s' * (each.local_batch_size > 1)} per rank."
+            )
+    if batches and all(each.is_current for each in batches):
+        yield "Keep the islands' batch sizes."
 
 
 def _gpu_lines(plan: Estimate) -> Iterator[str]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.outer.registry import MERGE, SHIPPED, WIRE_SETTINGS
 from torchtitan_diloco.planning import length, resources
+from torchtitan_diloco.planning.batches import Share, share_warnings, shares
 from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY, capacity, gpu_memory, unverified
 from torchtitan_diloco.planning.merging import merge_cost, merge_warnings
 from torchtitan_diloco.planning.model_size import known_shape
@@ -68,6 +69,7 @@ class Estimate:
     """Time between two syncs of a fragment. It exceeds ``interval_s`` if exchanges cannot keep up."""
     hub_core_s: float = 0.0
     """The hub's CPU time per sync interval, on all threads together."""
+    shares: list[Share] = field(default_factory=list)
 
 
 def estimate(scenario: Scenario) -> Estimate:
@@ -117,13 +119,19 @@ def estimate(scenario: Scenario) -> Estimate:
         islands=islands,
         hub_memory=hub_memory,
         hub_disk=resources.hub_disk(config, parameters),
-        warnings=[*_shortages(scenario, timing), *_caveats(scenario), *length.clock_warnings(scenario)],
+        warnings=[
+            *_shortages(scenario, timing),
+            *_caveats(scenario),
+            *length.clock_warnings(scenario),
+            *share_warnings(shares(scenario)),
+        ],
         steps=math.ceil(steps),
         tokens=config.training.tokens,
         merge_core_s=merging.core_s,
         merge_wall_s=merging.wall_s,
         sync_period_s=timing.sync_period_s,
         hub_core_s=timing.hub_core_s,
+        shares=shares(scenario),
     )
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.planning.batches import Batch, recommend_batches
 from torchtitan_diloco.planning.estimate import fits_gpu, fits_memory
 from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY
 from torchtitan_diloco.planning.length import run_steps
@@ -37,6 +38,7 @@ class Recommendation:
     bottleneck: str
     notes: list[str] = field(default_factory=list)
     """What does not fit, and what else to try if the target is missed."""
+    batches: list[Batch] = field(default_factory=list)
 
 
 def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Recommendation:
@@ -71,7 +73,14 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
         notes.insert(0, "The current settings do not fit the nodes' host memory.")
     if any(fits_gpu(island, scenario.parameters) is False for island in chosen.islands):
         notes.insert(0, f"No sync setting makes the model fit the GPUs; first {LESS_GPU_MEMORY}.")
-    return Recommendation(settings, _flags(scenario, best), timing.utilization, timing.bottleneck, notes)
+    return Recommendation(
+        settings,
+        _flags(scenario, best),
+        timing.utilization,
+        timing.bottleneck,
+        notes,
+        recommend_batches(chosen),
+    )
 
 
 def _enough_hub_cores(scenario: Scenario) -> int | None:

@@ -130,13 +130,19 @@ def _estimated_pace(job: Job, mfu: float) -> tuple[Pace, str]:
 
 
 def tokens_per_step(job: Job) -> int:
+    training = job.config.training
+    return (
+        training.global_batch_size if training.global_batch_size > 0 else sequences_per_pass(job)
+    ) * training.seq_len
+
+
+def sequences_per_pass(job: Job) -> int:
+    """Return the island's batch without gradient accumulation."""
     training, degrees = job.config.training, job.config.parallelism
-    if training.global_batch_size > 0:
-        return training.global_batch_size * training.seq_len
     per_batch = (
         degrees.tensor_parallel_degree * degrees.pipeline_parallel_degree * degrees.context_parallel_degree
     )
-    return training.local_batch_size * max(1, job.nodes * job.ranks // per_batch) * training.seq_len
+    return training.local_batch_size * max(1, job.nodes * job.ranks // per_batch)
 
 
 def _hardware(job: Job) -> tuple[str, int, int, int]:

@@ -3,6 +3,8 @@
 from dataclasses import dataclass, field
 from typing import Literal
 
+from torchtitan_diloco.outer.shares import Weight
+
 
 @dataclass(kw_only=True, slots=True)
 class OuterConfig:
@@ -16,6 +18,8 @@ class OuterConfig:
     """Outer momentum; with "adamw", beta1."""
     nesterov: bool = True
     """Use Nesterov momentum ("sgd" only)."""
+    adaptive: bool = False
+    """Fit the step to each slot's contributors. `lr` and `momentum` are then a lone island's, by default 0.8 and 0.3."""
     schedule: Literal["constant", "linear", "cosine"] = "constant"
     """How the outer learning rate falls over the run, from `lr` at its first slot to min_lr_factor times `lr` at its last."""
     min_lr_factor: float = 0.1
@@ -78,6 +82,11 @@ class OptimizerStateConfig:
         """The periods of the moments that are averaged."""
         periods = {"exp_avg": self.exp_avg, "exp_avg_sq": self.exp_avg_sq}
         return {name: period for name, period in periods.items() if period}
+
+
+def merge_weight(merge: MergeConfig, outer: OuterConfig) -> Weight:
+    """Return how deltas are weighted. The adaptive outer step has weights of its own."""
+    return "adaptive" if outer.adaptive else merge.weight
 
 
 def is_plain_mean(merge: MergeConfig, moments: OptimizerStateConfig) -> bool:
