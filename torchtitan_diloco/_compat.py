@@ -210,7 +210,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "outer.history": ("outer.lineage",),
     "outer.loops": ("outer.kernels.numba_ops",),
     "outer.meeting": ("semi_sync.methods.sync.election",),
-    "outer.merge": ("outer.merge.weighted_mean",),
+    "outer.merge": ("outer.merge.weighted_mean", "outer.shares"),
     "outer.merger": ("outer.merge.merger",),
     "outer.names": ("outer.registry",),
     "outer.optimizer": ("outer.optim.sgd", "outer.optim.lr_schedule"),

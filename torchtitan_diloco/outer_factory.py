@@ -11,6 +11,7 @@ from torchtitan_diloco.config.schema.outer import (
     OptimizerStateConfig,
     OuterConfig,
     is_plain_mean,
+    merge_weight,
 )
 from torchtitan_diloco.outer.codec import Codec, make_codec
 from torchtitan_diloco.outer.fragments import Fragment, TensorSpec
@@ -32,7 +33,7 @@ def build_optimizer(config: OuterConfig, clock: SlotClock) -> OuterOptimizer:
     """Raises ValueError for an unknown optimizer."""
     schedule = Schedule(config.schedule, config.min_lr_factor, clock)
     if config.name == "sgd":
-        return OuterSGD(config.lr, config.momentum, config.nesterov, schedule)
+        return OuterSGD(config.lr, config.momentum, config.nesterov, schedule, adaptive=config.adaptive)
     if config.name == "adamw":
         return OuterAdamW(
             config.lr,
@@ -104,14 +105,15 @@ def build_merger(
     islands: int,
     hub_clock: bool = False,
     decodes_for_rda: bool = False,
+    outer: OuterConfig | None = None,
 ) -> Merger:
     """Build the merger of one of ``islands`` islands, or of the hub. Raises ValueError naming the invalid setting."""
     wire, feedback = build_codec(codec), codec.has_result_feedback
-    result = build_result_codec(codec, merge, moments)
+    result, weight = build_result_codec(codec, merge, moments), merge_weight(merge, outer or OuterConfig())
     if codec.result == "exact":
-        return ForwardingMerger(wire, merge.weight, fragments, run_id, island)
+        return ForwardingMerger(wire, weight, fragments, run_id, island)
     if is_plain_mean(merge, moments):
-        return Merger(wire, merge.weight, fragments, count_for(islands), feedback, run_id, island, result)
+        return Merger(wire, weight, fragments, count_for(islands), feedback, run_id, island, result)
     device = torch.device("cpu")
     if merge.device == "auto" and torch.cuda.is_available():
         device = torch.device("cuda", torch.cuda.current_device())
@@ -126,4 +128,4 @@ def build_merger(
         device=device,
         decodes_for_rda=decodes_for_rda,
     )
-    return TensorMerger(wire, merge.weight, fragments, islands, feedback, run_id, island, policy, result)
+    return TensorMerger(wire, weight, fragments, islands, feedback, run_id, island, policy, result)

@@ -143,6 +143,28 @@ def test_unequal_islands_give_the_same_bits_with_1_2_and_4_gateways(runs, layout
             assert_same_outer_state(runs.island("g1", number), runs.island(f"g{gateways}", number), 8)
 
 
+@pytest.mark.parametrize("transport", ["gloo", "hub"])
+def test_the_adaptive_step_has_the_same_bits_with_gateways_and_after_a_resume(runs, transport):
+    """Three unequal islands over gloo merge in slices. The second run continues from its first checkpoint."""
+    settings = "--semi_sync.outer.adaptive --semi_sync.outer.momentum 0.3 --training.steps 12"
+    islands = lambda gateways: [(2, gateways, ""), (1, 1, ""), (1, 1, "--island.own_sync_every 2")]
+    runs.add("one", transport, settings, *islands(1))
+    runs.add("two", transport, settings, *islands(2))
+    runs.train()
+    for number in range(3):
+        assert digests(runs.island("two", number)) == digests(runs.island("one"))
+    for number in range(3):
+        for checkpoint in runs.island("two", number).glob("checkpoint/step-*"):
+            if checkpoint.name != ("step-4" if number == 2 else "step-8"):
+                shutil.rmtree(checkpoint)
+    shutil.rmtree(runs.folder / "hub-two", ignore_errors=True)
+    runs.add("two", transport, settings, *islands(2))
+    runs.train()
+    assert [event["round"] for event in events(runs.island("two"), "round")] == [0, 1, 2, 2]
+    assert_same_outer_state(runs.island("one"), runs.island("two"), 12)
+    assert events(runs.island("one"), "round")[0]["weights"][:2] == pytest.approx([0.453, 0.320], abs=1e-3)
+
+
 def test_a_groups_outer_rate_applies_across_the_gateways_parts(runs):
     rules = '[{ match = "w1|wo|lm_head", method = "iso_c_fast", lr_factor = 0.5 }]'
     file = runs.folder / "trial.toml"

@@ -30,6 +30,7 @@ from torchtitan_diloco.config.validation.errors import COMMAND_LINE, ConfigError
 from torchtitan_diloco.config.validation.rules import WORLD, broken_ranges, broken_relations
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer import adaptive
 
 __all__ = ["ConfigError", "Resolved", "agreement", "load_config", "take_config_file", "to_toml"]
 
@@ -58,6 +59,7 @@ def load_config(path: str | Path, overrides: Sequence[str] = ()) -> Resolved:
     loader.read_file()
     loader.read_command_line(overrides)
     loader.settle_islands()
+    loader.settle_outer_step()
     loader.start_from_base()
     loader.check_rules()
     loader.problems.raise_if_any()
@@ -203,6 +205,14 @@ class _Loader:
             island.layer.put(_ID, island.table.id, island.where)
             if island.table.name:
                 island.layer.put("island.name", island.table.name, island.layer.where.get("name"))
+
+    def settle_outer_step(self) -> None:
+        """Give the adaptive outer step its own defaults, because the usual ones already assume several islands."""
+        layers = (self.written, self.command)
+        given = self.written.values | self.command.values
+        for key, value in adaptive.DEFAULTS.items() if given.get(adaptive.SETTING) else ():
+            if key not in given and not any(key in layer.bad for layer in layers):
+                self.written.put(key, value, place(adaptive.SETTING, layers))
 
     def settle_count(self) -> None:
         """The initial members have the ids from 0. With elastic data, further tables describe sites that join later."""

@@ -96,6 +96,11 @@ FEATURES = (
         lambda m: m.sends_moments,
     ),
     Feature(
+        "[The adaptive outer step](added_sites.md#the-adaptive-outer-step)",
+        "--semi_sync.outer.adaptive true",
+        lambda m: m.shared_anchor and not m.plain_average,
+    ),
+    Feature(
         "[Outer AdamW](merging.md#outer-adamw)",
         "--semi_sync.outer.name adamw",
         lambda m: m.shared_anchor,

@@ -45,6 +45,7 @@ from torchtitan_diloco.outer_factory import (
     build_optimizer,
     build_result_codec,
     is_plain_mean,
+    merge_weight,
     with_lr_factors,
 )
 
@@ -87,6 +88,7 @@ _RequiredSettings = TypedDict(
         "training.tokens": NotRequired[_Count],
         "semi_sync.outer.lr": _Factor,
         "semi_sync.outer.momentum": _Factor,
+        "semi_sync.outer.adaptive": NotRequired[bool],
         "semi_sync.outer.min_lr_factor": _Factor,
         "semi_sync.outer.schedule": Shape,
         "semi_sync.merge.weight": Weight,
@@ -149,6 +151,10 @@ class RunSpec:
         codec = self._section("codec", CodecConfig)
         return codec.result != "wire" or codec.result_feedback is not None
 
+    @property
+    def weight(self) -> Weight:
+        return merge_weight(self._merging[0], self._section("outer", OuterConfig))
+
     def _section(self, name: str, table: type[Section]) -> Section:
         """Rebuild ``[semi_sync.<name>]``. Islands omit some keys at their defaults."""
         keys = {f.name: f"semi_sync.{name}.{f.name}" for f in fields(table)}
@@ -175,7 +181,7 @@ class RunSpec:
         codec = self._section("codec", CodecConfig)
         return build_merger(
             codec, *self._merging, self.fragments(), self.run_id, HUB, self.islands, self.hub_clock,
-            decodes_for_rda=DECODES_FOR_RDA in self.settings,
+            decodes_for_rda=DECODES_FOR_RDA in self.settings, outer=self._section("outer", OuterConfig),
         )  # fmt: skip
 
     def moments_due(self, version: int) -> tuple[str, ...]:
@@ -412,6 +418,7 @@ class SlotRecord(SlotResult):
         nbytes: Size of the encoded result.
         numbers: With "decoupled", the number of each taker's submission. Only the hub stores them.
         norms: The islands' delta norms, for the hub's status. They are neither sent nor stored.
+        discounts: With the adaptive outer step, the staleness discount in each weight; empty if no delta is stale.
     """
 
     status: Literal["committed", "failed"]
@@ -420,13 +427,18 @@ class SlotRecord(SlotResult):
     nbytes: int = 0
     numbers: Mapping[int, int] = field(default_factory=dict, compare=False)
     norms: Mapping[int, float] = field(default_factory=dict, compare=False)
+    discounts: tuple[Annotated[float, Meta(gt=0, le=1)], ...] = ()
 
     def number_of(self, island: int) -> int:
         return self.numbers.get(island, self.slot)
 
     def to_json(self) -> dict[str, Any]:
         """Return the record for islands, whose earlier versions reject unknown fields."""
-        omitted = ("numbers", "norms") if self.requests else ("numbers", "norms", "requests")
+        omitted = (
+            "numbers",
+            "norms",
+            *(name for name in ("requests", "discounts") if not getattr(self, name)),
+        )
         return {name: value for name, value in to_builtins(self).items() if name not in omitted}
 
     def to_stored(self) -> dict[str, Any]:
@@ -437,7 +449,9 @@ class SlotRecord(SlotResult):
         """Raises ValueError for anything that ``to_json`` does not give."""
         record: SlotRecord = convert(data, cls, str_keys=True)
         known = {f.name for f in fields(cls)} - {"norms"}
-        optional = {"tokens", "reason", "asked", "digest", "nbytes", "numbers", "requests"}
+        optional = {"tokens", "reason", "asked", "digest", "nbytes", "numbers", "requests", "discounts"}
         if not known - optional <= data.keys() <= known:
             raise ValueError(f"malformed outcome with the fields {sorted(data)}")
+        if record.discounts and len(record.discounts) != len(record.weights):
+            raise ValueError(f"malformed outcome with the discounts {record.discounts}")
         return record

@@ -9,6 +9,7 @@ from typing import Annotated, Any, NamedTuple
 from msgspec import Meta, Struct
 
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer import adaptive
 
 
 class Feature(NamedTuple):
@@ -24,7 +25,9 @@ class Feature(NamedTuple):
     is_used: Callable[[Mapping[str, Any]], bool]
 
 
-FEATURES: dict[str, Feature] = {}
+FEATURES: dict[str, Feature] = {
+    adaptive.SETTING: Feature("0.4.0", lambda settings: bool(settings.get(adaptive.SETTING))),
+}
 """Name -> feature. The name is sent, stored and shown to users, so it never changes. Prefer that of a setting."""
 
 MARKER = "the feature "

@@ -252,7 +252,7 @@ class OuterState:
         """Return a slot's outer step, bound to the fragment's current state."""
         state = self.states[fragment]
         optimizer = self.optimizer.at(slot, self.amendments, state.tokens).on(self.fragments[fragment])
-        return partial(self.storage.outer_step, optimizer, state)
+        return partial(_adapted_step, self.storage, optimizer, state)
 
     def commit(
         self,
@@ -427,6 +427,12 @@ class OuterState:
             return {name: tensors[f"{name}.{i}"] for name in names}
         except KeyError as error:
             raise ValueError(f"tensor {error} is missing") from None
+
+
+def _adapted_step(
+    storage: StateStorage, optimizer: OuterOptimizer, state: FragmentState, merged: Merged
+) -> OuterStepResult:
+    return storage.outer_step(optimizer.adapted(merged.heaviest), state, merged)
 
 
 def agreed_in(description: Mapping[str, Any]) -> tuple[Amendment, ...]:

@@ -25,9 +25,8 @@ def outer_state(config: RunConfig, parameters: int) -> float:
     sync = config.semi_sync
     if not sync.traits.has_slots:
         return 0
-    optimizer = (
-        0 if sync.traits.plain_average else 2 if sync.outer.name == "adamw" else sync.outer.momentum > 0
-    )
+    has_momentum = sync.outer.momentum > 0 or sync.outer.adaptive
+    optimizer = 0 if sync.traits.plain_average else 2 if sync.outer.name == "adamw" else has_momentum
     return FLOAT32 * parameters * (1 + optimizer + len(sync.optimizer_state.periods))
 
 

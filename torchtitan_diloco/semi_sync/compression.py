@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
-from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig
+from torchtitan_diloco.config.schema.outer import CodecConfig, MergeConfig, OptimizerStateConfig, OuterConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.codec import ErrorFeedback, noise_seed
 from torchtitan_diloco.outer.fragments import Fragment
@@ -43,6 +43,7 @@ class Compressor:
         islands: int = 1,
         moments: OptimizerStateConfig | None = None,
         hub_clock: bool = False,
+        outer: OuterConfig | None = None,
     ) -> None:
         """Prepare the codecs for a run with ``islands`` initial members.
 
@@ -51,7 +52,9 @@ class Compressor:
         moments = moments or OptimizerStateConfig()
         try:
             self._codec = build_codec(config)
-            self.merge = build_merger(config, merge, moments, fragments, run_id, island, islands, hub_clock)
+            self.merge = build_merger(
+                config, merge, moments, fragments, run_id, island, islands, hub_clock, outer=outer
+            )
         except ValueError as error:
             raise UserError(str(error)) from error
         self._run_id, self._island = run_id, island

@@ -129,6 +129,7 @@ class OuterLoop(SemiSync):
             config.num_islands,
             config.optimizer_state,
             config.traits.hub_clock,
+            config.outer,
         )
 
     # ---- joining -----------------------------------------------------------------------------------------------------

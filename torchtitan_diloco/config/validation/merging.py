@@ -4,14 +4,38 @@ from collections.abc import Iterator
 
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.outer.adaptive import SETTING as ADAPTIVE
 
 LARGE_FOR_ISO_C = 5e8
 """Parameter count from which ``validate`` warns about Iso-C on a CPU."""
 
 
+_SET_BY_ADAPTIVE = {
+    "semi_sync.outer.name": "needs SGD as the outer optimizer",
+    "semi_sync.outer.nesterov": "needs Nesterov momentum",
+    "semi_sync.merge.weight": "sets the weights of the deltas itself",
+}
+"""The keys that must keep their defaults under the adaptive outer step, with the reasons."""
+
+
 def _rules(config: RunConfig) -> set[str]:
     merge = config.semi_sync.merge
     return {merge.method, *(group.method for group in merge.rules)}
+
+
+def _broken_adaptive(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+    sync = config.semi_sync
+    if not sync.outer.adaptive or sync.traits.standalone or sync.traits.gossip:  # gossip lists its own keys
+        return
+    if sync.traits.per_step or sync.traits.plain_average:
+        yield (
+            (ADAPTIVE, "semi_sync.method"),
+            f'is not supported with semi_sync.method = "{sync.method}", which has no outer optimizer; remove it or use '
+            '"diloco"',
+        )
+    for key, why in _SET_BY_ADAPTIVE.items():
+        if get(config, key) != get(RunConfig(), key):
+            yield (ADAPTIVE, key), f"{why}; remove it or {key}"
 
 
 def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -28,6 +52,7 @@ def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
             f'cannot set lr_factor with semi_sync.method = "{sync.method}", which has no outer learning rate; remove '
             'lr_factor or use "diloco"',
         )
+    yield from _broken_adaptive(config)
     if sync.traits.standalone or sync.traits.sends_moments:
         return
     keys = [f"optimizer_state.{name}" for name in sync.optimizer_state.periods]

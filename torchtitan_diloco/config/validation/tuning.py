@@ -14,10 +14,18 @@ HARMFUL_AT_LOW_LR = (20, 0.9)
 GOSSIP_MOMENTUM = 0.8
 """The outer momentum at which that rate was harmful to gossip without Mix2."""
 
+ADAPTIVE_MOMENTUM = 0.7
+"""Above this, three equal islands have a momentum of more than 0.9 under the adaptive outer step."""
+
 
 def tuning_notes(config: SemiSyncConfig) -> list[str]:
     """Warn about too much outer momentum or too high a rate. The evidence covers outer SGD on the mean and on RDA."""
     outer, traits = config.outer, config.traits
+    if outer.adaptive and outer.momentum > ADAPTIVE_MOMENTUM:
+        return [
+            f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.outer.adaptive, which raises it further "
+            "for several islands; remove it and semi_sync.outer.lr to get that step's defaults (see docs/added_sites.md)"
+        ]
     if not traits.outer_loop or traits.plain_average or config.num_islands == 1:
         return []
     studied = outer.name == "sgd" and config.merge.method == "mean" and outer.lr >= STUDIED_LR

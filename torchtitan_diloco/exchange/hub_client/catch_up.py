@@ -69,7 +69,8 @@ class LogReader:
             self._partial = {record.digest: result}
             self._get(entry["at"], result)
             self._partial = {}
-            advance = state.outer_step(fragment, record.slot)(self._merge.decode(fragment, result.data))
+            merged = self._merge.decode(fragment, result.data).weighted(record.weights, record.discounts)
+            advance = state.outer_step(fragment, record.slot)(merged)
             if f"{advance.digest} {advance.merged}" != record.digest:
                 return None
         common = {field.name: getattr(record, field.name) for field in fields(SlotResult)}

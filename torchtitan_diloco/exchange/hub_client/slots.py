@@ -270,7 +270,8 @@ class SlotExchange:
             if error.kind != "gone":
                 raise
             return Outcome(slot, "behind", reason=str(error))
-        advance = offer.outer_step(self._merge.decode(offer.header.fragment, offer.merged.data))
+        merged = self._merge.decode(offer.header.fragment, offer.merged.data)
+        advance = offer.outer_step(merged.weighted(record.weights, record.discounts))
         if f"{advance.digest} {advance.merged}" != record.digest:
             return Outcome(slot, "behind", reason="our bits differ from the hub's")
         common = {f.name: getattr(record, f.name) for f in fields(SlotResult)}

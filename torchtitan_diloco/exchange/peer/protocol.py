@@ -102,7 +102,7 @@ class SlotProtocol:
             return [second_transfer(offer, part)]
         else:
             merged, weights = self.merge.decode(fragment, offer.division.join(payloads)), [*offer.weights]
-        advance = offer.outer_step(merged)
+        advance = offer.outer_step(merged.weighted(weights))
         if not advance.finite:  # the same bytes everywhere, so everybody sees it
             return self._fail(offer, "the outer step is not finite")
         offer.advance, offer.weights, offer.digest = (

@@ -1,5 +1,6 @@
 """Backend that receives, merges and holds the hub's tensors, in this process or in a worker pool."""
 
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -43,9 +44,9 @@ class MergeBackend:
 
     def replay(self, log: ResultLog, entry: LogEntry, merger: Merger, state: OuterState) -> OuterStepResult:
         """Repeat the outer step of a logged result. Raises RequestError, OSError or ValueError if it is unreadable."""
-        slot = entry.record.slot
-        fragment = slot % len(state.states)
-        return replay_result(merger, fragment, log.payload(entry.parent), state.outer_step(fragment, slot))
+        record, fragment = entry.record, entry.record.slot % len(state.states)
+        payload, step = log.payload(entry.parent), state.outer_step(fragment, record.slot)
+        return replay_result(merger, fragment, payload, step, record.weights, record.discounts)
 
     async def sync(self) -> bool:
         """Poll remote uploads and return whether any progressed. Raises WorkerLost or Fenced."""
@@ -56,9 +57,16 @@ class MergeBackend:
         return []
 
 
-def replay_result(merger: Merger, fragment: int, payload: torch.Tensor, step: OuterStep) -> OuterStepResult:
+def replay_result(
+    merger: Merger,
+    fragment: int,
+    payload: torch.Tensor,
+    step: OuterStep,
+    weights: Sequence[float] = (),
+    discounts: Sequence[float] = (),
+) -> OuterStepResult:
     """Apply an encoded result that was read from disk. Raises ValueError if it cannot be decoded."""
     try:
-        return step(merger.decode(fragment, payload, lazily=True))
+        return step(merger.decode(fragment, payload, lazily=True).weighted(weights, discounts))
     except (IndexError, RuntimeError) as error:
         raise ValueError(f"its result is damaged: {error}") from error

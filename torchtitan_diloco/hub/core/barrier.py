@@ -91,9 +91,7 @@ class BarrierRounds(RoundPolicy):
                 return None
             membership.skip_stragglers(missing)
         assert run.spec is not None
-        current, reason = slot.select(
-            self._state.states[slot.fragment], run.spec.settings["semi_sync.merge.weight"]
-        )
+        current, reason = slot.select(self._state.states[slot.fragment], run.spec.weight)
         return SlotFailure(slot, current, reason) if reason else None
 
     def finalized(self, record: SlotRecord) -> None:

@@ -136,6 +136,7 @@ class OpenSlot:
     def committed(self, job: "MergeJob", present: tuple[int, ...]) -> SlotRecord:
         """Build the record of a finished job. ``present`` lists the run's current members."""
         assert self.participants is not None and job.advance is not None and job.payload is not None
+        discounts = tuple(self.factors.get(island, 1.0) for island in self.participants.contributors)
         return SlotRecord(
             self.slot,
             "committed",
@@ -146,6 +147,7 @@ class OpenSlot:
             present=present,
             numbers=self.numbers,
             norms=self.norms(),
+            discounts=discounts if job.merger.weight == "adaptive" and min(discounts) < 1 else (),
             **settled(self.participants, self.by_island()),
         )
 
@@ -187,7 +189,8 @@ class MergeJob:
     def run(self) -> None:
         slices = range(len(self.merger.sizes(self.fragment)))
         self.payload, weights = self.merger.own(self.fragment, self.slot, slices, self.contributions)
-        self.contributions = []
+        discounts, self.contributions = [c.factor for c in self.contributions], []
         # Use the encoded result that islands receive, so that their outer step is identical.
-        self.advance = self.outer_step(self.merger.decode(self.fragment, self.payload, lazily=True))
+        merged = self.merger.decode(self.fragment, self.payload, lazily=True)
+        self.advance = self.outer_step(merged.weighted(weights, discounts))
         self.weights = tuple(weights)

@@ -329,6 +329,7 @@ class WorkerPool(MergeBackend):
         assert self._spec is not None
         record, worker = entry.record, self.of_slot(entry.record.slot)
         request = _step_request(self._spec, state, record.slot)
+        request |= {"weights": record.weights, "discounts": record.discounts}
         # ``sync`` is not running yet, so this request frees the versions that earlier ones have replaced.
         reply = worker.do(
             "replay", **request, parent=entry.parent, nbytes=record.nbytes, drop=worker.released()

@@ -347,7 +347,8 @@ class WorkerService:
         payload = await self._on_disk(self._results.read, data["parent"], data["nbytes"])
         async with self._one_merge:
             merger, step = self._outer_step(held, data)
-            advance = await asyncio.to_thread(replay_result, merger, data["fragment"], payload, step)
+            work = data.get("weights", ()), data.get("discounts", ())
+            advance = await asyncio.to_thread(replay_result, merger, data["fragment"], payload, step, *work)
         return held.hold(data["made"], advance)
 
     async def _load(self, held: WorkerState, data: Mapping[str, Any]) -> dict[str, Any]:

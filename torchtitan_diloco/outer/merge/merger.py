@@ -71,6 +71,10 @@ class Merger:
         return cut(fragment.numel, self.unit, self._slices)
 
     @property
+    def weight(self) -> Weight:
+        return self._weight
+
+    @property
     def unit(self) -> int:
         """Segments can be split at multiples of this many values."""
         return math.lcm(self._codec.unit, self._result_codec.unit)

@@ -1,18 +1,17 @@
 """The weighted-mean merge rule."""
 
-import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Literal
+from dataclasses import dataclass, field, replace
 
 import torch
 
+from torchtitan_diloco.outer.adaptive import HeaviestDelta
 from torchtitan_diloco.outer.codec import Plan, SlicedPlan
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.kernels.tiles import LazyTiles, regrouped
 from torchtitan_diloco.outer.merge.consensus import ConsensusSums
-
-Weight = Literal["tokens", "steps", "equal"]
+from torchtitan_diloco.outer.shares import Weight as Weight
+from torchtitan_diloco.outer.shares import weights as weights
 
 ELEMENTWISE = frozenset({"mean"})
 """Merge rules that give the same bits on every CPU, so that each island may compute them itself."""
@@ -41,18 +40,23 @@ class Merged:
     """A lazily merged delta, so that the consumer finds each tile in the CPU cache.
 
     The 1-D ``delta`` is valid from 0 to the end of the last range that ``pieces`` yielded. ``moments`` holds the inner
-    optimizer's flat moments, if the slot averaged any.
+    optimizer's flat moments, if the slot averaged any. The adaptive outer step needs ``heaviest``.
     """
 
     delta: torch.Tensor
     pieces: Iterator[slice]
     moments: Mapping[str, torch.Tensor] = field(default_factory=dict)
     consensus: ConsensusSums | None = None
+    heaviest: HeaviestDelta | None = None
 
     @classmethod
     def of(cls, delta: torch.Tensor) -> "Merged":
         """Wrap an already complete delta."""
         return cls(delta, iter((slice(0, delta.numel()),)))
+
+    def weighted(self, weights: Sequence[float], discounts: Sequence[float] = ()) -> "Merged":
+        """Attach the participants' weights, and the discounts that these include."""
+        return replace(self, heaviest=HeaviestDelta.of(weights, discounts)) if weights else self
 
     def whole(self) -> torch.Tensor:
         """Finish the merge and return the delta."""
@@ -76,27 +80,6 @@ class Merged:
                 start += length
         if start < self.delta.numel():
             yield slice(start, self.delta.numel())
-
-
-def weights(counts: Sequence[tuple[int, int]], kind: Weight, factors: Sequence[float] = ()) -> list[float]:
-    """Normalised weights (float64, sum 1) from each island's (steps, tokens) and optional factor.
-
-    "tokens" is tokens^2 / steps: quantity times effective batch (Decoupled DiLoCo, arXiv 2604.21428, section 3.2). An island
-    without steps has weight zero. Raises ValueError if no island has any steps.
-    """
-    if kind == "equal":
-        raw = [1.0 if steps else 0.0 for steps, _ in counts]
-    elif kind == "steps":
-        raw = [float(steps) for steps, _ in counts]
-    else:
-        raw = [tokens * tokens / steps if steps else 0.0 for steps, tokens in counts]
-    if factors:
-        raw = [value * factor for value, factor in zip(raw, factors, strict=True)]
-    # sum() rounds differently from Python 3.12 on, and islands need not run the same one.
-    total = math.fsum(raw)
-    if total == 0.0:
-        raise ValueError("no island made an inner step since its last slot")
-    return [value / total for value in raw]
 
 
 def weights_of(contributions: Sequence[Contribution], kind: Weight) -> list[float]:

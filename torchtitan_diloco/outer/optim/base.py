@@ -8,6 +8,7 @@ from typing import Self
 
 import torch
 
+from torchtitan_diloco.outer.adaptive import HeaviestDelta
 from torchtitan_diloco.outer.amendments import LR, MIN_LR_FACTOR, MOMENTUM, SCHEDULE, Amendment, at
 from torchtitan_diloco.outer.budget import AgreedBudget
 from torchtitan_diloco.outer.fragments import Fragment
@@ -25,6 +26,7 @@ class OuterOptimizer(ABC):
     Attributes:
         lr_factors: Multiples of ``lr``, by tensor name. Other tensors use ``lr``.
         lr_ranges: The same for one flat buffer, as consecutive (start, stop, factor); see ``on``.
+        done: The share of the run before the slot; see ``at``.
     """
 
     lr: float
@@ -33,6 +35,7 @@ class OuterOptimizer(ABC):
     schedule: Schedule = field(default_factory=Schedule)
     lr_factors: Mapping[str, float] = field(default_factory=dict, kw_only=True, hash=False, repr=False)
     lr_ranges: tuple[tuple[int, int, float], ...] = field(default=(), kw_only=True, repr=False)
+    done: float = field(default=0.0, kw_only=True, compare=False, repr=False)
 
     def at(self, slot: int, amendments: Iterable[Amendment] = (), tokens: int = 0) -> Self:
         """Return the optimizer of a slot, with the schedule and the amendments applied.
@@ -55,7 +58,12 @@ class OuterOptimizer(ABC):
             lr=now(LR, self.lr) * schedule.factor(slot, spent),
             momentum=now(MOMENTUM, self.momentum),
             schedule=schedule,
+            done=schedule.done(slot, spent),
         )
+
+    def adapted(self, heaviest: HeaviestDelta | None) -> Self:
+        """Return the optimizer for the deltas that a slot has merged."""
+        return self
 
     def on(self, fragment: Fragment) -> Self:
         """Return the optimizer of a fragment's flat buffer."""

@@ -5,11 +5,13 @@ bits on any CPU and with any number of threads (a fused multiply-add, or ``add_(
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
+from typing import Self
 
 import torch
 
+from torchtitan_diloco.outer.adaptive import SETTING, HeaviestDelta
 from torchtitan_diloco.outer.kernels.jit import ready
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
@@ -28,11 +30,26 @@ class OuterSGD(OuterOptimizer):
     v' = mu v + delta;  u = mu v' + delta (Nesterov) or v';  theta' = theta - lr u
 
     ``lr=1, momentum=0`` is local SGD: theta' is then the weighted mean of the islands' parameters.
+
+    Attributes:
+        adaptive: Whether each slot sets the rate, the momentum and the scale (see ``outer.adaptive``).
+        scale: Multiplies the delta in ``measured_update``, before the step.
     """
+
+    adaptive: bool = field(default=False, kw_only=True, repr=False)
+    scale: float = field(default=1.0, kw_only=True, repr=False)
+
+    def adapted(self, heaviest: HeaviestDelta | None) -> Self:
+        """Raises ValueError if the step is adaptive and the transport has not described the slot's ``heaviest`` delta."""
+        if not self.adaptive:
+            return self
+        if heaviest is None:
+            raise ValueError(f"{SETTING} needs a transport that passes on the weights with Merged.weighted")
+        return replace(self, **heaviest.adapt(self.lr, self.momentum, self.done)._asdict())
 
     @property
     def state_names(self) -> tuple[str, ...]:
-        return (MOMENTUM_BUFFER,) if self.momentum else ()
+        return (MOMENTUM_BUFFER,) if self.momentum or self.adaptive else ()
 
     def update(
         self,
@@ -54,6 +71,8 @@ class OuterSGD(OuterOptimizer):
         count: int,
     ) -> StepNorms:
         norms = None
+        if self.scale != 1:
+            delta *= number(self.scale, delta.dtype)
         if type(self) is OuterSGD:  # a subclass may have another update
             norms = self._compiled_step(anchor, delta, old.get(MOMENTUM_BUFFER), new.get(MOMENTUM_BUFFER))
         return norms or OuterOptimizer.measured_update(self, anchor, delta, old, new, count)

@@ -54,6 +54,7 @@ def build_gateways(
             setup.island,
             config.num_islands,
             config.traits.hub_clock,
+            outer=config.outer,
         )
     except ValueError as error:
         raise UserError(str(error)) from error

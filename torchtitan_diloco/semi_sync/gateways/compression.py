@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import torch
 
+from torchtitan_diloco.config.schema.outer import merge_weight
 from torchtitan_diloco.outer.codec import noise_seed
 from torchtitan_diloco.outer.codec.feedback import decayed
 from torchtitan_diloco.outer.delta import PseudoGradient
@@ -27,7 +28,9 @@ class ShardedCompressor(Compressor):
     def __init__(self, setup: Setup, fragments: Sequence[Fragment], storage: ShardedStorage) -> None:
         self._setup, self._fragments, self._storage = setup, fragments, storage
         self._shared = storage.pool.share(self)
-        self.merge = cast(Merger, ShardedMerger(storage, setup.config.merge.weight))
+        self.merge = cast(
+            Merger, ShardedMerger(storage, merge_weight(setup.config.merge, setup.config.outer))
+        )
         self._residuals: dict[int, torch.Tensor] = {}
         self._candidates: dict[int, torch.Tensor] = {}
         compile_kernels(

@@ -1,0 +1,51 @@
+"""The adaptive outer step (``semi_sync.outer.adaptive``), which follows the contributors of each slot.
+
+A weighted mean is no longer than its longest delta, so under a fixed outer step an added island lowers the noise but adds
+no progress. Summing the deltas adds progress, but overshoots wherever the islands have made the same correction. The
+adaptive step applies the mean at once, and lets the momentum add the rest of the sum over the following rounds.
+
+Only operations that IEEE 754 rounds correctly are used, because every island repeats the step and must get the same bits.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+SETTING = "semi_sync.outer.adaptive"
+DEFAULTS = {"semi_sync.outer.lr": 0.8, "semi_sync.outer.momentum": 0.3}
+FULL_SUM = 2.0
+"""Up to this effective number of islands, the deltas add up in full. Beyond it, the step grows with its square root."""
+FADE = 0.2
+"""The last part of a run, over which the momentum falls to zero."""
+
+
+class AdaptedStep(NamedTuple):
+    """A slot's settings of outer SGD. The merged delta is multiplied by ``scale`` first."""
+
+    lr: float
+    momentum: float
+    scale: float
+
+
+class HeaviestDelta(NamedTuple):
+    """The largest normalized weight in a slot, and the factor by which that delta was discounted for its staleness."""
+
+    weight: float
+    discount: float
+
+    @classmethod
+    def of(cls, weights: Sequence[float], discounts: Sequence[float] = ()) -> "HeaviestDelta":
+        """Take both sequences in the order of the participants. Without ``discounts``, no delta is stale."""
+        return cls(*max(zip(weights, discounts or [1.0] * len(weights), strict=True)))
+
+    def adapt(self, lr: float, momentum: float, done: float) -> AdaptedStep:
+        """Return the slot's settings, given those of a lone island and the share of the run that is ``done``.
+
+        Over time, momentum mu multiplies a delta by 1 / (1 - mu). The slot's momentum multiplies it by the effective number
+        of islands as well, so the heaviest island makes the progress that it would make alone, and the others add theirs.
+        Normalizing the weights has cancelled the heaviest delta's discount, which the scale restores.
+        """
+        fade = min(1.0, (1 - done) / FADE)
+        islands = 1 + (1 / self.weight - 1) * fade
+        lr *= math.sqrt(min(1.0, FULL_SUM / islands))
+        return AdaptedStep(lr, 1 - (1 - momentum * fade) / islands, self.discount)
