@@ -42,6 +42,7 @@ nav:
           - Gossip: gossip.md
           - Merging: merging.md
           - Compression: compression.md
+          - Added sites: added_sites.md
           - Tuning: tuning.md
           - Sweeps: sweep.md
       - Clusters:

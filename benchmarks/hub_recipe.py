@@ -3,9 +3,10 @@
     python -m benchmarks.hub_recipe                               # 8 minutes, 12 GB of memory and 20 GB of disk
     python -m benchmarks.hub_recipe --sizes 1.3B --without-release --merge-pairs 0    # 4 minutes and twice the space
 
-`syncer` runs with train_configs/14b_decoupled.toml: int4, RDA with the mean for embeddings, 20 fragments, TLS, tokens, the
-result log and timed saves. Only these differ: the model's shape, a write backlog that is scaled with the model, and no
-data leases or token budget, which cost nothing per parameter. Three scripted islands share the hub's cores. In each slot
+`syncer` runs with train_configs/14b_decoupled.toml: int4, 20 fragments, TLS, tokens, the result log and timed saves. Only
+these differ: the model's shape, a write backlog that is scaled with the model, the costlier RDA for the layers, and no
+adaptive step, data leases or token budget, which cost nothing per parameter.
+Three scripted islands share the hub's cores. In each slot
 they upload a delta, wait for the merge and download the result, so the wall time includes the islands' own TLS.
 
 Two rounds warm up. The default of eight measured rounds includes one save of the outer state, which the result log asks for
@@ -21,11 +22,14 @@ import sys
 import tempfile
 import threading
 import time
+import tomllib
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import tomli_w
 import torch
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
@@ -36,6 +40,7 @@ from benchmarks.harness.scripted_islands import ScriptedIsland
 from benchmarks.paired import machine, order_of_turns, require_counts
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.fields import get, keys
+from torchtitan_diloco.config.schema.outer import MergeConfig, MergeGroup, OuterConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.consistency import comparable, must_agree
 from torchtitan_diloco.hub.setup.folder import HubFolder
@@ -51,6 +56,7 @@ from torchtitan_diloco.semi_sync.partition import partition
 
 RECIPE = REPO / "train_configs" / "14b_decoupled.toml"
 RELEASE = "20a7717"
+RDA = MergeConfig(method="rda", rules=[MergeGroup(match="tok_embeddings|lm_head", method="mean")])
 SIZES = {"140M": (512, 15_360), "580M": (1024, 30_720), "1.3B": (1536, 46_080)}
 """Name -> width and vocabulary. The depth and the proportions are the recipe's."""
 MATRIX = (5120, 17408)
@@ -70,7 +76,9 @@ def scaled_recipe(size: str) -> RunConfig:
         "ffn_dim": dim * 13 // 4,
     }
     flags = [f"--model.{key}={value}" for key, value in (shape | {"vocab_size": vocabulary}).items()]
-    return load_config(RECIPE, flags).with_model().config
+    config = load_config(RECIPE, flags).with_model().config
+    outer = OuterConfig(lr=0.4)  # release 0.3.0 lacks the adaptive step
+    return replace(config, semi_sync=replace(config.semi_sync, merge=RDA, outer=outer))
 
 
 def spec_of(config: RunConfig) -> RunSpec:
@@ -91,7 +99,11 @@ def measure_hub(source: Path, config: RunConfig, rounds: int) -> dict[str, Any]:
         folder = HubFolder(Path(name))
         folder.create(spec.run_id, ["localhost"], 29520, spec.islands, days=30)
         flags = ["--syncer.bind=127.0.0.1:0", f"--syncer.write_backlog_mb={max(1, backlog_mb)}"]
-        hub = MeasuredHub(source, Path(name), [str(RECIPE), *flags])
+        table = tomllib.loads(RECIPE.read_text())["hub"]  # the islands send the other settings
+        Path(name, "run.toml").write_text(
+            tomli_w.dumps({"syncer": table})
+        )  # the name that release 0.3.0 knows
+        hub = MeasuredHub(source, Path(name), ["run.toml", *flags])
         try:
             idle = hub.peak_bytes()
             islands = [ScriptedIsland(i, spec, hub.url, folder.site(i)) for i in range(spec.islands)]
@@ -206,7 +218,7 @@ def main(argv: Sequence[str]) -> int:
                 **{name: measure_hub(source, config, args.rounds) for name, source in sources.items()},
             }
     if args.merge_pairs > 0:
-        results["merge_ns"] = merge_ns(load_config(RECIPE).config, args.merge_pairs)
+        results["merge_ns"] = merge_ns(scaled_recipe("140M"), args.merge_pairs)
     text = json.dumps(json.loads(json.dumps(results), parse_float=lambda x: round(float(x), 3)), indent=1)
     print(text)
     if args.out:

@@ -1,17 +1,13 @@
 """The arms of the study through the real trainer (``benchmarks.study``), as overrides of its base file."""
 
 import math
-import tomllib
 from functools import partial
-from pathlib import Path
 
 from benchmarks.quality_study.comparison import Arm
 from benchmarks.quality_study.search import BETA1, BETA2, ERROR_DECAY, INNER_LR, MOMENTUM, OUTER_LR, Point
 from benchmarks.quality_study.settings import Settings, section
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.sweep.grid import flatten
 
-RECIPE = Path(__file__).parents[2] / "train_configs" / "14b_decoupled.toml"
 RULES, LR_FACTOR = "semi_sync.merge.rules", "lr_factor"
 FRAGMENTS, OVERLAP = 10, 0.05
 """The recipe's fragments, reduced for a model of few tensors, and its overlap as a share of H."""
@@ -80,12 +76,10 @@ def outer_arm(name: str, settings: Settings, lr: float, momentum: float, more: P
 
 
 def recipe_settings(sync_every: int, fragments: int = FRAGMENTS) -> Settings:
-    """Return the 14B recipe's method, merge rules, codec and inner optimizer, with its streaming scaled down."""
-    recipe = dict(flatten(tomllib.loads(RECIPE.read_text())))
-    kept = ("optimizer.name", *(f"semi_sync.{table}." for table in ("decoupled", "merge", "codec")))
+    """Return the Decoupled DiLoCo paper's method and merge rules in int4, with the 14B recipe's streaming scaled down."""
     streaming = {"fragments": fragments, "overlap": math.ceil(OVERLAP * sync_every)}
-    settings = {key: value for key, value in recipe.items() if key.startswith(kept)}
-    return DECOUPLED | section("semi_sync", streaming) | settings
+    others = {"optimizer.name": "AdamW", "semi_sync.decoupled.quorum": 1, "semi_sync.codec.wire": "int4"}
+    return DECOUPLED | section("semi_sync", streaming) | HYBRID | others
 
 
 def _with_factor(rules: list[Settings], point: Point) -> Settings:

@@ -3,6 +3,7 @@
 Shape suffixes: M islands, B samples, L positions, T = B * L, D width, N heads, H head size.
 """
 
+import copy
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -41,6 +42,13 @@ class LlamaReplicas(Replicas):
         super().__init__({name: tensor.detach() for name, tensor in canonical_tensors([model])}, count)
         self.shape, self.dtype = shape, torch.bfloat16 if bfloat16 else torch.float32
         self.rotations = next(buffer for buffer in model.buffers() if buffer.is_complex())
+
+    def with_weights(self, stacks: Mapping[str, torch.Tensor]) -> "LlamaReplicas":
+        """Return a model of the same shape whose replicas are those of ``stacks``. It has no ``modules``."""
+        model = copy.copy(self)
+        model.stacked = {name: stack.detach().clone().requires_grad_() for name, stack in stacks.items()}
+        model.grads, model.modules = [torch.zeros_like(stack) for stack in stacks.values()], []
+        return model
 
     def losses(self, tokens: torch.Tensor) -> torch.Tensor:
         """Return each replica's mean cross-entropy. ``tokens`` [M, B, 3, L] holds inputs, positions and labels."""

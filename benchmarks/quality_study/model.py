@@ -51,7 +51,7 @@ class Replicas:
             for (name, stacked), grad in zip(self.stacked.items(), self.grads, strict=True):
                 parameter = nn.Parameter(stacked.detach()[m])
                 parameter.grad = grad[m]
-                _register(module, name, parameter)
+                register(module, name, parameter)
 
     def losses(self, tokens: torch.Tensor) -> torch.Tensor:
         """Return each replica's mean cross-entropy on its part of ``tokens`` [M, B, L + 1]."""
@@ -91,7 +91,7 @@ class Replicas:
         return sum(mean.losses(part[None]).item() * len(part) for part in samples.split(64)) / len(samples)
 
 
-def _register(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
+def register(module: nn.Module, name: str, parameter: nn.Parameter) -> None:
     """Add a parameter under a dotted name, which fragments and merge rules match."""
     *path, leaf = name.split(".")
     for part in path:

@@ -6,7 +6,7 @@ import random
 import re
 from pathlib import Path
 
-from tokenizers import Tokenizer, decoders, models
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
@@ -23,6 +23,20 @@ def write_tokenizer(folder: Path) -> None:
     tokenizer = Tokenizer(models.BPE(vocabulary, []))
     tokenizer.add_special_tokens([EOS])
     tokenizer.decoder = decoders.Fuse()
+    _save(tokenizer, folder)
+
+
+def write_subword_tokenizer(folder: Path, text: Path, size: int) -> None:
+    """Train a BPE vocabulary of ``size`` tokens on the documents of a text."""
+    tokenizer = Tokenizer(models.BPE())
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    trainer = trainers.BpeTrainer(vocab_size=size, special_tokens=[EOS], show_progress=False)
+    tokenizer.train_from_iterator(text.read_text().split("\n\n"), trainer)
+    _save(tokenizer, folder)
+
+
+def _save(tokenizer: Tokenizer, folder: Path) -> None:
     folder.mkdir(parents=True, exist_ok=True)
     write_whole(folder / "tokenizer.json", [tokenizer.to_str().encode()])
     write_whole(folder / "tokenizer_config.json", [json.dumps({"eos_token": EOS}).encode()])
