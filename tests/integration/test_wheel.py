@@ -1,7 +1,6 @@
 """The package, installed from a wheel or a git URL outside the checkout, works from an empty folder."""
 
 import shlex
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.real_run import REPO, RunFolder, offline
+from tests.helpers.wheel import install
 
 STEPS = 20
 
@@ -17,34 +17,14 @@ STEPS = 20
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("origin", ["wheel", "git"])
 def test_init_then_run_trains_two_islands_from_an_installed_package(origin: str, tmp_path: Path) -> None:
-    source, wheels, site, work = (tmp_path / name for name in ("source", "wheels", "site", "work"))
+    site, work = install(tmp_path, origin), tmp_path / "work"
     work.mkdir()
-    environment = {**offline(), "PYTHONPATH": str(site), "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+    environment = {**offline(), "PYTHONPATH": str(site)}
 
     def call(*command: str | Path) -> str:
         done = subprocess.run(command, cwd=work, env=environment, capture_output=True, text=True, timeout=400)
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
         return done.stdout
-
-    # Build from a copy, because setuptools writes into the source tree. The build must resolve the symlinks itself.
-    for name in ("torchtitan_diloco", "train_configs", "slurm"):
-        shutil.copytree(
-            REPO / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__")
-        )
-    for name in ("pyproject.toml", "README.md", "LICENSE", ".gitignore"):
-        shutil.copy(REPO / name, source)
-    pip = (sys.executable, "-m", "pip")
-    alone = ("--no-deps", "--no-index", "--no-build-isolation")
-    if origin == "wheel":
-        call(*pip, "wheel", *alone, "--wheel-dir", wheels, source)
-        (package,) = wheels.iterdir()
-    else:
-        git = ("git", "-C", source, "-c", "user.name=test", "-c", "user.email=test@example.org")
-        for command in (["init"], ["add", "."], ["commit", "--no-gpg-sign", "-m", "Test"]):
-            call(*git, *command)
-        package = f"git+{source.as_uri()}"
-    call(*pip, "install", *alone, "--target", site, package)
-    shutil.rmtree(source)
 
     # An editable install of the checkout must neither shadow the wheel nor supply modules that it lacks.
     imported = call(sys.executable, "-c", "import torchtitan_diloco; print(torchtitan_diloco.__file__)")
