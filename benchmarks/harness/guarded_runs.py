@@ -34,6 +34,7 @@ from torchtitan_diloco.semi_sync import make_method
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
+from torchtitan_diloco.semi_sync.methods.gossip import membership
 from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 
 DIM, SEQ_LEN, LR = 32, 16, 0.005
@@ -299,7 +300,8 @@ def _gossip(case: Case, config: SemiSyncConfig, learners: list[Learner], folder:
         learner.job, (description, tensors) = lambda: 2, method.state()
         return job(number, learner, (step, json.dumps(description), tensors))
 
-    with ThreadPoolExecutor(len(learners)) as pool:
+    # A rejected island does not return, so the final average need not wait for it.
+    with mock.patch.object(membership, "LINGER_S", 0.0), ThreadPoolExecutor(len(learners)) as pool:
         return list(pool.map(job, range(len(learners)), learners))
 
 
