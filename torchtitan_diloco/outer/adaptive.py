@@ -42,7 +42,7 @@ class HeaviestDelta(NamedTuple):
         """Return the slot's settings, given those of a lone island and the share of the run that is ``done``.
 
         Over time, momentum mu multiplies a delta by 1 / (1 - mu). The slot's momentum multiplies it by the effective number
-        of islands as well, so the heaviest island makes the progress that it would make alone, and the others add theirs.
+        of islands as well. Up to ``FULL_SUM``, the heaviest island thus makes the progress that it would make alone.
         Normalizing the weights has cancelled the heaviest delta's discount, which the scale restores.
         """
         fade = min(1.0, (1 - done) / FADE)

@@ -10,7 +10,14 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.shares import low_weight_warning, weights
 from torchtitan_diloco.planning.link import parse_link
-from torchtitan_diloco.planning.scenario import Island, Scenario, build_scenario, sequences_per_pass
+from torchtitan_diloco.planning.scenario import (
+    Island,
+    Scenario,
+    build_scenario,
+    has_stated_size,
+    sequences_per_pass,
+)
+from torchtitan_diloco.planning.timing import predict
 from torchtitan_diloco.planning.traffic import fragment_count
 
 LEAST_STEPS = 5
@@ -22,6 +29,7 @@ class Share:
     """An island's part in a merge of all islands. ``tokens`` and ``weight`` are shares from 0 to 1."""
 
     island: int
+    ranks: int
     batch_tokens: int
     tokens: float
     weight: float
@@ -37,13 +45,17 @@ class Batch:
     global_batch_size: int
     sync_every: int | None
     is_current: bool
+    assumed_ranks: int | None = None
+    """The island's ranks, if the run's file does not determine them."""
 
 
 def _steps(scenario: Scenario, island: Island) -> int:
     """Return an island's steps per sync interval. If the hub schedules the slots, the fastest island sets its length."""
     if not scenario.config.semi_sync.traits.hub_clock:
         return island.sync_every
-    return max(1, round(min(each.compute_s for each in scenario.islands) / island.pace.step_s))
+    timing = predict(scenario)
+    busy = timing.utilizations[scenario.islands.index(island)]
+    return max(1, round(timing.interval_s * busy / island.pace.step_s))
 
 
 def shares(scenario: Scenario) -> list[Share]:
@@ -53,7 +65,10 @@ def shares(scenario: Scenario) -> list[Share]:
         return []
     counts = [(steps := _steps(scenario, island), steps * island.pace.tokens) for island in islands]
     total, found = sum(tokens for _, tokens in counts), weights(counts, merge_weight(sync.merge, sync.outer))
-    return [Share(i, each.pace.tokens, counts[i][1] / total, found[i]) for i, each in enumerate(islands)]
+    return [
+        Share(i, each.job.nodes * each.job.ranks, each.pace.tokens, counts[i][1] / total, found[i])
+        for i, each in enumerate(islands)
+    ]
 
 
 def estimated_shares(config: RunConfig, file: Path | None) -> list[Share]:
@@ -82,7 +97,7 @@ def recommend_batches(scenario: Scenario) -> list[Batch]:
         passes = _steps(scenario, island) * now
         wanted = max(now, min(round(now * largest / island.pace.tokens), passes // least))
         every = None if wanted == now or sync.traits.hub_clock else round(passes / wanted)
-        batches.append(
-            Batch(number, training.local_batch_size, wanted, wanted * per_pass, every, wanted == now)
-        )
+        assumed = None if has_stated_size(island.job) else island.job.nodes * island.job.ranks
+        sizes = training.local_batch_size, wanted, wanted * per_pass
+        batches.append(Batch(number, *sizes, every, wanted == now, assumed))
     return batches

@@ -86,8 +86,8 @@ def show_goodput(rows: Mapping[str, Sequence[Availability]], chips: Sequence[int
 def share_lines(shares: Sequence[Share]) -> Iterator[str]:
     for each in shares:
         yield (
-            f"Island {each.island}: {each.batch_tokens:,} tokens per step, {each.tokens:.0%} of all tokens, "
-            f"{each.weight:.0%} of the merge weight"
+            f"Island {each.island}: {each.batch_tokens:,} tokens per step on {each.ranks} rank{'s' * (each.ranks > 1)}, "
+            f"{each.tokens:.0%} of all tokens, {each.weight:.0%} of the merge weight"
         )
 
 
@@ -100,6 +100,11 @@ def _batch_lines(batches: Sequence[Batch]) -> Iterator[str]:
                 f"{each.global_batch_size}{every}. It then accumulates {each.accumulation} gradients of "
                 f"{each.local_batch_size} sequence{'s' * (each.local_batch_size > 1)} per rank."
             )
+            if each.assumed_ranks:
+                yield (
+                    f"warning: that batch is for {each.assumed_ranks} ranks, which `plan` has assumed; set `ranks` in "
+                    "every [[islands]] table and plan again. A local run has 1 by default."
+                )
     if batches and all(each.is_current for each in batches):
         yield "Keep the islands' batch sizes."
 

@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
-from benchmarks.harness.event_logs import EventLog
+from benchmarks.harness.event_logs import EPOCH, EventLog
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.observe.summary.folder import read_folders
+from torchtitan_diloco.observe.summary.folder import RunFolder, read_folders
 from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.dashboard import dashboard
 from torchtitan_diloco.observe.views.status import run_status
@@ -95,3 +95,16 @@ def test_events_have_the_islands_steps_with_the_guard_off():
 
 def test_half_the_token_share_is_the_threshold():
     assert low_weight_warning(1, 0.1, 0.2) is None and low_weight_warning(1, 0.099, 0.2)
+
+
+def test_one_sites_folder_predicts_the_time_left_from_tokens_and_not_from_weights(tmp_path):
+    left = []
+    for visible in (0, 1), (0,), (1,):
+        for island in visible:
+            log = merge(started(island), [400, 100], [2 / 3, 1 / 3])
+            log.event("budget", tokens=60_000, merged=10_000, configured=60_000).write(
+                tmp_path / str(visible)
+            )
+        run = RunFolder(tmp_path / str(visible), now=lambda: EPOCH + 3).read()
+        left.append(run_status(run)["time_left_s"])
+    assert left[0] > 0 and left == pytest.approx([left[0]] * 3)

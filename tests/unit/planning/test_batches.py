@@ -30,7 +30,7 @@ def test_validate_warns_about_batches_of_4_to_1_unless_the_step_is_adaptive(tmp_
     validate.main([write(tmp_path)])
     output = capsys.readouterr().out
     assert (
-        "Island 0: 512 tokens per step, 80% of all tokens, 94% of the merge weight" in output
+        "Island 0: 512 tokens per step on 4 ranks, 80% of all tokens, 94% of the merge weight" in output
         and WARNING in output
     )
     validate.main([write(tmp_path), "--semi_sync.outer.adaptive"])
@@ -61,6 +61,13 @@ def test_accumulation_leaves_five_steps_in_an_interval(every, accumulation, tmp_
         accumulation,
         None,
     )
+
+
+def test_a_batch_for_an_assumed_number_of_ranks_has_a_warning(tmp_path, capsys):
+    file = Path(write(tmp_path))
+    file.write_text(file.read_text().replace("\nranks = ", "\ntraining.local_batch_size = "))
+    plan.main([str(file), "--wan", "100Gbit,0ms", "--step-s", "1"])
+    assert "warning: that batch is for 8 ranks" in capsys.readouterr().out
 
 
 def test_a_method_without_deltas_has_no_shares(tmp_path, capsys):

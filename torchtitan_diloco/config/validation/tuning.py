@@ -21,6 +21,11 @@ ADAPTIVE_MOMENTUM = 0.7
 def tuning_notes(config: SemiSyncConfig) -> list[str]:
     """Warn about too much outer momentum or too high a rate. The evidence covers outer SGD on the mean and on RDA."""
     outer, traits = config.outer, config.traits
+    if outer.adaptive and config.merge.method == "rda":
+        return [
+            'semi_sync.merge.method = "rda" raised a small model\'s held-out loss under semi_sync.outer.adaptive; use '
+            '"mean" (see docs/added_sites.md)'
+        ]
     if outer.adaptive and outer.momentum > ADAPTIVE_MOMENTUM:
         return [
             f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.outer.adaptive, which raises it further "

@@ -5,6 +5,7 @@ from typing import Any
 
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.summary.model import Run, Summary
+from torchtitan_diloco.observe.views.shares import RecentMerges
 from torchtitan_diloco.observe.views.tables import Row
 from torchtitan_diloco.outer.budget import other_budget
 from torchtitan_diloco.units import duration
@@ -47,10 +48,16 @@ def budget_fields(run: Run, islands: Sequence[Row]) -> dict[str, Any]:
 
 
 def _visible_share(run: Run, active: Iterable[int]) -> float:
-    """Return the share of the recent merge weight that the known islands have. A site's folder lacks the other sites'."""
+    """Return the share of the recent tokens that the known islands have. A site's folder lacks the other sites'.
+
+    Logs without token counts give the share of the merge weight instead.
+    """
     known, merges = run.summaries(), [merge for i in active for merge in run.islands[i].summary.merges]
     weights = [pair for merge in merges for pair in zip(merge.participants, merge.weights, strict=False)]
-    visible = sum(weight for island, weight in weights if island in known)
+    visible, recent = sum(weight for island, weight in weights if island in known), RecentMerges(run)
+    shares = [recent.fields(island)["token_share"] for island in known]
+    if visible and any(island not in known for island, _ in weights) and None not in shares and sum(shares):
+        return min(1.0, float(sum(shares)))
     return visible / sum(weight for _, weight in weights) if visible else 1.0
 
 

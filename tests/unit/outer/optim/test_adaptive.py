@@ -157,3 +157,4 @@ def test_the_setting_alone_brings_its_own_rate_and_momentum(tmp_path):
     assert outer(f"--{SETTING}=false") == OuterConfig()
     notes = load_config(file, ["--semi_sync.outer.momentum", "0.9"]).notes
     assert any(f"is high for {SETTING}" in note for note in notes)
+    assert any('use "mean"' in note for note in load_config(file, ["--semi_sync.merge.method", "rda"]).notes)
