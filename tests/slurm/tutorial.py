@@ -133,7 +133,7 @@ def campaign(package: Path, root: Path, stack: ExitStack) -> None:
     (start,), (submit,) = blocks(4), blocks(5)
     assert len(start.splitlines()) == 2
     hub(start)
-    scp = f'scp() {{ cp "$1" "{hub.folder.parent}/${{2#hub.example.org:}}" "$3"; }}\n'
+    scp = f'scp() {{ cp "$1" "{hub.folder.parent}"/${{2#hub.example.org:}} "$3"; }}\n'
     for island, (site, shown) in enumerate(zip(sites, blocks(5, "sh"), strict=True)):
         site(scp + submit.replace("island-0", f"island-{island}"))
         site.folder /= "our-run"

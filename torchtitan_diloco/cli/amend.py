@@ -1,5 +1,6 @@
 """`torchtitan-diloco amend`: change settings of a live run on all islands."""
 
+import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -49,7 +50,7 @@ class AmendOptions(SourceOptions):
     """
 
     run: Annotated[str, tyro.conf.Positional]
-    """The hub's URL, or the run's folder or TOML file."""
+    """The hub's URL, or the run's folder or TOML file. In the hub's folder, the file stands for the hub."""
 
     token_file: Path | None = None
     """File that holds the hub's operator token."""
@@ -71,7 +72,7 @@ def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError."""
     own, overrides = split_overrides(argv)
     options = tyro.cli(AmendOptions, args=own, prog="torchtitan-diloco amend")
-    source = str(options.run)
+    source = options.run = _hub_of(options, overrides) or str(options.run)
     options.reject_unused([source])
     if options.list and (
         not is_url(source) or overrides or (options.weights, options.lr_scale) != (None, None)
@@ -80,6 +81,18 @@ def main(argv: Sequence[str]) -> int:
             "--list takes the hub's URL and no changes; a site's amendments are in its events.jsonl"
         )
     return (amend_at_hub if is_url(source) else amend_at_site)(options, overrides)
+
+
+def _hub_of(options: AmendOptions, overrides: Sequence[str]) -> str:
+    """Return the hub's URL if RUN is the run's file in the hub's folder and no island has trained there, or else ""."""
+    selects_run = any(word.startswith("--job.") for word in overrides)
+    if selects_run or is_url(options.run) or not os.path.isfile(options.run):
+        return ""
+    run = load_config(options.run)
+    is_hub = run.config.transport.urls and os.path.isfile(run.config.syncer.tokens)
+    if not is_hub or any(run_folder(run.config).glob("island-*")):
+        return ""
+    return options.find_hub(run)
 
 
 def amend_at_hub(options: AmendOptions, overrides: Sequence[str]) -> int:
@@ -161,8 +174,8 @@ def read(
         before = load_config(file).config.semi_sync.outer.momentum
         if bool(before) != bool(changes[MOMENTUM]):
             raise UserError(
-                f"{MOMENTUM}: cannot change from {before:g} to {changes[MOMENTUM]:g} in a run, since it keeps no momentum "
-                "with one of them; give a number above 0, or begin another run"
+                f"{MOMENTUM}: cannot change from {before:g} to {changes[MOMENTUM]:g} in a run, since an amendment cannot "
+                "change it to or from 0; begin another run for that"
             )
     if run.is_dir():
         return run, changes

@@ -19,10 +19,8 @@ from torchtitan_diloco.config.validation.ranges import FOLDER_NAME
 from torchtitan_diloco.errors import Replaced, UserError
 from torchtitan_diloco.hub.restarts import EXIT_REPLACED, push_failure, supervise
 from torchtitan_diloco.hub.setup.certificates import AUTHORITY_DAYS
-from torchtitan_diloco.hub.setup.folder import CA_CERT, CONFIG, HubFolder
+from torchtitan_diloco.hub.setup.folder import CONFIG, HubFolder
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
-from torchtitan_diloco.net.auth_tokens import OPERATOR
-from torchtitan_diloco.net.reachability import why_unreachable
 from torchtitan_diloco.observe.logs import log_to_stderr
 
 PORT, MILESTONE_INTERVAL = 29520, 1000
@@ -103,12 +101,14 @@ class Serve(SyncerOptions):
 
     restart: bool = False
     """Start the hub again whenever it ends, unless its first start fails or another hub takes over its folder."""
+    unattended: bool = False
+    """For a start at boot: only warn of an unusable receiver of alerts, and with --restart, repeat a failed first start."""
 
     def run(self, overrides: Sequence[str]) -> int:
         if self.restart:
             return self._supervise(overrides)
         try:
-            start(self, overrides)
+            start(self, overrides, self.unattended)
         except Replaced as error:
             print(f"stopped: {error}", file=sys.stderr)
             return EXIT_REPLACED
@@ -123,15 +123,17 @@ class Serve(SyncerOptions):
         def command(last_port: int) -> list[str]:
             """After a crash, the hub keeps a port that was chosen for it, and does not wait for queued islands."""
             if not last_port:
-                return serve + ["--resume-together"] * self.resume_together
-            return serve if int(port) else [*serve, "--syncer.bind", f"{host}:{last_port}"]
+                return (
+                    serve + ["--resume-together"] * self.resume_together + ["--unattended"] * self.unattended
+                )
+            return [*serve, "--unattended", *([] if int(port) else ["--syncer.bind", f"{host}:{last_port}"])]
 
         def on_failure(why: str) -> None:
             if config.alerts.has_receiver and not self.worker:
                 push_failure(config, why)
 
         log_to_stderr()
-        return supervise(command, self.port_file, on_failure)
+        return supervise(command, self.port_file, on_failure, self.unattended)
 
 
 @dataclass(kw_only=True, slots=True)
@@ -149,20 +151,12 @@ class Evict(SourceOptions):
         from torchtitan_diloco.net.eviction import RemoteEviction
 
         _require_range("ISLAND", self.island, 0, sys.maxsize)
-        url = self.hub if is_url(self.hub) else self._find_hub()
+        url = self.hub if is_url(self.hub) else self.find_hub(load_config(self.hub))
         RemoteEviction(url, self.token(), str(self.ca_file or "")).evict(self.island)
-        print(f"Island {self.island} is evicted. It rejoins at its next start, unless you run `hub revoke`.")
-
-    def _find_hub(self) -> str:
-        """Return the first address in the run's file that accepts connections, and default to the folder's credentials."""
-        run = load_config(self.hub)
-        folder, urls = RunHubFolder(run).path, run.config.transport.urls
-        if not urls:
-            raise UserError(f"transport.urls is empty in {self.hub}; give the hub's URL instead")
-        self.token_file = self.token_file or folder / f"{OPERATOR}.token"
-        if self.ca_file is None and (folder / CA_CERT).exists():
-            self.ca_file = folder / CA_CERT
-        return next((url for url in urls if not why_unreachable(url)), urls[0])
+        print(
+            f"Island {self.island} is evicted, and will not restart by itself. It can rejoin if it is submitted again, "
+            "unless you run `hub revoke`."
+        )
 
 
 @dataclass(kw_only=True, slots=True)

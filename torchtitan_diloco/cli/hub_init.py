@@ -14,6 +14,7 @@ from torchtitan_diloco.hub.setup.certificates import Identity
 from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
 from torchtitan_diloco.listening import is_loopback
+from torchtitan_diloco.net.alert_receivers import receivers_of
 from torchtitan_diloco.sites.site_folder import COMMANDS, site_folder
 
 MAX_ISLANDS = 1024
@@ -39,15 +40,25 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
         print(f"Island {island} stays revoked; `hub add` gives it a new token.")
     for warning in _address_warnings(run):
         print(f"warning: {warning}", file=sys.stderr)
-    print("Start the hub, or restart it if it has the earlier settings:\n")
+    try:
+        receivers_of(config.alerts)
+    except UserError as error:
+        print(f"warning: {error}", file=sys.stderr)
     if unit.has_systemd():
+        print("Start the hub, or restart it with these settings:\n")
         if not unit.is_lingering():
             print(
                 "  loginctl enable-linger    # once per account, so that the hub runs while you are logged out"
             )
-        print(f"  systemctl --user enable --now {shlex.quote(str((folder.path / service).absolute()))}")
+        path = shlex.quote(str((folder.path / service).absolute()))
+        print(f"  systemctl --user enable {path} && systemctl --user restart {service}")
     else:
+        print("Start the hub:\n")
         print(f"  nohup torchtitan-diloco hub serve {shlex.quote(str(file))} --restart >>hub.log 2>&1 &")
+        print(
+            "\nIf that is already running, end the hub's process instead. It saves, and returns with these settings:\n"
+        )
+        print("  kill $(grep -o 'started the hub as process [0-9]*' hub.log | tail -n 1 | tr -dc 0-9)")
 
 
 def add(file: Path, island: int, hosts: Sequence[str]) -> None:
@@ -85,7 +96,9 @@ def _write(
     sites = {island: site_folder(run, island, credentials) for island in islands}
     if hub := folder.update({island: site.files for island, site in sites.items()}, files, hosts, days):
         show_certificate(hub)
-    print(f"Copy each folder to its site with `scp -rp`, and type the commands in its {COMMANDS} there:\n")
+    print(
+        f"Copy each folder's files to its site (`scp -rp FOLDER/* SITE:RUN/`), and run `bash {COMMANDS}` there:\n"
+    )
     for island, site in sites.items():
         print(f"  {folder.site(island)}    {site.route}")
     print()

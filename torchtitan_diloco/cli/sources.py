@@ -4,10 +4,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import combinations
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import RunFolder, combine
 from torchtitan_diloco.observe.summary.model import POINTS, Run
+
+if TYPE_CHECKING:
+    from torchtitan_diloco.config.resolved import Resolved
 
 
 @dataclass(kw_only=True, slots=True)
@@ -21,6 +25,21 @@ class SourceOptions:
         from torchtitan_diloco.net.auth_tokens import read_token
 
         return read_token(str(self.token_file), "--token-file") if self.token_file else ""
+
+    def find_hub(self, run: "Resolved") -> str:
+        """Return the run's first address that accepts connections, and default to the hub folder's credentials."""
+        from torchtitan_diloco.hub.setup.folder import CA_CERT
+        from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
+        from torchtitan_diloco.net.auth_tokens import OPERATOR
+        from torchtitan_diloco.net.reachability import why_unreachable
+
+        folder, urls = RunHubFolder(run).path, run.config.transport.urls
+        if not urls:
+            raise UserError(f"transport.urls is empty in {run.path}; give the hub's URL instead")
+        self.token_file = self.token_file or folder / f"{OPERATOR}.token"
+        if self.ca_file is None and (folder / CA_CERT).exists():
+            self.ca_file = folder / CA_CERT
+        return next((url for url in urls if not why_unreachable(url)), urls[0])
 
     def reject_unused(self, runs: list[str], serving: bool = False) -> None:
         """Raise UserError for hub options without a hub."""

@@ -54,17 +54,31 @@ def main(argv: Sequence[str]) -> int:
     return 0
 
 
-def start(options: SyncerOptions, overrides: Sequence[str]) -> None:
+def start(options: SyncerOptions, overrides: Sequence[str], unattended: bool = False) -> None:
     """Serve until a stop signal. Raises as `main` does."""
     config = load_config(options.file, overrides).config
     require_expanded(config, hub_paths(config))
     log_to_stderr()
     if not options.worker:
+        _check_receivers(config, unattended)
         serve(config, options.port_file, options.resume_together)
     elif options.resume_together:
         raise UserError("--resume-together does not apply to --worker; pass it to the hub instead")
     else:
         serve_as_worker(config, options.port_file)
+
+
+def _check_receivers(config: RunConfig, unattended: bool) -> None:
+    """Raise UserError for an unusable receiver of alerts, unless nobody is there to repair it."""
+    with quick_imports():
+        from torchtitan_diloco.net.alert_receivers import receivers_of
+
+    try:
+        receivers_of(config.alerts)
+    except UserError as error:
+        if not unattended:
+            raise
+        logging.warning("%s; its messages wait until then", error)
 
 
 def serve_as_worker(config: RunConfig, port_file: Path | None) -> None:

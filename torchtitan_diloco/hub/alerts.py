@@ -18,7 +18,7 @@ CHECK_S = 2.0
 
 
 class HubAlerts:
-    """Follows the run that ``read`` returns. Raises UserError if a receiver is unusable."""
+    """Follows the run that ``read`` returns."""
 
     def __init__(self, config: AlertsConfig, name: str, folder: Path | None, read: Callable[[], Run]) -> None:
         self._push, self._read = AlertPush(config, name, folder and folder / REPORTS / "alerts.json"), read

@@ -27,6 +27,9 @@ CRASH_S = 60.0
 """A crash is an alert until the next hub has committed a slot, or has run for this long."""
 NOTICE_S = 3600.0
 """A dropped amendment is an alert until the next request, or for this long."""
+WHILE_RUNNING = ("mirror", "hub_behind")
+"""The kinds that a stopped hub's stored report omits. A stop does not end them for the receivers of alerts."""
+PREFIX = "the hub: "
 
 
 class HubHealth:
@@ -46,14 +49,17 @@ class HubHealth:
         self._merged_at = None if before.merge_age_s is None else before.at - before.merge_age_s
         self._turn = run.state.turn if run.state else 0
         self._alerts: dict[str, str] = {}
-        self._notice, self._noticed_at = "", now()
+        self._notice, self._noticed_at = before.alerts.get("amend", "").removeprefix(PREFIX), before.at
+        if self._notice:
+            run.requests.notify(self._notice)
         self._closed, self._saving = False, threading.Lock()
 
     def report(self, running: bool = True) -> HubReport:
         """Return the outcome of the latest ``check``. Does no I/O."""
         now = self._now()
         age_s = None if self._merged_at is None else max(0.0, now - self._merged_at)
-        return HubReport(now, running, self._alerts, age_s, self._crashes, __version__)
+        alerts = {kind: text for kind, text in self._alerts.items() if running or kind not in WHILE_RUNNING}
+        return HubReport(now, running, alerts, age_s, self._crashes, __version__)
 
     def check(self, running: bool = True) -> None:
         """Look at the disk and the certificate, and store the report. Blocks. Raises OSError."""
@@ -67,12 +73,12 @@ class HubHealth:
             "certificate": self._certificate(),
             "hub_crashed": self._crash() if running else "",
             "amend": self._dropped_amendment(),
-            "mirror": failing_mirrors(self._spools(), self._now()) if running else "",
-            "hub_behind": self._backlog.alert if self._backlog and running else "",
+            "mirror": failing_mirrors(self._spools(), self._now()),
+            "hub_behind": self._backlog.alert if self._backlog else "",
             "checkpoint": failures.get("state") and f"its state is not saved: {failures['state']}",
             "milestone": failures.get("milestone"),
         }
-        alerts = {kind: f"the hub: {text}" for kind, text in found.items() if text}
+        alerts = {kind: PREFIX + text for kind, text in found.items() if text}
         for kind in alerts.keys() - self._alerts.keys():
             logger.warning("%s", alerts[kind])
         self._alerts = alerts

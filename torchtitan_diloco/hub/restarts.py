@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED
 from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.process import die_with_parent
@@ -31,6 +31,7 @@ def supervise(
     command: Callable[[int], Sequence[str]],
     port_file: Path | None = None,
     on_failure: Callable[[str], None] = lambda why: None,
+    unattended: bool = False,
 ) -> int:
     """Run the hub until a stop signal, and return the exit code. Main thread only.
 
@@ -38,6 +39,7 @@ def supervise(
         command: Given the port on which the hub last listened, or 0, returns a command that accepts ``--port-file``.
         port_file: Receives the port whenever the hub listens.
         on_failure: Called with the reason when a restart ends before the hub listens, once per outage.
+        unattended: Repeat the first start too if it fails.
     """
     stops: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
@@ -56,7 +58,7 @@ def supervise(
         code = _run_once(command(last_port), lambda: bool(stops), on_listening)
         if stops and code == -signal.SIGTERM:  # it was still importing
             break
-        if stops or code == EXIT_REPLACED or not last_port:
+        if stops or code == EXIT_REPLACED or not (last_port or unattended):
             return code if code >= 0 else EXIT_FAILED
         if time.monotonic() - began >= STABLE_S:
             delay_s = FIRST_DELAY_S
@@ -76,11 +78,7 @@ def push_failure(config: RunConfig, why: str) -> None:
     from torchtitan_diloco.net.alert_push import AlertPush
     from torchtitan_diloco.observe.summary.stored import REPORTS
 
-    try:
-        push = AlertPush(config.alerts, config.job.name, folder_of(config) / REPORTS / "alerts.json")
-    except UserError as error:
-        logger.warning("%s", error)
-        return
+    push = AlertPush(config.alerts, config.job.name, folder_of(config) / REPORTS / "alerts.json")
     push.add("hub_crashed", f"the hub is down, and its restart has failed ({why}); see its log")
     push.close()
 

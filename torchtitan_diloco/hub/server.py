@@ -29,7 +29,6 @@ from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
 from torchtitan_diloco.hub.workers.pool import RemoteTensorFiles, WorkerPool
 from torchtitan_diloco.hub.workers.process import PoolConfig, WorkerEndpoint, start_pool
 from torchtitan_diloco.listening import bind, url_of
-from torchtitan_diloco.net.alert_receivers import receivers_of
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.tls import check_certificate
 
@@ -64,7 +63,7 @@ class HubServer:
         access = access or Access()
         access.require_loopback(host)
         check_certificate(cert, key)
-        alerts = alerts if alerts and receivers_of(alerts) else None  # checked before the state is touched
+        alerts = alerts if alerts and alerts.has_receiver else None
         self._gossip = GossipProgress(folder, run_id, relay) if folder and relay else None
         self._socket = ListeningSocket(bind(host, port, f"syncer.bind = {host}:{port}"))
         self.port: int = self._socket.getsockname()[1]

@@ -22,8 +22,6 @@ logger = logging.getLogger(__name__)
 RESTART_S = 2.0
 STOP_S = 5.0
 POLL_S = 0.1
-ALERT_S = 600.0
-"""Length of a mirror's outage from which it is an alert."""
 
 
 def spool_of(entry: MirrorConfig, hub_folder: Path) -> Path:
@@ -41,7 +39,7 @@ def failing_mirrors(spools: Iterable[Path], now: float) -> str:
     return "; ".join(
         f"a mirror has been failing for {duration(now - began)}: {reason}"
         for began, reason in outages
-        if now - began >= ALERT_S
+        if now - began >= mirror.ALERT_S
     )
 
 

@@ -32,6 +32,8 @@ RELEARN_S = 900.0
 """Time after a restart in which the absence of an alert may only mean that its evidence has yet to arrive."""
 OF_RUNNING_ISLANDS = ("diverged", "held_out", "outlier", "optimizer", "no_merge")
 """The kinds whose rules depend on which islands are running."""
+AMEND = "amend"
+"""The hub's alert of this kind lists lost requests. It is sent again when the list changes, even after the run's end."""
 
 
 class Stored(msgspec.Struct):
@@ -67,8 +69,8 @@ class AlertPush:
         self, config: AlertsConfig, name: str, file: Path | None,
         warn: Callable[[str], None] = logger.warning, now: Callable[[], float] = time.monotonic,
     ) -> None:  # fmt: skip
-        """Load ``file``, if any, and start sending. ``name`` is the run's. Raises UserError."""
-        receivers = receivers_of(config)
+        """Load ``file``, if any, and start sending. ``name`` is the run's. Messages wait for an unusable receiver."""
+        receivers = receivers_of(config, check=False)
         self._config, self._name, self._warn, self._now = config, name, warn, now
         self._file, self._is_unsaved = file, False
         self._changed, self._closing = threading.Condition(), threading.Event()
@@ -90,7 +92,8 @@ class AlertPush:
         """Queue a message for each change since the last call. ``others`` are alerts that ``run`` does not show."""
         active: dict[tuple[str | None, int | None], list[str]] = {}
         for alert in (*find_alerts(run), *others):
-            if alert.active and alert.kind not in self._config.ignore:
+            is_due = alert.active or (alert.kind, alert.island) == (AMEND, None)
+            if is_due and alert.kind not in self._config.ignore:
                 active.setdefault((plain(alert.kind), alert.island), []).append(alert.message)
         with self._changed:
             stored = self._stored
@@ -98,6 +101,9 @@ class AlertPush:
             over = [
                 each for key, each in known.items() if key not in active and not self._is_unsure(each, run)
             ]
+            listed = known.get((AMEND, None))
+            if listed and listed.message != plain("; ".join(active.get((AMEND, None), [listed.message]))):
+                stored.open.remove(known.pop((AMEND, None)))
             raised = [
                 new_message(self._name, "raised", "; ".join(texts), *key)
                 for key, texts in active.items()
@@ -192,7 +198,7 @@ class AlertPush:
         """A failure must not hold back the messages, one of which may be about the full disk."""
         try:
             if self._file is not None:
-                self._file.parent.mkdir(exist_ok=True)
+                self._file.parent.mkdir(parents=True, exist_ok=True)
                 write_whole(self._file, [msgspec.json.encode(self._stored)])
             self._is_unsaved = False
         except OSError as error:

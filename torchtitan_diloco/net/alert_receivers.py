@@ -56,18 +56,19 @@ Receiver = Callable[[Message], None]
 """Blocks until the message is delivered. Raises UserError, which never quotes the webhook's URL."""
 
 
-def receivers_of(config: AlertsConfig, show_output: bool = False) -> dict[str, Receiver]:
-    """Return the configured receivers by setting. Raises UserError if the webhook's file or the program is unusable.
+def receivers_of(config: AlertsConfig, show_output: bool = False, check: bool = True) -> dict[str, Receiver]:
+    """Return the configured receivers by setting. With ``check``, raise UserError if one is unusable.
 
     ``show_output`` passes on what the command prints. That may include a secret, so it is not for logs.
     """
     found: dict[str, Receiver] = {}
     if config.webhook_file:
-        _read_url(config.webhook_file)
+        if check:
+            _read_url(config.webhook_file)
         found[WEBHOOK] = partial(_post, config.webhook_file, config.timeout_s)
     if config.command:
         program = os.path.expanduser(config.command[0])
-        if shutil.which(program) is None:
+        if check and shutil.which(program) is None:
             raise UserError(
                 f"{COMMAND}: its first word is not an executable program on this machine; write the program and each "
                 'argument as a string of its own, such as ["mail", "-s", "training", "you@example.org"]'

@@ -15,8 +15,8 @@ T = TypeVar("T")
 
 ROUTE = "/amendments"
 CHOICES = (
-    f"{', '.join(key for key in AMENDABLE if key not in (WEIGHTS, LR_SCALE))} can, and --weights of the data, "
-    "and --lr-scale scales the inner learning rate"
+    f"you can change {', '.join(key for key in AMENDABLE if key not in (WEIGHTS, LR_SCALE))}; --weights sets the "
+    "weights of the data, and --lr-scale scales the inner learning rate"
 )
 
 

@@ -66,7 +66,7 @@ def check(changes: Any) -> Changes:
     before, after = changes.get(MOMENTUM, (1, 1))
     if bool(before) != bool(after):
         raise ValueError(
-            f"{MOMENTUM} cannot be changed from {before} to {after}: one of them keeps no momentum"
+            f"{MOMENTUM} cannot be changed from {before} to {after}: an amendment cannot change it to or from 0"
         )
     return changes
 

@@ -1,5 +1,6 @@
 """The files that `hub init` prepares for one site: the run's finished TOML file, and the commands to type there."""
 
+import os
 import re
 import shlex
 from collections.abc import Iterator
@@ -19,12 +20,20 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.listening import url_of
 from torchtitan_diloco.sites.load import Profile, folders, load_site
 from torchtitan_diloco.sites.network import broken_transport, kind_at, sites_of
+from torchtitan_diloco.standalone.forward import ADDRESS_FILE
+from torchtitan_diloco.standalone.mirror import RCLONE
 
 COMMANDS = "commands.txt"
 PROGRAM = "torchtitan-diloco"
 CHAIN = 10
 FORWARD_PORT = 29520
 SPOOL = "spool"
+SPOOL_PATIENCE_S = 86400.0
+"""A spool island's lighthouse.patience_s unless the run's file sets one. A join must outlast a slow mirror."""
+JOB_SIZE = ("nodes", "ranks", "min_nodes", "time")
+"""The [slurm] settings of an island that the other sites get, for `plan`."""
+PRIVATE = ("setup", "env", "srun", "directives", "binds", "proxy", "notes")
+"""The keys of a site's profile that the other sites do not get, since they can hold secrets."""
 
 
 @dataclass(slots=True)
@@ -55,11 +64,20 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     profile = load_site(site, run.path) if site else None
     mirror = next((entry for entry in config.syncer.mirrors if entry.island == island), None)
     transport, written = config.transport, {}
+    remote, sites = mirror.remote if mirror else "", sites_of(config, run.path)
+    # Each site's checks ask for a spool's folder if any site is closed.
+    if not transport.dir and (
+        mirror or transport.traits.hub_files or any(kind_at(config, each) == SPOOL for each in sites.values())
+    ):
+        transport.dir = written["dir"] = _mirrored_folder(remote) if _is_rsync(remote) else SPOOL
+        if not transport.dir:
+            raise UserError(
+                f"island {island}: {remote} names no folder of the site; set transport.dir in its [[islands]] table"
+            )
     if mirror or (profile and kind_at(config, profile) == SPOOL) or transport.traits.hub_files:
-        written = {"kind": SPOOL} | ({} if transport.dir else {"dir": SPOOL})
-        transport.kind, transport.dir = SPOOL, transport.dir or SPOOL
+        transport.kind = written["kind"] = SPOOL
     problems = [f"{keys[0]}: {why}" for keys, why in broken_relations(config)]
-    if problems := problems or list(broken_transport(config, sites_of(config, run.path))):
+    if problems := problems or list(broken_transport(config, sites)):
         raise UserError("\n".join(f"island {island}: {problem}" for problem in problems))
 
     folder, lines, options = SiteFolder("direct"), [], ""
@@ -71,7 +89,7 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
                 _comment(f"First move {name} to {run.written_paths.get(path, path)} (transport.{key}).")
             )
     if transport.traits.hub_files:
-        lines += _spool(run, config, mirror.remote if mirror else "", folder)
+        lines += _spool(run, config, remote, folder)
     elif profile and profile.site.proxy:
         folder.route = "through the site's proxy"
     elif profile and profile.site.network == "login":
@@ -86,14 +104,29 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     folder.files = {
         name: _finished(run, island, written),
         COMMANDS: "".join(f"{line}\n" for line in (_comment(title), *lines, submit)),
-        **dict(_own_profiles(run)),
+        **dict(_own_profiles(run, site)),
     }
     return folder
 
 
+def _is_rsync(remote: str) -> bool:
+    return bool(remote) and not remote.startswith(RCLONE)
+
+
+def _mirrored_folder(remote: str) -> str:
+    """Return the site's folder that an rsync remote names, or "" for a module of an rsync daemon."""
+    over_ssh = re.fullmatch(r"(?:[^/:\[]|\[[^]]*\])+:(.*)", remote, re.DOTALL)
+    if over_ssh is None:
+        return os.path.abspath(remote)
+    path = over_ssh[1]
+    if path.startswith(":") or remote.startswith("rsync://"):
+        return ""
+    return os.path.normpath(path if path.startswith(("/", "~")) else f"~/{path}")
+
+
 def _spool(run: Resolved, config: RunConfig, remote: str, folder: SiteFolder) -> list[str]:
     spool = run.written_paths.get(config.transport.dir, config.transport.dir)
-    if remote.startswith("rclone:"):
+    if remote.startswith(RCLONE):
         folder.route = "through a bucket"
         (entry,) = (entry for entry in config.syncer.mirrors if entry.remote == remote)
         options = f"--at site --every {entry.every_s:g}"
@@ -102,10 +135,15 @@ def _spool(run: Resolved, config: RunConfig, remote: str, folder: SiteFolder) ->
             _comment(
                 f"The mirror needs a node that reaches the bucket, and rclone's remote {remote.split(':')[1]}."
             ),
-            f"nohup {PROGRAM} mirror {options} {shlex.quote(remote)} {_argument(spool, expand=True)} >>mirror.log 2>&1 &",
+            f"{PROGRAM} mirror --detach {options} {shlex.quote(remote)} {_argument(spool, expand=True)} &&",
         ]
     folder.route = "through a spool"
     if remote:
+        if _mirrored_folder(remote) not in ("", os.path.normpath(spool)):
+            folder.warnings.append(
+                f"island {config.island.id} writes to {spool} (transport.dir), but the hub mirrors {remote}; unless "
+                "they are one folder, remove transport.dir"
+            )
         return [_comment(f"The hub mirrors {remote}, which must be the folder {spool} (transport.dir).")]
     if not config.syncer.spools:
         folder.warnings.append(
@@ -136,11 +174,8 @@ def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], str]:
     else:
         # The option replaces the file's lines, so it repeats them.
         options = "".join(f" {shlex.quote(f'--slurm.setup={line}')}" for line in config.slurm.setup)
-        options += f' --slurm.setup="export HTTPS_PROXY=http://$(hostname -f):{port}"'
-    return [
-        *lines,
-        f"nohup {PROGRAM} forward --port {port} {shlex.quote(targets)} >>forward.log 2>&1 &",
-    ], options
+        options += f' --slurm.setup="export HTTPS_PROXY=$(cat {ADDRESS_FILE})"'
+    return [*lines, f"{PROGRAM} forward --detach --port {port} {shlex.quote(targets)} &&"], options
 
 
 def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
@@ -152,6 +187,10 @@ def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
         if table["id"] == island:
             for key in transport:
                 table.get("transport", {}).pop(key, None)
+        elif "slurm" in table:  # lines such as slurm.setup can hold that site's secrets
+            table["slurm"] = {key: value for key, value in table["slurm"].items() if key in JOB_SIZE}
+    if transport.get("kind") == SPOOL and "lighthouse.patience_s" not in run.written:
+        document.setdefault("lighthouse", {}).setdefault("patience_s", SPOOL_PATIENCE_S)
     # The sites get neither the receivers of alerts nor each other's remotes. Every release reads [syncer].
     document.pop("alerts", None)
     document["syncer"] = document.get("syncer", {}) | document.pop("hub", {})
@@ -160,7 +199,7 @@ def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
     return f"{_comment(header)}\n\n{tomli_w.dumps(document)}"
 
 
-def _own_profiles(run: Resolved) -> Iterator[tuple[str, str]]:
+def _own_profiles(run: Resolved, own: str) -> Iterator[tuple[str, str]]:
     """Yield the run's site profiles that the package lacks. A site checks the profiles of all islands."""
     profiles: dict[str, Profile] = {site.name: site for site in sites_of(run.config, run.path).values()}
     for name in profiles:
@@ -170,7 +209,17 @@ def _own_profiles(run: Resolved) -> Iterator[tuple[str, str]]:
                 raise UserError(
                     f"a site's folder can hold one profile of {name}; merge {personal} into {beside}"
                 )
-            yield f"sites/{name}.toml", files[0].read_text("utf-8-sig", errors="replace")
+            text = files[0].read_text("utf-8-sig", errors="replace")
+            yield f"sites/{name}.toml", text if name == own else tomli_w.dumps(_public(tomli.loads(text)))
+
+
+def _public(table: dict[str, Any]) -> dict[str, Any]:
+    """Return a profile without its ``PRIVATE`` keys, which may be in a table such as [documented.2026-05]."""
+    return {
+        key: _public(value) if isinstance(value, dict) else value
+        for key, value in table.items()
+        if key not in PRIVATE
+    }
 
 
 def _argument(path: str, expand: bool = False) -> str:

@@ -4,7 +4,7 @@ Runs an HTTP proxy that tunnels only to the given addresses. Set HTTPS_PROXY to 
 profile or a line in `slurm.setup`. The hub's certificate and the islands' tokens are verified end to end; the proxy does
 not inspect traffic. It is stateless: after a restart, here or on another login node, islands only need to retry.
 
-Leave it running in tmux. Forwarding 100 GB takes under a minute of CPU time, and the proxy is restarted if the site's CPU
+Use --detach or tmux. Forwarding 100 GB takes under a minute of CPU time, and the proxy is restarted if the site's CPU
 limit kills it. Ask the centre first: jobs can reach login node ports on Leonardo, JUWELS and JUPITER, but many centres
 object to long-running programs there, and we know of no rule that allows this one. To avoid such a program, exchange
 through files: docs/spool.md.
@@ -28,6 +28,8 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 CHUNK_BYTES = 1 << 20
 HEADER_LIMIT = 1 << 16
 CONNECT_TIMEOUT_S = 30.0
+PROBE_TIMEOUT_S = 5.0
+LOG_FILE, ADDRESS_FILE = "forward.log", "forward.address"
 
 Address = Tuple[str, int]
 
@@ -91,11 +93,14 @@ def tunnel(client: socket.socket, hubs: Set[Address]) -> None:
     with client, contextlib.suppress(OSError):  # a client that hangs up or stays silent needs no message
         client.settimeout(CONNECT_TIMEOUT_S)
         request, target = _read_request(client), None
-        if len(request) == 3 and request[0] == "CONNECT":
+        if len(request) == 3 and request[0] in ("CONNECT", "OPTIONS"):
             host, _, port = request[1].lower().rpartition(":")
             target = next((hub for hub in hubs if (hub[0], str(hub[1])) == (host.strip("[]"), port)), None)
         if target is None:
             _refuse(client, "403 Forbidden")
+            return
+        if request[0] == "OPTIONS":  # from `running_forwarder`
+            client.sendall(b"HTTP/1.1 204 Forwarded\r\nconnection: close\r\n\r\n")
             return
         try:
             hub = socket.create_connection(target, timeout=CONNECT_TIMEOUT_S)
@@ -167,6 +172,51 @@ def supervise(listener: socket.socket, hubs: Set[Address], announcement: str) ->
         time.sleep(1)
 
 
+def running_forwarder(hubs: Set[Address]) -> str:
+    """Return the URL in ``ADDRESS_FILE`` if a forwarder answers there and serves all the hubs, or else ""."""
+    try:
+        with open(ADDRESS_FILE) as file:
+            url = file.read().strip()
+        address = parse_address(url[len("http://") :])
+        for host, port in hubs:
+            with socket.create_connection(address, timeout=PROBE_TIMEOUT_S) as proxy:
+                proxy.sendall(f"OPTIONS {host}:{port} HTTP/1.1\r\n\r\n".encode())
+                if _read_request(proxy)[1:] != ["204", "Forwarded"]:
+                    return ""
+    except (OSError, ValueError):
+        return ""
+    return url
+
+
+def record_address(url: str) -> None:
+    """Raises UsageError."""
+    try:
+        with open(ADDRESS_FILE, "w") as file:
+            file.write(url + "\n")
+    except OSError as error:
+        raise UsageError(
+            f"{ADDRESS_FILE} cannot be written: {error.strerror}; change to another folder"
+        ) from None
+
+
+def detach(announcement: str) -> None:
+    """Return in a child process that outlives the terminal. The parent prints the announcement and exits with 0."""
+    try:
+        log_file = open(LOG_FILE, "a")  # noqa: SIM115
+    except OSError as error:
+        raise UsageError(
+            f"{LOG_FILE} cannot be written: {error.strerror}; change to another folder"
+        ) from None
+    child = os.fork()
+    if child:
+        print(f"{announcement}; process {child} logs to {LOG_FILE}", flush=True)
+        os._exit(0)
+    os.setsid()
+    with open(os.devnull) as nothing, log_file:
+        for number, file in enumerate((nothing, log_file, log_file)):
+            os.dup2(file.fileno(), number)
+
+
 def run(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="torchtitan-diloco forward",
@@ -186,6 +236,12 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument(
         "--bind", default="", metavar="ADDRESS", help="address to listen on (all of this node)"
     )
+    parser.add_argument(
+        "--detach",
+        action="store_true",
+        help=f"once listening, write the address to {ADDRESS_FILE} and continue in the background, logging to {LOG_FILE}; "
+        "start nothing if the forwarder at that address still serves these hubs",
+    )
     options = parser.parse_args(argv)
     try:
         hubs = {parse_address(text) for text in options.hubs.split(",")}
@@ -193,10 +249,18 @@ def run(argv: Sequence[str]) -> int:
         parser.error(str(error))
     if not 0 <= options.port < 65536:
         parser.error(f"--port {options.port}: give a port from 0 to 65535")
+    url = running_forwarder(hubs) if options.detach else ""
+    if url:
+        print(f"the forwarder at {url} is still running")
+        return 0
     with listen(options.bind, options.port) as listener:
         host = socket.getfqdn() if options.bind in ("", "0.0.0.0", "::") else options.bind
         host = f"[{host}]" if ":" in host else host
-        supervise(listener, hubs, f"HTTPS_PROXY=http://{host}:{listener.getsockname()[1]}")
+        url = f"http://{host}:{listener.getsockname()[1]}"
+        if options.detach:
+            record_address(url)
+            detach(f"the forwarder listens at {url}")
+        supervise(listener, hubs, f"HTTPS_PROXY={url}")
     return 0
 
 

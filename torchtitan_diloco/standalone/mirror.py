@@ -44,6 +44,11 @@ DIRECTIONS = {"hub": ("up", "down"), "site": ("down", "up")}
 LONGEST_WAIT_S = 86400.0
 OUTAGE_FILE = ".mirror.outage"
 """Exists in the folder during an outage. It holds the reason, and its modification time is the outage's start."""
+ALERT_S = 600.0
+"""Length of an outage from which the hub raises an alert."""
+REMOTE_FILE = ".mirror.remote"
+"""Names the remote of the folder's latest mirror."""
+LOG_FILE = "mirror.log"
 
 RCLONE_REMOTE = re.compile(r"rclone:(\w[\w.+@ -]*):[^\x00-\x1f]+")
 RATE = re.compile(r"([0-9]+(?:\.[0-9]+)?)(?:([kmg])(?:ib)?)?", re.IGNORECASE)
@@ -176,6 +181,15 @@ class Rclone:
             *([f"--bwlimit={rclone_rate(bwlimit)}"] if bwlimit else []),
         ]
         self.steps: List[Step] = [self._exchange]
+
+    def check_access(self) -> None:
+        """Raises UsageError if the remote cannot be listed."""
+        try:
+            self._list_remote()
+        except (TransferError, OSError) as error:
+            raise UsageError(
+                f"{self._remote} cannot be listed; check it in `rclone config` ({error})"
+            ) from None
 
     def _exchange(self) -> None:
         """Pull and push. A failure in one direction, such as a full disk, does not hold up the other."""
@@ -388,7 +402,9 @@ def mirror(transfer: Union[Rsync, Rclone], folder: Path, options: argparse.Names
                     f"trying again every {options.every} s ({error})"
                 )
             away = True
-            is_expected = isinstance(error, TransferError) and error.is_missing_folder
+            # A spool that has delivered files and is now missing was moved or purged.
+            is_new = not any(folder.glob(f"{DIRECTIONS[options.at][0]}/*"))
+            is_expected = is_new and isinstance(error, TransferError) and error.is_missing_folder
             record_outage(folder, "" if is_expected else f"{options.remote}: {error}")
         else:
             if away:
@@ -422,6 +438,12 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     )
     add("--at", choices=sorted(DIRECTIONS), help="where this mirror runs; required with rclone (hub)")
     add("--once", action="store_true", help="run one round; exit with 0 on success, 1 on failure")
+    add(
+        "--detach",
+        action="store_true",
+        help=f"check the settings and a bucket's keys, then continue in the background, logging to {LOG_FILE}; "
+        "start nothing if this mirror is already running",
+    )
     add("--every", default="10", metavar="SECONDS", help="delay between rounds (10)")
     add("--retries", default="3", metavar="N", help="attempts per transfer in each round (3)")
     add("--wait", default="2", metavar="SECONDS", help="initial retry delay, doubled each time (2)")
@@ -443,6 +465,8 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
             raise UsageError(
                 f"--{name} {value}: not a number of seconds or tries; for instance --every 10, --retries 3, --wait 2"
             )
+    if options.detach and (options.once or options.until_eof):
+        raise UsageError("--detach does not go with --once or --until-eof; remove one of them")
     check_settings(options.remote, options.bwlimit, options.rsh)
     if not options.folder:
         raise UsageError("FOLDER is empty; give the spool's folder on this machine")
@@ -466,6 +490,24 @@ def _stop_at_eof() -> None:
     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
 
+def detach(announcement: str) -> None:
+    """Return in a child process that outlives the terminal. The parent prints the announcement and exits with 0."""
+    try:
+        log_file = open(LOG_FILE, "a")  # noqa: SIM115
+    except OSError as error:
+        raise UsageError(
+            f"{LOG_FILE} cannot be written: {error.strerror}; change to another folder"
+        ) from None
+    child = os.fork()
+    if child:
+        print(f"{announcement}; process {child} logs to {LOG_FILE}", flush=True)
+        os._exit(0)
+    os.setsid()
+    with open(os.devnull) as nothing, log_file:
+        for number, file in enumerate((nothing, log_file, log_file)):
+            os.dup2(file.fileno(), number)
+
+
 def run(argv: Sequence[str]) -> int:
     options = parse(argv)
     check_program(options.remote, options.bwlimit)
@@ -478,10 +520,20 @@ def run(argv: Sequence[str]) -> int:
     try:
         held = lock(folder)
     except BlockingIOError:
+        with contextlib.suppress(OSError):
+            if options.detach and (folder / REMOTE_FILE).read_bytes() == os.fsencode(options.remote):
+                print(f"the mirror of {folder} is still running")
+                return 0
         print(f"another mirror of {folder} is running", file=sys.stderr)
         return EXIT_LOCKED
     try:
         with held:
+            with contextlib.suppress(OSError):
+                (folder / REMOTE_FILE).write_bytes(os.fsencode(options.remote))
+            if options.detach:
+                if isinstance(transfer, Rclone):
+                    transfer.check_access()
+                detach(f"mirroring {options.remote}")
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 if number == signal.SIGTERM or signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
                     signal.signal(number, _stop)
@@ -489,7 +541,9 @@ def run(argv: Sequence[str]) -> int:
                 threading.Thread(target=_stop_at_eof, daemon=True).start()
             return mirror(transfer, folder, options)
     except Stopped as stopped:
-        record_outage(folder, "")
+        outage = read_outage(folder)
+        if outage and time.time() - outage[0] < ALERT_S:  # an alert lasts until a round succeeds
+            record_outage(folder, "")
         # The transfer has ended. Dying of the signal tells systemd and shells that this was no failure.
         signal.signal(stopped.args[0], signal.SIG_DFL)
         os.kill(os.getpid(), stopped.args[0])

@@ -78,10 +78,13 @@ def test_a_run_is_found_by_its_file_and_a_job_name_beside_it(run: Path) -> None:
 @pytest.mark.parametrize(
     "arguments, words",
     [
-        ((), "specify the changes as --section.key value; semi_sync.sync_every, .* can, and --weights"),
+        (
+            (),
+            "specify the changes as --section.key value; you can change semi_sync.sync_every, .*; --weights",
+        ),
         (
             ("--training.steps", "9"),
-            "^training.steps cannot be changed in a live run; semi_sync.sync_every, ",
+            "^training.steps cannot be changed in a live run; you can change semi_sync.sync_every, ",
         ),
         (("--semi_sync.sync_evry", "9"), "sync_evry: unknown key"),
         (("--semi_sync.sync_every", "0"), "semi_sync.sync_every: must be at least 1"),

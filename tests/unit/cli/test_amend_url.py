@@ -110,3 +110,17 @@ def test_the_optimizer_steps_with_the_scaled_rate(tmp_path):
     train(tmp_path / "island-0", 2 * EVERY)
     first, second = (event["delta_norm"] for event in events(tmp_path / "island-0", "round"))
     assert 1e-4 < second / first < 1e-2
+
+
+def test_in_the_hubs_folder_the_runs_file_stands_for_the_hub(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "tokens.toml").touch()
+    (tmp_path / "operator.token").touch(0o600)
+    (tmp_path / "operator.token").write_text(TOKENS["operator"])
+    with serving(None, access=Access({"operator": digest(TOKENS["operator"])})) as hub:
+        (tmp_path / "run.toml").write_text(
+            f'transport = {{kind = "hub", urls = ["{hub.url}"]}}\n'
+            f'hub = {{tokens = "tokens.toml", bind = "127.0.0.1:{hub.port}"}}\n'
+        )
+        assert dispatch(["amend", "run.toml", "--lr-scale", "0.5"]) == 0
+    assert "the hub keeps the change" in capsys.readouterr().out

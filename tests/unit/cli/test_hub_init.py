@@ -15,6 +15,7 @@ from torchtitan_diloco.hub.setup.certificates import Identity
 from torchtitan_diloco.hub.storage.ownership import claim
 from torchtitan_diloco.net.auth_tokens import require_files
 from torchtitan_diloco.net.tls import check_certificate
+from torchtitan_diloco.sites.network import sites_of
 
 HUB = '[hub]\nbind = "0.0.0.0:29520"\ncert = "hub.pem"\nkey = "hub.key"\ntokens = "tokens.toml"\n'
 RUN = f"""
@@ -63,14 +64,14 @@ def typed(island, **environment):
     """Run a site's commands in bash, and return the arguments of each call of the package, by command."""
     stubs = Path("stubs").absolute()
     stubs.mkdir(exist_ok=True)
-    scripts = {"torchtitan-diloco": f'printf "%s\\0" "$@" >"{stubs}/$1.call"', "hostname": "echo login7.site"}
-    for name, script in scripts.items():
-        (stubs / name).write_text(f"#!/bin/bash\n{script}\n")
-        (stubs / name).chmod(0o700)
-    environment = {**os.environ, "PATH": f"{stubs}:{os.environ['PATH']}", **environment}
-    subprocess.run(
-        ["bash", "-ec", ". ./commands.txt; wait"], cwd=f"sites/island-{island}", env=environment, check=True
+    (stubs / "torchtitan-diloco").write_text(
+        f'#!/bin/bash\nprintf "%s\\0" "$@" >"{stubs}/$1.call"\n'
+        'echo http://login7.site:29520 >forward.address\nexit "${CODE:-0}"\n'
     )
+    (stubs / "torchtitan-diloco").chmod(0o700)
+    environment = {**os.environ, "PATH": f"{stubs}:{os.environ['PATH']}", **environment}
+    done = subprocess.run(["bash", "commands.txt"], cwd=f"sites/island-{island}", env=environment)
+    assert done.returncode == int(environment.get("CODE", 0))
     calls = {path.stem: path.read_text().split("\0")[:-1] for path in stubs.glob("*.call")}
     shutil.rmtree(stubs)
     return calls
@@ -108,6 +109,7 @@ def test_the_commands_of_each_site_make_a_job_script(capsys):
     assert hub("init run.toml") == 0
     calls = [typed(island) for island in range(3)]
     assert [set(each) for each in calls] == [{"slurm"}, {"forward", "slurm"}, {"mirror", "slurm"}]
+    assert [set(typed(island, CODE="2")) for island in (1, 2)] == [{"forward"}, {"mirror"}]
     assert calls[1]["forward"][-1].split(",") == [
         *("https://hub.example.org:29520", "https://[2001:db8::1]:443"),
         *("https://hub.example.org:29521", "https://[2001:db8::1]:29521"),
@@ -139,6 +141,28 @@ def test_paths_are_expanded_at_the_site(written, expanded, monkeypatch):
     assert hub("init run.toml") == 0
     assert tomllib.loads(Path("sites/island-2/run.toml").read_text())["transport"]["dir"] == written
     assert typed(2, SCRATCH="/at site", HOME="/site/home")["mirror"][-1] == expanded
+
+
+@pytest.mark.parametrize(
+    "remote, spool", [("host:/shared/fs/spool/", "/shared/fs/spool"), ("me@[2001:db8::1]:spool", "~/spool")]
+)
+def test_a_site_writes_to_the_folder_that_the_hub_mirrors(remote, spool):
+    edit("rclone:store:spools/two", remote)
+    edit('"lumi"', '"marenostrum"')
+    assert hub("init run.toml") == 0
+    site = tomllib.loads(Path("sites/island-2/run.toml").read_text())
+    assert (site["transport"]["dir"], site["lighthouse"]["patience_s"]) == (spool, 86400)
+
+
+def test_a_sites_setup_reaches_no_other_site():
+    edit("$X", "ONE_SECRET")
+    Path("sites/own.toml").write_text('setup = ["ZERO_SECRET"]\nproxy = "http://ZERO_SECRET@a:1"\n')
+    assert hub("init run.toml") == 0
+    for island in range(3):
+        with chdir(f"sites/island-{island}"):
+            text = b"".join(contents().values())
+            assert len(sites_of(load_config("run.toml").config, Path("run.toml"))) == 3
+        assert (b"ZERO_SECRET" in text, b"ONE_SECRET" in text) == (island == 0, island == 1)
 
 
 def test_a_second_init_updates_the_sites_and_keeps_credentials_and_revocations(capsys):

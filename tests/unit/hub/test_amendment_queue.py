@@ -91,7 +91,7 @@ def test_the_later_request_wins_even_if_the_clock_was_set_back():
         ({WEIGHTS: {"a": 1}}, "cannot be changed to"),
         ({WEIGHTS: [0]}, "cannot be changed to"),
         ({WEIGHTS: [1, 2]}, "each of the 1 "),
-        ({MOMENTUM: 0}, "keeps no momentum"),
+        ({MOMENTUM: 0}, "to or from 0"),
         ({TOKENS: 1000}, "only a run that has a token budget"),
         ({SYNC_EVERY: 1}, "give at least 2"),
         ({SYNC_EVERY: 5000}, "steps that are left"),
@@ -183,3 +183,13 @@ def test_stored_requests_are_neither_misread_nor_given_to_another_run(tmp_path):
     with pytest.raises(UserError, match=r"amendments\.json cannot be used"):
         a_hub(store=store)
     store.close()
+
+
+def test_the_alert_names_each_dropped_request_and_survives_a_kill(tmp_path):
+    hub = a_hub()
+    request(hub, {TOKENS: 1000}, "1")
+    request(hub, {TOKENS: 2000}, "2")
+    commit(hub, a_run(hub), 0)
+    for run in (hub.run, a_hub().run):
+        (health := HubHealth(run, tmp_path, "")).check()
+        assert all(f"= {n} is dropped" in health.report().alerts["amend"] for n in (1000, 2000))

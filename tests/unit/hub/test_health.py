@@ -90,3 +90,10 @@ def test_the_alerts_of_the_hub_reach_its_url_and_each_site(tmp_path, monkeypatch
             one.close()
         hub.stop()
         thread.join()
+
+
+def test_a_stop_does_not_end_the_alert_of_a_broken_mirror(tmp_path):
+    (tmp_path / ".mirror.outage").write_text("Permission denied")
+    health = HubHealth(a_hub().run, None, "", lambda: time.time() + 3600, spools=lambda: [tmp_path])
+    health.check(running=False)
+    assert list(health.report().alerts) == ["mirror"] and health.report(running=False).alerts == {}

@@ -37,10 +37,12 @@ def supervise(tmp_path, monkeypatch):
         monkeypatch.setattr(restarts, name, seconds)
     handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)}
 
-    def run(*plan):
+    def run(*plan, unattended=False):
         failures = []
         (tmp_path / "plan").write_text("\n".join(plan))
-        code = restarts.supervise(lambda _: [sys.executable, "-Sc", HUB], tmp_path / "port", failures.append)
+        code = restarts.supervise(
+            lambda _: [sys.executable, "-Sc", HUB], tmp_path / "port", failures.append, unattended
+        )
         assert (tmp_path / "plan").read_text() == ""
         return code, failures
 
@@ -67,3 +69,8 @@ def test_a_hub_that_has_served_is_restarted_with_growing_delays(supervise, caplo
 )
 def test_these_ends_are_final(supervise, step, code):
     assert supervise(step)[0] == code
+
+
+def test_an_unattended_first_start_that_fails_is_reported_once_and_repeated(supervise):
+    plan = *["sys.exit(2)"] * 3, "listens(); is_stopped(0)"
+    assert supervise(*plan, unattended=True) == (0, ["the hub exited with 2"])

@@ -215,3 +215,17 @@ def test_an_unusable_receiver_is_refused(hook, capfd, setting, value, content, m
     assert send_test(f"--alerts.{setting}", value) == 2
     error = capfd.readouterr().err
     assert said in error and SECRET not in error
+
+
+def test_an_unusable_webhook_file_does_not_silence_the_command(hook):
+    hook.file.chmod(0o644)
+    session([DISK], command=["sh", "-c", "cat >> lines"])
+    assert "the disk is full" in Path("lines").read_text() and hook.events() == []
+
+
+def test_each_dropped_amendment_is_sent_even_after_the_end(hook):
+    first, both = Alert("amend", "one"), Alert("amend", "one; two", active=False)
+    session([first], [first], [both], [both], [])
+    assert [(body["event"], body["message"]) for body in hook.bodies] == [
+        ("raised", "one"), ("raised", "one; two"), ("cleared", "one; two"),
+    ]  # fmt: skip

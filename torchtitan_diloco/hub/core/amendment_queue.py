@@ -25,7 +25,7 @@ class AmendmentQueue:
     """The requests, oldest first. ``agreed`` arguments are the amendments of the hub's state.
 
     Attributes:
-        notice: Why this process has dropped a request that it had accepted; "" once there is a newer one.
+        notice: What has been dropped or held back since the latest request, and why.
     """
 
     def __init__(self, store: Store) -> None:
@@ -66,7 +66,12 @@ class AmendmentQueue:
             if entry.id in ids and entry.status == "pending":
                 self._entries[i] = replace(entry, status="dropped", reason=reason)
                 self._store.save_requests(self._entries)
-                self.notice = f"the amendment {describe(entry.changes)} is dropped: {reason}"
+                self.notify(f"the amendment {describe(entry.changes)} is dropped: {reason}")
+
+    def notify(self, text: str) -> None:
+        """Add to ``notice``, unless it has that text."""
+        if text not in self.notice:
+            self.notice = f"{self.notice}; {text}" if self.notice else text
 
     def due(
         self, spec: RunSpec, slot: int, clock: SlotClock, agreed: Sequence[Amendment], holds: Collection[Mapping[str, str]]

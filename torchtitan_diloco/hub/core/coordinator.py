@@ -279,7 +279,7 @@ class Hub:
             asked |= run.requests.due(run.spec, slot.slot, run.clock, run.amendments, holds)
         for name, changes in list(asked.items()):
             if why := self._why_too_old(changes):
-                run.requests.notice = f"an amendment is held back: {why}"
+                run.requests.notify(f"an amendment is held back: {why}")
                 del asked[name]
         slot.participants = replace(slot.participants, asked=asked)
 

@@ -55,7 +55,7 @@ def unit_text(run: str, file: Path, written_paths: Iterable[str]) -> str:
     """
     names = [*VARIABLES, *(name for path in written_paths for name in re.findall(r"\$\{?(\w+)", path))]
     variables = [f"{name}={os.environ[name]}" for name in dict.fromkeys(names) if name in os.environ]
-    arguments = ["-m", "torchtitan_diloco", "hub", "serve", str(file.absolute()), "--restart"]
+    arguments = ["-m", "torchtitan_diloco", "hub", "serve", str(file.absolute()), "--restart", "--unattended"]
     return UNIT.format(
         description=_escaped(run).replace("\\", "/"),
         folder=_escaped(os.path.join(Path.cwd(), "")),  # a final space or backslash would be syntax
