@@ -78,10 +78,12 @@ def rank_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     traits = config.semi_sync.traits
     shard = shard_size(config, parameters, world)
     inner = inner_state(config, shard)
+    compares = traits.outer_loop and config.semi_sync.guard.judges_loss
     return _nonzero(
         {
             "staging": FLOAT32 * shard * _share_unmerged(config) * (not traits.standalone),
             "reference parameters": FLOAT32 * shard * traits.hub_clock,
+            "the guard's comparison": shard * _weight_bytes(config) * compares,
             "checkpoint copy": inner * _saves_in_background(config),
             "CPU offload": (inner + shard * _weight_bytes(config)) * config.training.enable_cpu_offload,
         }

@@ -62,14 +62,13 @@ class StepLosses:
 
     def _evaluate(self, steps: Sequence[Sequence[Batch]]) -> list[float]:
         """Repeat the training passes, which suit every parallelism and need no new compilation or pipeline schedule."""
-        trainer = self._trainer
+        trainer, shares = self._trainer, []
         with self._preserving_state():
-            shares = [
-                torch.stack(
-                    [own_share(trainer, Trainer.forward_backward_step(trainer, **batch)) for batch in step]
-                ).sum()
-                for step in steps
-            ]
+            for step in steps:
+                # As in training, no earlier gradients add to the peak memory, unless a CUDA graph writes to them.
+                trainer.optimizers.zero_grad(set_to_none=trainer.config.training.disable_cuda_graphs)
+                losses = [own_share(trainer, Trainer.forward_backward_step(trainer, **each)) for each in step]
+                shares.append(torch.stack(losses).sum())
         return island_sum(trainer, torch.stack(shares)).tolist()
 
     @contextmanager
