@@ -133,6 +133,11 @@ class DeltaGuard:
             self._unreported = rise.why
         self._announce(index, slot, rise.why, rise.rejected)
 
+    def undecided(self, index: int, slot: int) -> None:
+        """Record that a slot goes without progress that can neither be judged in time nor be kept for a later slot."""
+        why = "its learning rate or its loss has just jumped, and the slot cannot wait for further steps"
+        self._announce(index, slot, why, rejected=True)
+
     def with_withheld(self, outcome: Result) -> Result:
         """Add a risen loss to the outcome of the first slot that lacks the island's progress, for its ``round`` event."""
         why, self._unreported = self._unreported, ""
@@ -157,8 +162,8 @@ class DeltaGuard:
             return None
         return Rejected(
             f"semi_sync.guard.max_rejections: {self._stored.rejections} deltas of this island were rejected as outliers, "
-            f"the last because {self._latest}; check its optimizer settings and its data and have its nodes "
-            'tested, or set semi_sync.guard.mode = "warn" if the difference is intended'
+            f"the last because {self._latest}; none of them was merged, so the global model is intact; check this "
+            "island's optimizer settings and its data and have its nodes tested before you start it again"
         )
 
     def roll_back(self, slot: int) -> None:

@@ -57,12 +57,16 @@ class LossGuard:
     def __init__(self, setup: Setup) -> None:
         self._config, self._group = setup.config.guard, setup.group
         self._source = setup.losses if setup.judges_loss else None
-        self._warmup = setup.rollback_rewarm_steps
-        self._losses: list[float] = []  # since the latest restart or rise
+        self._warmup, self._replica = setup.rollback_rewarm_steps, setup.replica
+        self._losses: list[float] = []  # the finite ones since the latest restart or rise
+        self._trained: deque[float] = deque(maxlen=COMPARED_STEPS)  # of the batches to compare on
         self._rates: deque[float] = deque(maxlen=COMPARED_STEPS + 1)  # the latest steps' learning rates
         self._lowest_rate: float | None = None  # since the latest comparison
         self._withheld = 0  # healthy steps until the island contributes again
         self._on_probation = False  # they follow a rejection or a jump of the learning rate
+        self._was_rejected = False  # they follow a rejection
+        self._is_trained = False  # the run is past its first intervals
+        self._settled_rate = 0.0  # the previous job's last learning rate, if the run was trained by then
         self._proven = 0  # steps for which the latest comparison vouches
         self._steady_steps = 0  # since the island last loaded an anchor
 
@@ -74,6 +78,11 @@ class LossGuard:
     def withholds(self) -> bool:
         """Whether the island has yet to complete a healthy sync interval since a rejection, or its loss is awaited."""
         return self._withheld > 0
+
+    @property
+    def defers(self) -> bool:
+        """Whether the island withholds progress that is not rejected, but awaits a verdict. It must be kept."""
+        return self.withholds and not self._was_rejected
 
     @property
     def vouches(self) -> bool:
@@ -92,32 +101,48 @@ class LossGuard:
             return None
         latest, rates = ([each[i] for each in steps] for i in (0, 1))
         self._on_probation &= self.withholds
+        self._was_rejected &= self.withholds
         was_withheld, self._withheld = self.withholds, max(0, self._withheld - len(steps))
         self._proven = max(0, self._proven - len(steps))
-        if not all(map(math.isfinite, latest)):
-            self._losses.clear()
-            # The sync resets weights that are not finite, but it does not look at withheld ones.
-            return Rise("its loss is not finite", True) if was_withheld else None
-        is_trained = step > MIN_HISTORY * interval
+        self._trained.extend(latest)
+        is_trained = self._is_trained = step > MIN_HISTORY * interval
         # No loss shows the latest update yet, so a new process and a higher learning rate call for a comparison too.
         is_new = self._lowest_rate is None and not step == len(steps) > 1
         is_faster = is_trained and rates[-1] > 2 * (self._lowest_rate or rates[-1])
-        is_suspicious = self._add_losses(latest, max(WINDOW, 2 * interval))
+        finite = list(filter(math.isfinite, latest))
+        is_suspicious = self._add_losses(finite, max(WINDOW, 2 * interval)) or len(finite) < len(latest)
         is_due = is_new or is_faster or is_suspicious or (was_withheld and not self.withholds)
         self._lowest_rate = (
             rates[-1] if is_due or not is_trained else min(rates[-1], self._lowest_rate or math.inf)
         )
         self._rates.extend(rates)
-        if 0 < RATE_JUMP * self._rates[0] < rates[-1] and self._config.mode == "reject":
+        has_jumped = 0 < RATE_JUMP * self._rates[0] < rates[-1] and self._config.mode == "reject"
+        if has_jumped:
             self._withheld, self._on_probation = max(self._withheld, COMPARED_STEPS), True
         if not is_due:
             return None
-        rise = self._compare(is_suspicious or was_withheld, (MIN_HISTORY + 1) * interval if is_trained else 0)
-        if rise and rise.rejected and self._steady_steps < 2 and not (was_withheld or is_new or is_faster):
-            # Local progress on top of a new anchor can overshoot for a few steps. Only a lasting rise is a fault.
+        is_doubted, proof_steps = is_suspicious or was_withheld, (MIN_HISTORY + 1) * interval * is_trained
+        if is_new and not is_doubted and rates[-1] <= 2 * self._settled_rate:
+            proof_steps = self._proven  # a restart alone is no reason for larger deltas
+        rise = self._compare(is_doubted, proof_steps)
+        if rise and not math.isfinite(rise[0]) and not self._has_finite_weights():
+            self._losses.clear()
+            self._trained.clear()
+            # The sync resets weights that are not finite, but it does not look at withheld ones.
+            return Rise("its loss is not finite", True) if self.withholds or was_withheld else None
+        if rise is None:
+            return None
+        if not math.isfinite(rise[0]):
+            return Rise("its loss is not finite, unlike the global model's", self._config.mode == "reject")
+        # Local progress on top of a new anchor can overshoot for a few steps. Only a lasting rise is a fault.
+        may_overshoot = not has_jumped if is_new else not (was_withheld or is_faster)
+        if self._config.mode == "reject" and self._steady_steps < 2 and may_overshoot:
             self._withheld = max(self._withheld, COMPARED_STEPS)
             return None
-        return rise
+        if self.withholds and not self._on_probation:  # those steps are not over yet
+            return None
+        why = f"its loss on the latest batches is {rise[0]:.3g} above the global model's {rise[1]:.3f}"
+        return Rise(why, self._config.mode == "reject")
 
     def _add_losses(self, latest: Sequence[float], window: int) -> bool:
         """Return whether they have risen. If so they replace the earlier ones, since the data may be the cause."""
@@ -127,44 +152,61 @@ class LossGuard:
         self._losses = losses[-(COMPARED_STEPS if risen else window) :]
         return risen
 
-    def _compare(self, is_doubted: bool, proof_steps: int) -> Rise | None:
-        """Evaluate the latest batches. If the weights do as well as the anchors, vouch for ``proof_steps`` steps."""
+    def _compare(self, is_doubted: bool, proof_steps: int) -> tuple[float, float] | None:
+        """Evaluate the latest batches. Return the rise and the anchors' loss, or None if the rise is within the margin.
+
+        If the weights do as well as the anchors, vouch for ``proof_steps`` steps.
+        """
         assert self._source is not None
-        trained, margin = self._losses[-COMPARED_STEPS:], self._config.loss_rise
+        trained, margin, self._proven = self._trained, self._config.loss_rise, 0
         own, anchors = self._group.broadcast(self._source.compare(len(trained)))
-        rise = fmean(own) - fmean(anchors)
+        # A batch on which the anchors fail too says nothing about the weights.
+        usable = [i for i, loss in enumerate(anchors) if math.isfinite(loss)]
+        if not usable:
+            return None
+        level = fmean(anchors[i] for i in usable)
+        if not all(math.isfinite(own[i]) for i in usable):
+            return math.inf, level
+        rise = fmean(own[i] for i in usable) - level
         # The weights have been trained on these batches, which flatters them. The training losses have no such bias, but
         # they are comparable only if the anchors have not changed since.
-        count = min(self._steady_steps, len(trained))
-        unseen = [a - b for a, b in zip(trained, anchors, strict=True)][len(trained) - count :]
-        is_useful = max(rise, fmean(unseen or [0.0])) <= PROOF_SHARE * margin
-        self._proven = proof_steps if is_useful else 0
+        gaps = {i: trained[i] - anchors[i] for i in usable if math.isfinite(trained[i])}
+        unseen = [gap for i, gap in gaps.items() if i >= len(trained) - self._steady_steps]
+        if max(rise, fmean(unseen or [0.0])) <= PROOF_SHARE * margin:
+            self._proven = proof_steps
         margin *= PROBATION_SHARE if self._on_probation else 1.0
-        if is_doubted and count > 1 and fmean(unseen) - _standard_error(unseen) > margin:
+        # One step may be noise or an overshoot, so the steps before the new anchor must confirm it.
+        sample = list(gaps.values()) if len(unseen) == 1 and unseen[0] > margin else unseen
+        if is_doubted and len(sample) > 1 and fmean(sample) - stdev(sample) / math.sqrt(len(sample)) > margin:
             rise = max(rise, fmean(unseen))
-        if not rise > margin:
-            return None
-        why = f"its loss on the latest batches is {rise:.3g} above the global model's {fmean(anchors):.3f}"
-        return Rise(why, self._config.mode == "reject")
+        return (rise, level) if rise > margin else None
+
+    def _has_finite_weights(self) -> bool:
+        shards = self._replica.tensors(moments=False) if self._replica else []
+        return not self._group.any(not all(shard.isfinite().all() for shard in shards))
 
     def restart(self, interval: int = 0) -> None:
         """Forget the losses of replaced weights. With an ``interval``, withhold that many steps and the whole warm-up."""
         if self._source is not None:
             self._source.take()
             self._losses.clear()
-            self._on_probation = True
+            self._trained.clear()
+            self._on_probation = self._was_rejected = True
             self._withheld, self._proven = max(interval, self._warmup) if interval else 0, 0
 
     def state(self) -> dict[str, Any]:
         """The losses are left out, because a new process begins with a comparison."""
-        return {"withheld": self._withheld, "lr": self._rates[-1]} if self._rates else {}
+        if not self._rates:
+            return {}
+        causes = {"strict": self._on_probation, "rejected": self._was_rejected}
+        proven = {"proven": self._proven} if self._is_trained else {}
+        return {"withheld": self._withheld, "lr": self._rates[-1], **causes, **proven}
 
     def restore(self, state: Mapping[str, Any] | None) -> None:
         """Load the result of ``state``; older checkpoints have none."""
         if self.is_active and state and "lr" in state:
-            self._withheld, self._on_probation = int(state["withheld"]), True
+            self._withheld, self._proven = int(state["withheld"]), int(state.get("proven", 0))
+            self._on_probation, self._was_rejected = state.get("strict", True), state.get("rejected", True)
+            self._is_trained = "proven" in state
+            self._settled_rate = float(state["lr"]) if self._is_trained else 0.0
             self._rates.append(float(state["lr"]))
-
-
-def _standard_error(values: Sequence[float]) -> float:
-    return stdev(values) / math.sqrt(len(values)) if all(map(math.isfinite, values)) else math.inf

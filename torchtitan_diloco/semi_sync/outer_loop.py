@@ -416,7 +416,7 @@ class OuterLoop(SemiSync):
 
     def _discard_progress(self, cause: Cause) -> None:
         for flight in self.flights:
-            flight.overdue = None  # snapshot again from the reset weights
+            flight.overdue = flight.kept = None  # snapshot again from the reset weights
         for index in range(len(self.fragments)):
             self.begin_at_anchor(index)
         self.count_lost(cause)
@@ -523,6 +523,7 @@ class OuterLoop(SemiSync):
             "account": self.token_account.state(),
             **({"merged": self.budget.merged} if self.budget else {}),
             "guard": self.session.guard.state() | self.loss_guard.state(),
+            **self.rewarm.state(),
             **self.data.state(),
         }
         return {"outer": outer.describe(), "own": own}, outer.tensors() | self.session.wire.residuals()
@@ -553,6 +554,7 @@ class OuterLoop(SemiSync):
         self.flights = [PendingSync(slot, i, at, landed=True) for slot, i, at in own.get("landed", ())]
         self.data.restore(own)
         self.loss_guard.restore(own.get("guard"))
+        self.rewarm.restore(own)
         self.token_account.restore(
             own.get("account"), self.counters.tokens, generation_of(description["outer"])
         )

@@ -1,6 +1,7 @@
 """Learning-rate warm-up for an island that has lost its inner optimizer state."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from torch.optim import Optimizer
 
@@ -17,6 +18,13 @@ class Rewarm:
     def start(self, steps: int = 0) -> None:
         """Begin a warm-up of the usual length, or of ``steps``, unless a longer one has just begun."""
         self._steps, self._done = max(steps or self._usual, 0 if self._done else self._steps), 0
+
+    def state(self) -> dict[str, Any]:
+        """Describe an unfinished warm-up. A checkpoint does not show it otherwise, since saving fills in zero moments."""
+        return {"rewarm": [self._done, self._steps]} if self._done < self._steps else {}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self._done, self._steps = state.get("rewarm", (self._done, self._steps))
 
     def before_step(self) -> None:
         """Scale the coming step's learning rate. The scheduler sets it again after the step."""

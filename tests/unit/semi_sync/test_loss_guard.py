@@ -5,6 +5,7 @@ import random
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.island.group import IslandGroup
@@ -21,6 +22,8 @@ class Scripted:
         setup = SimpleNamespace(
             config=config, group=IslandGroup(), losses=self, judges_loss=True, rollback_rewarm_steps=0
         )
+        self.weight = torch.zeros(1)
+        setup.replica = SimpleNamespace(tensors=lambda moments: [self.weight])
         self.guard, self.step, self.pending, self.compared = LossGuard(setup), 0, [], 0
         self.guard.restore(state)
         for _ in range(steps // H):
@@ -102,11 +105,60 @@ def test_the_margin_is_halved_until_a_rejected_island_contributes_again():
     assert island.train([3.0] * H) is None and island.train([3.3] * H, own=3.3, anchors=3.15) is None
 
 
-def test_only_withheld_weights_are_rejected_for_a_loss_that_is_not_finite():
+def test_weights_that_are_not_finite_are_left_to_the_sync_unless_they_are_withheld():
     island = Scripted()
-    assert island.train([math.nan]) is None
+    island.weight.fill_(math.nan)
+    assert island.train([math.nan], own=math.nan) is None
     island.guard.restart(H)
-    assert island.train([math.nan]).rejected
+    assert island.train([math.nan], own=math.nan).rejected
+
+
+@pytest.mark.parametrize("losses", [[math.nan, *[9.0] * 9], [*[9.0] * 9, math.nan]])
+@pytest.mark.parametrize("own", [3.0, 9.0, math.nan])
+def test_a_loss_that_is_not_finite_hides_no_rise(losses, own):
+    assert Scripted().train(losses, own=own).rejected
+
+
+@pytest.mark.parametrize("again", [3.0, math.nan], ids=["passing", "bad batch"])
+def test_a_skipped_step_is_no_fault_and_keeps_the_history(again):
+    island = Scripted()
+    assert island.train([math.nan], own=again, anchors=again) is None
+    assert island.train([9.0] * H, own=9.0).rejected
+
+
+@pytest.mark.parametrize("before, after, rejected", [(4.0, 4.0, True), (3.0, 4.0, False), (4.0, 3.0, False)])
+def test_a_fault_is_rejected_if_an_anchor_lands_one_step_before_each_send(before, after, rejected):
+    island, verdicts = Scripted(), []
+    for _ in range(2):
+        island.guard.anchor_loaded()
+        island.guard.count_step()
+        island.pending, island.step = [(before, 1.0)] * 4 + [(after, 1.0)], island.step + 5
+        verdicts.append(bool(island.guard.check(island.step, H)))
+    assert verdicts == [False, rejected] and not island.guard.withholds
+
+
+def resumed():
+    island = Scripted(0, Scripted().guard.state())
+    island.step = 40
+    return island
+
+
+@pytest.mark.parametrize("later, rejected", [(3.0, False), (4.0, True)])
+def test_a_resumed_job_may_overshoot_for_four_steps(later, rejected):
+    island = resumed()
+    assert [island.train([loss], own=loss) for loss in (4.0, 5.0)] == [None] * 2 and island.guard.defers
+    assert bool(island.train([later] * 4, own=later)) == rejected
+
+
+def test_a_resumed_job_with_100_times_the_rate_may_not_overshoot():
+    assert resumed().train([3.0], own=4.0, rate=100.0).rejected
+
+
+@pytest.mark.parametrize("rate, vouches", [(1.0, False), (10.0, True)])
+def test_only_a_higher_rate_exempts_a_resumed_job_from_the_norm_check(rate, vouches):
+    island = resumed()
+    assert island.train([3.0] * H, rate=rate) is None and island.guard.vouches == vouches
+    assert Scripted(0, island.guard.state()).guard.vouches == vouches
 
 
 @pytest.mark.parametrize("own, vouches", [(3.0, True), (3.1, False)])

@@ -71,6 +71,7 @@ class DiLoCo(StreamingLoop):
         moments = self.moments.capture(index, slot)
         flight = PendingSync(slot, index, self.clock.due(slot) + self.setup.config.overlap)
         flight.withheld, flight.vouched = self.loss_guard.withholds, self.loss_guard.vouches
+        self.keep_deferred(flight)
         self.flights.append(flight)
         self.flights.sort(key=lambda f: f.slot)
         if self.setup.dump_sends and (values := self.parameters.present(fragment)):
@@ -83,7 +84,9 @@ class DiLoCo(StreamingLoop):
     def take_over(self, flight: PendingSync) -> None:
         """Mix the new anchor into the local parameters."""
         alpha = self.setup.config.mix_alpha
-        if flight.overdue is None:
+        if flight.kept is not None:
+            self.apply_overdue(flight.fragment, flight.kept, 0.0)
+        elif flight.overdue is None:
             self.begin_at_anchor(flight.fragment, alpha)
         else:
             self.apply_overdue(flight.fragment, flight.overdue, alpha)

@@ -204,9 +204,10 @@ class Gateway:
         """Return whether to wait for the slots that are due, because further steps would pass the token budget.
 
         The hub finalizes those slots without more steps, unless one of them still needs a delta from this island.
+        An island that withholds its progress must train on, since only further steps release it.
         """
-        clock, slot = self.loop.clock, self.outer.slot
-        if not self.loop.has_trained_enough() or slot >= clock.reached(step):
+        loop, clock, slot = self.loop, self.loop.clock, self.outer.slot
+        if not loop.has_trained_enough() or loop.loss_guard.withholds or slot >= clock.reached(step):
             return False
         return {clock.fragment_of(each) for each in view.open if each >= slot} <= {*self._sent, *send}
 

@@ -266,10 +266,9 @@ class Decoupled(OuterLoop):
         if not self._ask(lambda _: gateway is not None and self._saved.deltas is None):
             return
         self.check_loss(step, self.next_slot, may_exit=False)
-        if self.loss_guard.withholds:  # its progress has yet to pass a whole interval
-            self._restart_rejected()
-            self.data.discard(self.outer)
-        self._saved.stop(self._ask(lambda _: gateway.stop(step, self._hub_keeps_deltas) if gateway else []))
+        # Withheld progress stays in the checkpoint, for the next job to judge.
+        can_send = self._hub_keeps_deltas and not self.loss_guard.withholds
+        self._saved.stop(self._ask(lambda _: gateway.stop(step, can_send) if gateway else []))
         for delta in self._saved.deltas or ():
             if delta.in_flight:
                 gather = self.data_path.gather(

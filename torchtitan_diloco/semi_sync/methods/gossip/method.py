@@ -115,6 +115,8 @@ class Gossip(SemiSync):
     def _finish_round(self, step: int) -> None:
         began, outer, gateway = time.monotonic(), self.outer, self.gateway
         has_risen, withheld = self._check_loss(step), self.loss_guard.withholds
+        if self.loss_guard.defers and self.group.is_gateway:
+            self.guard.undecided()
         deltas, finite = self._deltas()
         mixed = self._await_mix1()
         report = alone = None
@@ -335,7 +337,7 @@ class Gossip(SemiSync):
 
     def pause(self) -> None:
         """Judge the weights now, because the next job may finish the round before it has a batch."""
-        self._check_loss(self.setup.trace.step)
+        self.taken += self._check_loss(self.setup.trace.step)  # a reset outdates a checkpoint of this step
 
     def leave(self, reason: str) -> None:
         self.token_account.close(reason)
@@ -352,6 +354,7 @@ class Gossip(SemiSync):
         description, tensors = self.outer.snapshot()
         data = [self.data.lineage, self.data.positions]
         own = {"data": data, "settings": self._fixed_settings(), "account": self.token_account.state()}
+        own |= self.rewarm.state()
         return {"gossip": description, "guard": self.guard.state() | self.loss_guard.state(), **own}, tensors
 
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
@@ -365,6 +368,7 @@ class Gossip(SemiSync):
         self.token_account.restore(description.get("account"), [self.outer.counts[1]])
         self.guard.restore(description.get("guard"))
         self.loss_guard.restore(description.get("guard"))
+        self.rewarm.restore(description)
         self._restored = True
 
     def _fixed_settings(self) -> dict[str, Any]:
