@@ -10,7 +10,7 @@ import sys
 import time
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from torchtitan_diloco import semi_sync
-from torchtitan_diloco.errors import Resumable, RunEnded
+from torchtitan_diloco.errors import Rejected, Resumable, RunEnded
 from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.island.bad_steps import StepSkipper
@@ -34,6 +34,7 @@ from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.outer.identity import as_settings
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.global_model import global_model
+from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import Trainer, backward_passes, gradient_norm, local_batch_size
 from torchtitan_diloco.titan.branch import BranchRecord, start_branch
@@ -137,7 +138,11 @@ class DiLoCoTrainer(Trainer):
         checkpoint, specs = self.config.checkpoint, self._exchanged.specs | self._exchanged.omitted
         each = getattr(checkpoint, "bytes_per_parameter", 20) if checkpoint.enable else 0
         nbytes = int(each * sum(spec.numel for spec in specs.values()))
-        walltime = Walltime(self.config.walltime, folder, checkpoint_bytes=nbytes)
+        anchor = sum(spec.numel for spec in self._exchanged.specs.values()) * torch.float32.itemsize
+        steps, anchor = (2 * COMPARED_STEPS, anchor) if self._losses else (0, 0)
+        walltime = Walltime(
+            self.config.walltime, folder, checkpoint_bytes=nbytes, compared_steps=steps, anchor_bytes=anchor
+        )
         self.trace.listener, self.drain.due = walltime.learn, walltime.due
         return walltime
 
@@ -230,8 +235,11 @@ class DiLoCoTrainer(Trainer):
         return loss
 
     def train(self) -> None:
-        with suppress(_TrainingComplete):
-            super().train()
+        try:
+            with suppress(_TrainingComplete):
+                super().train()
+        except Rejected as error:
+            raise Rejected(f"{error}; {self._restart_point()}") from None
         self.finished = self._is_complete()
         if not (self.finished or self.drained):
             self.trace.state("resume", "there is no more data")
@@ -262,8 +270,12 @@ class DiLoCoTrainer(Trainer):
             self.step = self.trace.step = step
         self.metrics_processor.begin_step(step)
         seen, self._passes = self.ntokens_seen, []
+        tolerance: AbstractContextManager[None] = nullcontext()
+        if self._skipper:
+            tolerance = self._skipper.tolerating_logged_loss(step, self.metrics_processor.should_log(step))
         try:
-            super().train_step(data_iterator)
+            with tolerance:
+                super().train_step(data_iterator)
         except semi_sync.Discarded:
             self.ntokens_seen = seen
             raise
@@ -292,6 +304,18 @@ class DiLoCoTrainer(Trainer):
                 logger.warning(
                     "skipped %d steps with an abnormal loss or gradient norm, up to step %d", count, self.step
                 )
+
+    def _restart_point(self) -> str:
+        """Say where the next job continues if this one exits without saving."""
+        saved: int | None = self.train_timeout.loaded_step
+        if isinstance(self.checkpointer, IslandCheckpointManager):
+            saved = self.checkpointer.latest_step(self.train_timeout.loaded_step)
+        where = "before the rollback" if saved is None else f"of step {saved}"
+        own = "the initial weights" if saved == 0 else f"this island's checkpoint {where}"
+        return (
+            f"a restart continues from the global model of about step {self.step} or later if a hub or another island "
+            f"holds it, and otherwise from {own}"
+        )
 
     def _roll_back(self, rollbacks: Sequence[Rollback], step: int) -> None:
         """See ``Setup.on_rollback``."""

@@ -1,5 +1,7 @@
 """Skip an inner step whose loss or gradient norm is far above the recent ones, as OLMo-core's ``SkipStepOptimizer`` does."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -19,6 +21,7 @@ class StepSkipper:
         self._replica = replica
         self._window = torch.full((WINDOW, 2), torch.nan, device=device)
         self._steps = 0
+        self._not_finite_since: int | None = None  # the first of the latest logged steps with such a loss
         self._is_bad, self._skipped = torch.zeros((), device=device), torch.zeros((), device=device)
         self._hidden: list[tuple[dict[str, Any], list[torch.Tensor]]] = []
         for optimizer in replica.optimizers:
@@ -42,6 +45,24 @@ class StepSkipper:
         self._window[self._steps % WINDOW] = values
         self._steps += 1
         self._replica.forget_routing(self._is_bad)
+
+    @contextmanager
+    def tolerating_logged_loss(self, step: int, is_logged: bool) -> Iterator[None]:
+        """Suppress the error that TorchTitan raises, after the skipped update, when it logs a loss that is not finite.
+
+        It passes once every logged loss has been so for ``WINDOW`` steps, since training has then stopped for good.
+        """
+        try:
+            yield
+        except RuntimeError as error:
+            if not str(error).startswith("Loss is not finite"):
+                raise
+            self._not_finite_since = min(step, self._not_finite_since or step)
+            if step - self._not_finite_since >= WINDOW:
+                raise
+        else:
+            if is_logged:
+                self._not_finite_since = None
 
     def end_step(self) -> None:
         self._is_bad.zero_()

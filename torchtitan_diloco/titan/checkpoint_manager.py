@@ -125,6 +125,10 @@ class IslandCheckpointManager(WarmStart):
 
     # ---- saving ----------------------------------------------------------------------------------------------------
 
+    def latest_step(self, loaded: int) -> int | None:
+        """Return the step of this job's latest save, or else ``loaded``. Return None after a rollback without a save."""
+        return None if self._rolled_back else self._saved[0] or loaded
+
     def _should_save(self, curr_step: int, last_step: bool = False) -> bool:
         if curr_step == 0 or self._saved == (curr_step, self.taken()):  # the step was aborted
             return False

@@ -44,3 +44,18 @@ def test_a_short_window_skips_only_what_is_not_finite_and_is_not_spoiled_by_it()
 
 def test_training_continues_after_a_lasting_change():
     assert skipped([*USUAL, *[(9.0, 1.0)] * 20]) == [128, 129, 130, 131]
+
+
+def test_a_logged_loss_that_is_not_finite_ends_training_only_if_it_lasts():
+    skipper = StepSkipper(Replica([], []), torch.device("cpu"))
+
+    def log(step, error="Loss is not finite (nan)"):
+        with skipper.tolerating_logged_loss(step, is_logged=True):
+            if error:
+                raise RuntimeError(error)
+
+    log(1), log(2, error=""), log(200), log(327)
+    with pytest.raises(RuntimeError, match="out of memory"):
+        log(327, "out of memory")
+    with pytest.raises(RuntimeError, match="not finite"):
+        log(328)

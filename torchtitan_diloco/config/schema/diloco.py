@@ -275,7 +275,8 @@ class WalltimeConfig:
     """Minutes from its start to its end."""
     margin_s: float | None = None
     """Seconds before the job ends at which the island saves and exits; absent = twice the measured save time (a save may be
-    in progress), plus an inner step and `slack_s`. The first save's time is estimated from its size."""
+    in progress), plus an inner step, a comparison of the guard and `slack_s`.
+    The first save's time is estimated from its size."""
     slack_s: float = 60.0
     """Seconds added to the measured margin."""
 

@@ -46,8 +46,12 @@ class Walltime:
         ask: Callable[[str], float | None] | None = None,
         *,
         checkpoint_bytes: int = 0,
+        compared_steps: int = 0,
+        anchor_bytes: int = 0,
     ) -> None:
         """Read timings from the island's ``folder``. Without any, estimate the save time from ``checkpoint_bytes``.
+
+        Before the save, the guard may repeat the passes of ``compared_steps`` steps and load ``anchor_bytes``.
 
         Raises UserError if ``walltime.end`` has passed or the job is too short for a step.
         """
@@ -71,6 +75,8 @@ class Walltime:
             self._job, self._source = environment.get("SLURM_JOB_ID", ""), "Slurm"
             self.end = epoch_seconds(environment.get("SLURM_JOB_END_TIME", ""))
         left = max(0.0, self.end - now()) if self.end is not None else float("inf")
+        self._left_s, self._compared_steps = left, compared_steps
+        self._load_s = anchor_bytes / SAVE_BYTES_PER_S
         self._first_save_s = min(FIRST_SAVE_S, left / 20)
         self._flush_s, self._longest_flush_s = 0.0, left / 20  # for uploading unsent progress after the save
         for event in EventTail(folder / "events.jsonl", EARLIER_BYTES).read():
@@ -111,7 +117,10 @@ class Walltime:
             return self._config.margin_s
         # Allow for two saves: one may be in progress when the drain starts.
         save_s = 2 * max(self._saves, default=self._first_save_s)
-        return save_s + self._flush_s + self._step_s + self._config.slack_s
+        needs = save_s + self._flush_s + self._step_s + self._config.slack_s
+        # Most stops need no comparison, so a short job keeps half of its remaining time for training.
+        comparison_s = self._compared_steps * self._step_s + self._load_s
+        return needs + min(comparison_s, max(0.0, self._left_s - needs) / 2)
 
     def learn(self, event: Mapping[str, Any]) -> None:
         if event["event"] == "checkpoint" and event.get("durable"):

@@ -158,3 +158,12 @@ def test_the_last_upload_gets_up_to_a_twentieth_of_the_job(
     before = leaves_at(limit, clock)
     limit.learn({"event": "round", "exchange_s": 0.0, "flush_s": flush_s})
     assert leaves_at(limit, clock) == pytest.approx(before - reserved_s, abs=0.1)
+
+
+@pytest.mark.parametrize("job_s, margin_s", [(3600, 100 + 8 * 20 + 100), (300, 200)])
+def test_the_margin_holds_a_comparison_of_the_guard(tmp_path: Path, job_s: int, margin_s: int) -> None:
+    job, clock = {"SLURM_JOB_END_TIME": str(int(START + job_s))}, Clock()
+    limit = Walltime(WalltimeConfig(), tmp_path, job, clock, compared_steps=8, anchor_bytes=50 * 10**9)
+    limit.learn({"event": "checkpoint", "durable": True, "seconds": 10.0})
+    limit.learn({"event": "inner", "seconds": 20.0})
+    assert leaves_at(limit, clock) == pytest.approx(job_s - margin_s, abs=0.1)
