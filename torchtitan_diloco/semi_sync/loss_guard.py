@@ -136,7 +136,7 @@ class LossGuard:
             return Rise("its loss is not finite, unlike the global model's", self._config.mode == "reject")
         # Local progress on top of a new anchor can overshoot for a few steps. Only a lasting rise is a fault.
         may_overshoot = not has_jumped if is_new else not (was_withheld or is_faster)
-        if self._config.mode == "reject" and self._steady_steps < 2 and may_overshoot:
+        if self._config.mode == "reject" and self._steady_steps < COMPARED_STEPS and may_overshoot:
             self._withheld = max(self._withheld, COMPARED_STEPS)
             return None
         if self.withholds and not self._on_probation:  # those steps are not over yet

@@ -74,10 +74,11 @@ def test_losses_from_before_a_new_anchor_are_no_evidence():
 
 
 @pytest.mark.parametrize("later, rejected", [(3.0, False), (4.0, True)])
-def test_a_rise_at_a_new_anchor_is_rejected_only_if_it_lasts(later, rejected):
+@pytest.mark.parametrize("steps", [1, 3])
+def test_a_rise_at_a_new_anchor_is_rejected_only_if_it_lasts(steps, later, rejected):
     island = Scripted()
     island.guard.anchor_loaded()
-    assert island.train([4.0], own=4.0) is None and island.guard.withholds
+    assert island.train([4.0] * steps, own=4.0) is None and island.guard.withholds
     assert bool(island.train([later] * 4, own=later)) == rejected and not island.guard.withholds
 
 

@@ -67,9 +67,9 @@ def test_progress_that_awaits_a_verdict_is_not_lost(fleet_of, tmp_path, method, 
 
 @pytest.mark.parametrize("method", METHODS)
 def test_the_warm_up_after_a_rejection_at_a_stop_is_left_to_the_next_job(fleet_of, method):
-    fleet = fleet_of(method, [Scripted(0, range(21, 24))], 48)
+    fleet = fleet_of(method, [Scripted(0, range(29, 32), jump=29)], 48)
     (site,) = fleet.sites
-    fleet.run(lambda: site.run_job(22.9))
+    fleet.run(lambda: site.run_job(30.9))
     assert site.method.rewarm.state() == {"rewarm": [0, 20]}
     before = site.trained
     fleet.run(lambda: site.run_job(3.5))
