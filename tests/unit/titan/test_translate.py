@@ -54,6 +54,7 @@ def test_the_same_settings_translate_to_the_same() -> None:
 
 
 OURS = (
+    "alerts.",
     "slurm.",
     "data.",
     "lighthouse.",

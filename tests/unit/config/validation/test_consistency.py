@@ -19,7 +19,8 @@ def test_shipped_configurations_load_and_begin_with_their_command(file: Path) ->
     resolved = load_config(file)
     first = file.read_text().splitlines()[0]
     name = str(file.relative_to(REPO))
-    assert first.startswith(("# torchtitan-diloco run ", "# torchtitan-diloco slurm submit ", "# torchrun "))
+    commands = (f"# torchtitan-diloco {command} " for command in ("run", "slurm submit", "hub init"))
+    assert first.startswith((*commands, "# torchrun "))
     assert name in first
     overrides = first.partition(name)[2].split()
     if first.startswith("# torchrun "):
