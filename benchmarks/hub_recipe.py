@@ -100,10 +100,10 @@ def measure_hub(source: Path, config: RunConfig, rounds: int) -> dict[str, Any]:
         folder.create(spec.run_id, ["localhost"], 29520, spec.islands, days=30)
         flags = ["--syncer.bind=127.0.0.1:0", f"--syncer.write_backlog_mb={max(1, backlog_mb)}"]
         table = tomllib.loads(RECIPE.read_text())["hub"]  # the islands send the other settings
-        Path(name, "run.toml").write_text(
+        Path(name, RECIPE.name).write_text(
             tomli_w.dumps({"syncer": table})
         )  # the name that release 0.3.0 knows
-        hub = MeasuredHub(source, Path(name), ["run.toml", *flags])
+        hub = MeasuredHub(source, Path(name), [RECIPE.name, *flags])
         try:
             idle = hub.peak_bytes()
             islands = [ScriptedIsland(i, spec, hub.url, folder.site(i)) for i in range(spec.islands)]
