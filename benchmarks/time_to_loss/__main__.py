@@ -5,10 +5,14 @@
 experiment.toml holds the model, islands, faults and search spaces. Every arm runs the real trainer:
 
     ours           this package, with the file's settings or those of --recipe
-    alone          the fastest island by itself; after a fault it restarts from its checkpoint
+    alone          the fastest island by itself with AdamW; after a fault it restarts from its checkpoint
+    best_alone     the same with the best of our arm's inner optimizers, merge rules and outer optimizers
     torchft        TorchTitan's TorchFT DiLoCo, with fragments, a sync delay and each island's H in proportion to its speed
     data_parallel  per-step averaging of bfloat16 gradients, with all computation hidden behind the transfer; after a fault
                    the whole job restarts from a checkpoint of its last step
+
+Limit. Data parallel on a free link is one model with the compute of all islands, whose best settings are therefore those of
+best_alone. The report dates that arm's steps by the islands' combined speed. A fault costs only the work of its island.
 
 Link. Sending the model takes as many steps as `plan` gives for 12B parameters on 2 Gbit/s. Steps are padded with sleep to
 emulate accelerator time, and the report warns if they overran. The clock starts when all islands are ready.
@@ -20,9 +24,10 @@ stops before it would repeat text.
 
 Target. It is the loss that the fastest island alone has after `target_steps`, in the best of its tuning runs.
 
-Tuning. Each arm gets the same search and number of trials, without faults. Our trials run on the link. The other arms' loss
-per step does not depend on time, so their trials run unpaced and are ranked by their time on a full link. A trial that
-crashes is repeated once and never stored. The timed runs use the best settings on each of --seeds other seeds.
+Tuning. Each arm gets the same search and number of trials, without faults. It first tries each of its `methods`.
+Our trials run on the link. The other arms' loss per step does not depend on time, so their trials run unpaced and are ranked
+by their time on a full link. A trial that crashes is repeated once and never stored.
+The timed runs use the best settings on each of --seeds other seeds.
 
 Extrapolation. Data parallel would take hours. It runs on the link once per case, until a few steps after the last fault, and
 computes only one sequence per step there, so that the transfer hides its computation. Each seed's remaining steps to the
@@ -104,7 +109,7 @@ def measure(
     from torchtitan_diloco.config.schema.run import RunConfig
     from torchtitan_diloco.data.preparing.prepare import prepare
 
-    def checked(arm: str, changes: dict[str, float]) -> RunConfig:
+    def checked(arm: str, changes: dict[str, Any]) -> RunConfig:
         layout = Layout(experiment, arm, experiment.arms[arm].settings | changes)
         file = write_config(Run(layout, 1, timed=True), 0, corpus, "http://127.0.0.1:1", runs)
         try:
@@ -119,6 +124,8 @@ def measure(
     runs.mkdir(parents=True, exist_ok=True)
     for name, arm in experiment.arms.items():  # report a wrong setting now rather than an hour later
         config = checked(name, {})
+        for method in arm.methods.values():
+            checked(name, method)
         for key, values in arm.search.items():
             for value in values:
                 checked(name, {key: value})

@@ -3,7 +3,15 @@
 import itertools
 from dataclasses import dataclass
 
-from benchmarks.time_to_loss.experiment import ALONE, DATA_PARALLEL, TORCHFT, Experiment, ScaledLink, Settings
+from benchmarks.time_to_loss.experiment import (
+    ALONE,
+    BEST_ALONE,
+    DATA_PARALLEL,
+    TORCHFT,
+    Experiment,
+    ScaledLink,
+    Settings,
+)
 
 SHARDS = 64
 BATCH = "training.local_batch_size"
@@ -23,8 +31,18 @@ class Layout:
     settings: Settings
 
     @property
+    def is_one_model(self) -> bool:
+        """Whether a single trainer runs the arm."""
+        return self.arm in (ALONE, BEST_ALONE)
+
+    @property
+    def has_server(self) -> bool:
+        """Whether the arm needs a hub or a Lighthouse. A single trainer does for an outer loop."""
+        return not self.is_one_model or "semi_sync.method" in self.settings
+
+    @property
     def islands(self) -> range:
-        return range(1 if self.arm == ALONE else len(self.experiment.slowdowns))
+        return range(1 if self.is_one_model else len(self.experiment.slowdowns))
 
     @property
     def observer(self) -> int:
@@ -53,8 +71,8 @@ class Layout:
         source = {"path": corpus}
         settings = self.settings | {"semi_sync.num_islands": len(self.islands), "data.shards": SHARDS}
         settings["data.sources"] = [source]
-        if self.arm in (ALONE, DATA_PARALLEL):
-            return settings | {"semi_sync.method": "none" if self.arm == ALONE else "sync"}
+        if self.is_one_model or self.arm == DATA_PARALLEL:
+            return {"semi_sync.method": "none" if self.is_one_model else "sync"} | settings
         if settings.get("semi_sync.method") != "decoupled":  # all islands reach a sync at the same time
             settings["island.own_sync_every"] = self._fragments * self._interval(island)
         if self.arm == TORCHFT:
@@ -66,7 +84,7 @@ class Layout:
     def predicted_step_s(self, link: ScaledLink) -> float:
         """Return the observer's mean time per step on a full link, which is the clock of an unpaced run."""
         step_s, islands = self.step_s(self.observer), len(self.islands)
-        if self.arm == ALONE:
+        if self.is_one_model:
             return step_s
         if self.arm == DATA_PARALLEL:
             return max(*map(self.step_s, self.islands), link.all_reduce_s(islands, GRADIENT_BYTES))

@@ -8,12 +8,20 @@ import statistics
 import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
 from benchmarks.paired import machine
 from benchmarks.time_to_loss.arms import Layout
-from benchmarks.time_to_loss.experiment import ALONE, DATA_PARALLEL, OURS, Experiment, ScaledLink, Settings
+from benchmarks.time_to_loss.experiment import (
+    ALONE,
+    DATA_PARALLEL,
+    OURS,
+    Experiment,
+    ScaledLink,
+    Settings,
+)
 from benchmarks.time_to_loss.report import MAX_OVERRUN
 from benchmarks.time_to_loss.run import Run
 from benchmarks.time_to_loss.search import Point, climb
@@ -99,28 +107,42 @@ class Comparison:
         search, settings = experiment.arms[arm].search, experiment.arms[arm].settings
         limit_s = experiment.target_steps * experiment.pace_s if arm == ALONE else self._limit_s(arm)
 
-        def improves(point: Point) -> bool:
-            layout, best = Layout(experiment, arm, settings | point), min(ranks, default=(math.inf, math.inf))
+        methods, default = experiment.arms[arm].methods or {"": {}}, (math.inf, math.inf)
+
+        def start_of(method: str) -> Point:
+            return {key: (self._defaults | settings | methods[method])[key] for key in search}
+
+        @cache
+        def trial(method: str, values: tuple[float, ...]) -> bool:
+            point = dict(zip(search, values, strict=True))
+            layout, best = (
+                Layout(experiment, arm, settings | methods[method] | point),
+                min(ranks, default=default),
+            )
             result = self._execute(
                 Run(layout, TUNING_SEED, arm == OURS, False, target, min(limit_s, best[0]))
             )
             ranks.append(rank(result))
             seconds, loss = ranks[-1]
             details = {name: result.get(name) for name in ("ended", "overrun", "crashed")}
-            trials.append({"settings": point, "seconds": seconds, "loss": loss} | details)
+            trials.append({"settings": point, "seconds": seconds, "loss": loss, "method": method} | details)
             outcome = f"target after {seconds:.1f} s" if result["reached"] else result["ended"]
-            print(f"{arm}, trial {len(trials)}: {point}: {outcome}, loss {loss:.4f}", flush=True)
+            print(f"{arm}, trial {len(trials)}: {method} {point}: {outcome}, loss {loss:.4f}", flush=True)
             return seconds < best[0] if result["reached"] else ranks[-1] < best
 
-        start = {key: (self._defaults | settings)[key] for key in search}
-        best, converged = climb(start, search, experiment.trials, improves)
+        leaders = [name for name in methods if trial(name, tuple(start_of(name).values()))]
+        method = leaders[-1] if leaders else next(iter(methods))
+        start, left = start_of(method), max(1, experiment.trials - len(methods) + 1)
+        best, converged = climb(start, search, left, lambda point: trial(method, tuple(point.values())))
+        own = [each["settings"] for each in trials if each["method"] == method]
         untried = [
             key
             for key, ladder in search.items()
-            if set(ladder) - {start[key]} and all(trial["settings"][key] == start[key] for trial in trials)
+            if set(ladder) - {start[key]} and all(point[key] == start[key] for point in own)
         ]
         return {
-            "settings": settings | best,
+            "settings": settings | methods[method] | best,
+            "method": method,
             "tuned": best,
             "converged": converged,
             "untried": untried,

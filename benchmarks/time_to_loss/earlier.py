@@ -46,4 +46,4 @@ def _differences(then: dict[str, Any], now: dict[str, Any], arms: Sequence[str])
     yield from (key for key in ("link", "seeds") if then[key] != now[key])
     then, now = then["experiment"], now["experiment"]
     yield from (key for key in now if key != "arms" and then[key] != now[key])
-    yield from (f"arms.{arm}" for arm in arms if then["arms"][arm] != now["arms"][arm])
+    yield from (f"arms.{arm}" for arm in arms if {"methods": {}} | then["arms"][arm] != now["arms"][arm])

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,9 @@ from torchtitan_diloco.sweep.grid import flatten
 
 REPO = Path(__file__).parents[2]
 DEFAULT = Path(__file__).with_name("experiment.toml")
-ARMS = ALONE, OURS, TORCHFT, DATA_PARALLEL = ("alone", "ours", "torchft", "data_parallel")
+ARMS = ALONE, BEST_ALONE, OURS, TORCHFT, DATA_PARALLEL = (
+    "alone", "best_alone", "ours", "torchft", "data_parallel",
+)  # fmt: skip
 
 Settings = dict[str, Any]
 """Values by dotted TOML key."""
@@ -34,8 +36,11 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Arm:
+    """Each of ``methods`` is tried on top of ``settings``, and the search continues from the best."""
+
     settings: Settings
     search: dict[str, list[float]]
+    methods: dict[str, Settings] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +115,8 @@ def load_experiment(path: Path = DEFAULT, recipe: Path | None = None) -> Experim
             if not (semi_sync := _read(recipe).get("semi_sync")):
                 raise UserError(f"--recipe: {recipe} has no [semi_sync] section")
             arms[OURS]["settings"]["semi_sync"] = semi_sync
+            for method in arms[OURS].get("methods", {}).values():
+                method.pop("semi_sync", None)
         arms = {name: _arm(common, **arm) for name, arm in arms.items()}
         experiment = Experiment(**table, faults=faults, arms=arms)
         problems = list(_problems(experiment))
@@ -123,9 +130,13 @@ def load_experiment(path: Path = DEFAULT, recipe: Path | None = None) -> Experim
 
 
 def _arm(
-    common: Settings, settings: dict[str, Any] | None = None, search: dict[str, Any] | None = None
+    common: Settings,
+    settings: dict[str, Any] | None = None,
+    search: dict[str, Any] | None = None,
+    methods: dict[str, Any] | None = None,
 ) -> Arm:
-    return Arm(common | dict(flatten(settings or {})), dict(flatten(search or {})))
+    choices = {name: dict(flatten(table)) for name, table in (methods or {}).items()}
+    return Arm(common | dict(flatten(settings or {})), dict(flatten(search or {})), choices)
 
 
 def _read(path: Path) -> dict[str, Any]:

@@ -14,12 +14,14 @@ Results = dict[str, Any]
 
 NAMES = {
     "ours": "This package",
-    "alone": "Fastest island alone",
+    "best_alone": "Fastest island alone, best method",
+    "free_link": "Data parallel on a free link (computed)",
+    "alone": "Fastest island alone, AdamW",
     "torchft": "TorchFT DiLoCo, fp32",
     "data_parallel": "Data parallel, bf16",
 }
 CASES = {"no_faults": "Without faults", "faults": "With faults"}
-GOALS = {"torchft": 2, "data_parallel": 20}
+GOALS = {"best_alone": 1.6, "torchft": 2, "data_parallel": 20}
 """How many times as long as ours an arm should take."""
 MAX_OVERRUN, MAX_REPEATED, MAX_STEP_ERROR = 0.02, 0.01, 0.15
 END_OF_TEXT = "end of the text"
@@ -58,8 +60,32 @@ def ratio_cell(arm: str, runs: Sequence[Results], ours: Sequence[Results] | None
     return f"{text} (goal {GOALS[arm]}: {verdict})"
 
 
+def on_free_link(experiment: Results, seconds: float, faults: bool) -> float:
+    """Return the time in which all islands together do what the fastest one does in ``seconds`` without faults."""
+    pace_s, speeds = experiment["pace_s"], [1 / slowdown for slowdown in experiment["slowdowns"]]
+    seconds /= sum(speeds)
+    for fault in experiment["faults"] if faults else ():
+        lost = speeds[fault["island"]] / sum(speeds)
+        seconds += lost * min(fault["down"] * pace_s, max(0.0, seconds - fault["at"] * pace_s) / (1 - lost))
+    return seconds
+
+
+def with_limit(results: Results) -> Results:
+    """Return the arms and, if the best lone island is among them, data parallel on a free link."""
+    arms, experiment, limit = results["arms"], results["experiment"], dict[str, list[Results]]()
+    for case in CASES if "best_alone" in arms else ():
+        step_s = experiment["pace_s"] * arms["best_alone"]["tuning"]["settings"]["training.local_batch_size"]
+        for run in arms["best_alone"]["no_faults"]:
+            curve = [
+                [on_free_link(experiment, step * step_s, case == "faults"), step, loss]
+                for _, step, loss in run["curve"]
+            ]
+            limit.setdefault(case, []).append(run | {"seconds": curve[-1][0], "curve": curve})
+    return dict(arms | {"free_link": limit} if limit else arms)
+
+
 def table(results: Results) -> Iterator[str]:
-    arms = results["arms"]
+    arms = with_limit(results)
     yield f"| Arm | {' | Over ours | '.join(CASES.values())} | Over ours |"
     yield "|---" * (1 + 2 * len(CASES)) + "|"
     for arm in filter(arms.__contains__, NAMES):
@@ -100,6 +126,7 @@ def assumptions(results: Results) -> Iterator[str]:
         tuning = found["tuning"]
         end = "no neighbour is better" if tuning["converged"] else "some neighbours are untried"
         settings = ", ".join(f"{key} = {value:g}" for key, value in tuning["tuned"].items())
+        settings = f"{tuning['method']}, {settings}" if tuning.get("method") else settings
         yield f"{NAMES[arm]}: {settings} ({len(tuning['trials'])} of {experiment['trials']} trials; {end})."
         rejoined = (pair for run in found["faults"] for pair in run.get("rejoined", {}).items())
         if absent := sorted({island for island, back in rejoined if not back}):
@@ -153,7 +180,7 @@ def plot(results: Results, path: Path) -> None:
     panels = figure.subplots(1, len(CASES), sharex=True, sharey=True)
     for panel, (case, title) in zip(panels, CASES.items(), strict=True):
         for color, arm in enumerate(NAMES):
-            runs = results["arms"].get(arm, {}).get(case, [])
+            runs = with_limit(results).get(arm, {}).get(case, [])
             for run in runs:
                 if points := [(seconds, loss) for seconds, _, loss in run["curve"] if loss is not None]:
                     style = f"C{color}{'--' if 'extrapolated' in run else '-'}"

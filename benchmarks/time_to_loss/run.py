@@ -82,7 +82,7 @@ def write_config(run: Run, island: int, corpus: Path, server: str, folder: Path)
         settings[BATCH] = 1
     if layout.uses_hub:
         settings |= {"transport.urls": [server], "transport.token_file": f"island-{island}.token"}
-    elif len(layout.islands) > 1:
+    elif layout.has_server:
         settings["lighthouse.address"] = server
     path = folder / f"island-{island}.toml"
     path.write_text(tomli_w.dumps(nested(settings)))
@@ -156,7 +156,7 @@ class Runner:
             contextlib.closing(Sites(wan, folder, layout)) as sites,
         ):
             self._start(run, sites, files)
-            if run.timed:
+            if run.timed and not layout.is_one_model:
                 wan.set(link.rate, link.delay_s)
             before = wan.carried()
             ending = _supervise(run, sites, files, curve)
@@ -183,7 +183,7 @@ class Runner:
         """Start all programs on an unlimited link, and wait until every island is about to take its first step."""
         layout, experiment = run.layout, run.layout.experiment
         configs = [write_config(run, i, self._corpus, sites.server_url, files.folder) for i in layout.islands]
-        if len(configs) > 1:
+        if layout.has_server:
             sites.start_server(configs[0])
         for island, config in enumerate(configs):
             probe = ProbeConfig(

@@ -30,6 +30,7 @@ def tiny_experiment() -> str:
     table["common"]["optimizer"]["lr"] = 8e-3
     for arm in table["arms"].values():
         arm["search"] = {"optimizer": {"lr": [8e-3, 1.6e-2]}}
+    table["arms"]["best_alone"]["settings"]["optimizer"]["lr"] = 8e-3
     table["arms"]["data_parallel"]["settings"] |= {
         "training": {"local_batch_size": 1},
         "optimizer": {"lr": 8e-3, "beta2": 0.99},

@@ -208,6 +208,29 @@ def test_a_tie_in_time_does_not_move_the_search(capsys):
     assert tuning["tuned"] == {"optimizer.lr": 2e-3} and len(tuning["trials"]) == 2
 
 
+def test_the_search_continues_from_the_best_method(capsys):
+    def execute(run):
+        settings = run.layout.settings
+        seconds = 50 - 9 * ("semi_sync.merge.method" in settings) + 1000 * settings["optimizer.lr"]
+        return {"reached": True, "curve": [[seconds, 1, 4.0]], "ended": "target"}
+
+    arm = replace(EXPERIMENT.arms["best_alone"], search={"optimizer.lr": [2e-3, 4e-3]})
+    tuning = Comparison(replace(EXPERIMENT, arms={"best_alone": arm}), LINK, execute, {}).tune(
+        "best_alone", 4.0
+    )
+    assert (tuning["method"], tuning["tuned"]) == ("AdamW with fast Iso-C", {"optimizer.lr": 2e-3})
+    assert len(tuning["trials"]) == len(arm.methods) + 1 and "optimizer.name" not in tuning["settings"]
+
+
+def test_a_fault_costs_the_free_link_only_the_work_of_its_island():
+    """Island 1 has 4/13 of the compute and is down from 15 s to 25 s. Island 0 has 6/13 and is down from 45 s."""
+    times = [
+        report.on_free_link(asdict(EXPERIMENT), seconds * 13 / 6, True)
+        for seconds in (15, 15 + 9 / 13, 30, 100)
+    ]
+    assert times == pytest.approx([15, 16, 30 + 40 / 13, 100 + 100 / 13])
+
+
 def arm_of(*times, **other):
     run = {"reached": True, "ended": "time limit", "repeated": 0, "crashes": 0} | other
     runs = [run | {"seconds": seconds, "curve": [[seconds, 1, 4.0]]} for seconds in times]
