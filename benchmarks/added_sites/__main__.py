@@ -1,6 +1,6 @@
 """Measure the share of data parallel's gain that added sites bring: (alone - ours) / (alone - data parallel).
 
-    python -m benchmarks.added_sites [--only TEXT ...]    # about an hour on one core. Run it again to resume.
+    python -m benchmarks.added_sites [--only TEXT ...]    # about 45 minutes on one core. Run it again to resume.
 
 The losses are held-out, after the same time. Data parallel has the compute of all islands and a free link. The islands and
 the hub are the production code on a virtual clock. Every arm has the same seeds, and its large island the same batches.

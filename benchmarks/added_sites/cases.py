@@ -44,6 +44,7 @@ RULES = {
 }
 """The outer settings of the islands, with the inner rates to try. RDA leaves the embeddings to the mean."""
 
+OTHER_RATES = {("unequal steps", "mean, 1.0 / 0.5"): (0.007, 0.010, 0.014)}
 OMITTED = {
     ("alone", "mean, 1.0 / 0.5"),
     ("alone, outage", "mean, 1.0 / 0.5"),
@@ -75,7 +76,7 @@ def all_runs() -> dict[str, Run]:
     for case, fleet in fleets.items():
         for rule, (settings, rates) in RULES.items():
             if (case, rule) not in OMITTED:
-                runs[f"{case}: {rule}"] = Run(fleet, STEPS, rates, settings)
+                runs[f"{case}: {rule}"] = Run(fleet, STEPS, OTHER_RATES.get((case, rule), rates), settings)
     rates, late = RULES["adaptive"][1], (LARGE, Island((0, 4), 2.0, outages=CUT_OFF))
     iso_c = ADAPTIVE | section("semi_sync", ISO_C)
     return runs | {

@@ -1,6 +1,6 @@
 """Confirm the case of unequal steps through `torchtitan-diloco run`, with the inner rates that were best in the harness.
 
-    python -m benchmarks.added_sites.trainer    # about 15 minutes. Run it again to resume.
+    python -m benchmarks.added_sites.trainer    # about 10 minutes. Run it again to resume.
 
 The islands use blocking DiLoCo over gloo, and the small ones take a quarter of the steps per sync interval.
 """
@@ -21,21 +21,24 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import write_json
 
 RESULTS = Path(__file__).parents[1] / "results" / "added_sites_trainer.json"
+INTERVAL = "\n[semi_sync]\nsync_every = 20\n"  # as a flag, it would override the small islands' own
 SMALL_ISLANDS = "\n[[islands]]\nid = 0\n" + "".join(
     f"[[islands]]\nid = {number}\nsemi_sync.sync_every = 5\n" for number in (1, 2)
 )
 
 
 def outer(lr: float, momentum: float, islands: int = 1) -> Settings:
-    shape = {"semi_sync.method": "diloco", "semi_sync.num_islands": islands, "semi_sync.sync_every": 20}
+    shape = {"semi_sync.method": "diloco", "semi_sync.num_islands": islands}
     return shape | {"semi_sync.outer.lr": lr, "semi_sync.outer.momentum": momentum}
 
 
 ARMS: dict[str, tuple[float, Settings]] = {
     "alone: adaptive": (0.01, outer(0.8, 0.3) | {"semi_sync.outer.adaptive": True}),
-    "data parallel: mean, 0.7 / 0.5": (0.01, outer(0.7, 0.5) | {"training.local_batch_size": 6}),
+    "data parallel: adaptive": (
+        0.0125,
+        outer(0.8, 0.3) | {"semi_sync.outer.adaptive": True, "training.local_batch_size": 6},
+    ),
     "unequal steps: adaptive": (0.01, outer(0.8, 0.3, 3) | {"semi_sync.outer.adaptive": True}),
-    "unequal steps: mean, 1.0 / 0.5": (0.007, outer(1.0, 0.5, 3)),
 }
 """Name -> the inner rate and the other settings."""
 
@@ -45,7 +48,9 @@ def train(rate: float, settings: Settings, seed: int) -> float:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "run.toml")
         file.write_text(
-            WORKLOAD.file.read_text() + SMALL_ISLANDS * (settings.get("semi_sync.num_islands", 1) > 1)
+            WORKLOAD.file.read_text()
+            + INTERVAL
+            + SMALL_ISLANDS * (settings.get("semi_sync.num_islands", 1) > 1)
         )
         common = {"transport.kind": "gloo", "training.local_batch_size": 4, "optimizer.lr": rate}
         common |= {"validation.enable": True, "validation.freq": 10**6, "validation.sequences": HELD_OUT}
@@ -62,6 +67,8 @@ def train(rate: float, settings: Settings, seed: int) -> float:
         islands = sorted(Path(folder, "run").glob("island-*"))
         if done.returncode or len({events(each, "round")[-1]["digest"] for each in islands}) != 1:
             raise UserError(f"the run failed:\n{done.stdout[-2000:]}{done.stderr[-2000:]}")
+        steps = [events(each, "round")[-1]["step"] for each in islands]
+        assert steps[1:] in ([], [steps[0] // 4] * 2), steps
         scores = [event for island in islands for event in events(island, "validation")]
         return float(max(scores, key=lambda event: event["step"])["loss"])
 
