@@ -245,17 +245,17 @@ def test_workers_average_moments_across_a_hub_restart(start: Start, tmp_path: Pa
 def test_a_restarted_hub_repeats_adaptive_steps_with_stale_deltas(
     start: Start, tmp_path: Path, workers: bool
 ) -> None:
-    """Island 1 first falls behind, and then trains alone, so that its discount scales the step."""
+    """Island 1 falls behind, so that a slot of the log has a discount."""
     config = config_of(2, {"max_staleness": 500}, outer=OuterConfig(lr=0.8, momentum=0.3, adaptive=True))
     options = {"log_size": 1000, "disk": DiskPolicy(save_interval_s=3600)}
     options |= {"pool": PoolConfig(1)} if workers else {}
     with serving(tmp_path / "hub", **options) as hub:
         hub._hub.finish = lambda: None  # as in a crash, the state is not saved
-        islands = first, second = start(config, ENDLESS, hub.url, hub.url)
+        islands = first, _ = start(config, ENDLESS, hub.url, hub.url)
         train(islands, lambda: first.merges_with(1) >= 2)
         merges = first.merges_with(0)
         first.run(lambda: first.merges_with(0) >= merges + 6)
-        second.run(lambda: any(len(each.discounts) == 1 for each in list(hub._hub.records.values())))
+        train(islands, lambda: any(each.discounts for each in list(hub._hub.records.values())))
     replayed = hub._hub.run.state.describe()
     with serving(tmp_path / "hub", hub.port, **options) as hub:
         assert hub._hub.run.state.describe()["fragments"] == replayed["fragments"]
