@@ -85,7 +85,7 @@ class Milestone:
         if missing := [name for name in self.files if not (self.path / name).exists()]:
             remote = self.hub and self.hub["remote"]
             remedy = (
-                f"copy the files in <syncer.dir>/{FOLDER}/{remote} of each hub worker into it"
+                f"copy the files in <hub.dir>/{FOLDER}/{remote} of each hub worker into it"
                 if remote
                 else "choose another milestone"
             )

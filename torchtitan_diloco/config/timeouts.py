@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from torchtitan_diloco.config.schema.fields import get
+from torchtitan_diloco.config.schema.fields import display_name, get
 from torchtitan_diloco.config.schema.run import RunConfig
 
 OFFLINE_S = 7200.0
@@ -32,7 +32,7 @@ def timeouts(config: RunConfig) -> Iterator[str]:
         return
     for setting, bounds in ((_GLOO if config.transport.traits.peer_to_peer else _HUB) | _ALL).items():
         if setting != "island.offline_timeout_s" or config.transport.traits.uses_hub:
-            yield f"{setting} = {_in_effect(config, setting)}: {bounds}"
+            yield f"{display_name(setting)} = {_in_effect(config, setting)}: {bounds}"
 
 
 def _in_effect(config: RunConfig, setting: str) -> str:

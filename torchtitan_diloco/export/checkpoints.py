@@ -110,7 +110,7 @@ def newest(
     at_hub = _hub_milestones(run, config) if island is None else []
     if hub and not at_hub:
         raise UserError(
-            f"--hub: {run} has no milestones of a hub; they need milestones.interval, and are in syncer.dir"
+            f"--hub: {run} has no milestones of a hub; they need milestones.interval, and are in hub.dir"
         )
     found: list[Checkpoint] = []
     kept = list(at_hub)

@@ -21,7 +21,7 @@ SATURATED = 0.8
 
 REMEDIES = {
     "CPU": "give the hub more or faster cores, or choose a cheaper merge rule",
-    "disk": "raise syncer.save_interval_s or syncer.write_backlog_mb, or move syncer.dir to a faster disk",
+    "disk": "raise hub.save_interval_s or hub.write_backlog_mb, or move hub.dir to a faster disk",
     "link": "use a smaller semi_sync.codec.wire, more transport.streams or a faster link",
 }
 

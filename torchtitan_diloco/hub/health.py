@@ -102,7 +102,7 @@ class HubHealth:
             return ""
         # Workers with disks of their own hold the tensors.
         needed = state_bytes if (self._folder / "parts").is_dir() else 0
-        return little_space(self._folder, shutil.disk_usage(self._folder).free, needed, "syncer.dir")
+        return little_space(self._folder, shutil.disk_usage(self._folder).free, needed, "hub.dir")
 
     def _certificate(self) -> str:
         if not self._cert:
@@ -114,6 +114,6 @@ class HubHealth:
                 if left_s < min(EXPIRY_S, (ends - begins).total_seconds() / 3):
                     return (
                         f"its certificate {'expires' if left_s > 0 else 'has expired'} on {ends:%Y-%m-%d at %H:%M} UTC, "
-                        "after which no island can connect; run `torchtitan-diloco hub renew`, or replace syncer.cert"
+                        "after which no island can connect; run `torchtitan-diloco hub renew`, or replace hub.cert"
                     )
         return ""

@@ -65,7 +65,7 @@ class HubServer:
         check_certificate(cert, key)
         alerts = alerts if alerts and alerts.has_receiver else None
         self._gossip = GossipProgress(folder, run_id, relay) if folder and relay else None
-        self._socket = ListeningSocket(bind(host, port, f"syncer.bind = {host}:{port}"))
+        self._socket = ListeningSocket(bind(host, port, f"hub.bind = {host}:{port}"))
         self.port: int = self._socket.getsockname()[1]
         self.url = url_of(host, self.port, "https" if cert else "http")
         self._fault: BaseException | None = None

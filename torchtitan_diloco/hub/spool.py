@@ -93,7 +93,7 @@ class SpoolReader:
             self._outbox = Outbox(down)
             self._outbox.sweep(lambda name: True)
         except OSError as error:
-            raise UserError(f"syncer.spools: {spool} cannot be written: {error.strerror}") from None
+            raise UserError(f"hub.spools: {spool} cannot be written: {error.strerror}") from None
         transport = httpx.ASGITransport(service.app, raise_app_exceptions=False, client=(SPOOL, 0))
         self._client = httpx.AsyncClient(
             transport=transport, base_url="http://hub", headers={RUN: as_header(run_id)}

@@ -1,4 +1,4 @@
-"""Serve the spools that a pattern in ``syncer.spools`` matches, so that a running hub can gain a site."""
+"""Serve the spools that a pattern in ``hub.spools`` matches, so that a running hub can gain a site."""
 
 import asyncio
 import logging
@@ -30,7 +30,7 @@ class SpoolFolders:
             try:
                 parent.mkdir(parents=True, exist_ok=True)
             except OSError as error:
-                raise UserError(f"syncer.spools: {parent} cannot be created: {error.strerror}") from None
+                raise UserError(f"hub.spools: {parent} cannot be created: {error.strerror}") from None
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -51,7 +51,7 @@ class SpoolFolders:
             try:
                 found |= {p.resolve() for p in parent.iterdir() if p.is_dir() and not p.name.startswith(".")}
             except OSError as error:
-                self._warn(f"syncer.spools: {parent} cannot be read: {error.strerror}")
+                self._warn(f"hub.spools: {parent} cannot be read: {error.strerror}")
         return sorted(found - self._served)
 
     def _warn(self, problem: str) -> None:

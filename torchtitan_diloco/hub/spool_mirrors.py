@@ -1,4 +1,4 @@
-"""Run the mirrors of [[syncer.mirrors]] as child processes of the hub, and start them again when they end."""
+"""Run the mirrors of [[hub.mirrors]] as child processes of the hub, and start them again when they end."""
 
 import hashlib
 import logging
@@ -47,7 +47,7 @@ class Mirrors:
     """The hub's mirrors.
 
     Attributes:
-        spools: All folders that the hub serves: ``syncer.spools``, and those of the mirrors.
+        spools: All folders that the hub serves: ``hub.spools``, and those of the mirrors.
     """
 
     def __init__(self, syncer: SyncerConfig, hub_folder: Path) -> None:
@@ -57,7 +57,7 @@ class Mirrors:
             try:
                 mirror.check_program(entry.remote, entry.bwlimit)
             except mirror.UsageError as error:
-                raise UserError(f"syncer.mirrors[{i}]: {error}") from None
+                raise UserError(f"hub.mirrors[{i}]: {error}") from None
         self.spools = [Path(folder) for folder in syncer.spools]
         listed = {spool.resolve() for spool in self.spools}
         self.spools += [spool for _, spool in self._mirrors if spool.resolve() not in listed]

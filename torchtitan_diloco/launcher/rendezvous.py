@@ -44,13 +44,12 @@ def _hub(config: RunConfig) -> Rendezvous:
         folder = config.transport.dir
         if config.transport.traits.hub_files and (not folder or folder not in config.syncer.spools):
             raise UserError(
-                'transport.kind = "spool": the islands of `run` are on this machine, as is the hub that it starts; '
-                f"give both one folder, transport.dir and syncer.spools = [the same] (now {folder!r} and "
-                f"{config.syncer.spools})"
+                'transport.kind = "spool": `run` starts the islands and the hub on this machine, so transport.dir '
+                f"and hub.spools must name the same folder; they are {folder!r} and {config.syncer.spools}"
             )
         # A direct probe is inconclusive behind a proxy or with fallback addresses.
         if len(urls) == 1 and not getproxies():
-            server.require_reachable(urls[0], "transport.urls", "hub serve FILE.toml --syncer.bind")
+            server.require_reachable(urls[0], "transport.urls", "hub serve FILE.toml --hub.bind")
 
     return Rendezvous("hub", "transport.urls", ",".join(urls), server.hub, check)
 

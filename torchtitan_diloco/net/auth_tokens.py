@@ -32,18 +32,18 @@ def proof_of(key: bytes, data: bytes) -> str:
 
 
 def read_tokens(path: str) -> dict[str, bytes]:
-    """Read ``syncer.tokens`` as name -> token digest. Raises UserError, which never quotes a token."""
+    """Read ``hub.tokens`` as name -> token digest. Raises UserError, which never quotes a token."""
     return {name: digest(token) for name, token in read_token_table(path).items()}
 
 
 def read_token_table(path: str) -> dict[str, str]:
     """Like ``read_tokens``, with the tokens themselves."""
     try:
-        entries = tomllib.loads(read_private(path, "syncer.tokens"))
+        entries = tomllib.loads(read_private(path, "hub.tokens"))
     except tomllib.TOMLDecodeError as error:
         where = re.search(r"at (line \d+)|at end", str(error))
         raise UserError(
-            f"syncer.tokens: {path} is not valid TOML ({where[0] if where else 'malformed'}); write lines such as "
+            f"hub.tokens: {path} is not valid TOML ({where[0] if where else 'malformed'}); write lines such as "
             'island-0 = "TOKEN"'
         ) from None
     _check(path, entries)
@@ -55,15 +55,15 @@ def _check(path: str, entries: Mapping[str, Any]) -> None:
     for name, token in entries.items():
         if not _NAME.fullmatch(name):
             raise UserError(
-                f"syncer.tokens: {path} names {name!r}; names are island-0, island-1 and so on, {OPERATOR} and {READER}"
+                f"hub.tokens: {path} names {name!r}; names are island-0, island-1 and so on, {OPERATOR} and {READER}"
             )
         if not isinstance(token, str) or not _TOKEN.fullmatch(token):
-            raise UserError(f"syncer.tokens: {path}: {name} needs {_rule()}; {_MAKE}")
+            raise UserError(f"hub.tokens: {path}: {name} needs {_rule()}; {_MAKE}")
         if token in found:
-            raise UserError(f"syncer.tokens: {path}: {name} has a duplicate token; {_MAKE}")
+            raise UserError(f"hub.tokens: {path}: {name} has a duplicate token; {_MAKE}")
         found.add(token)
     if not found:
-        raise UserError(f'syncer.tokens: {path} has no entries; write lines such as island-0 = "TOKEN"')
+        raise UserError(f'hub.tokens: {path} has no entries; write lines such as island-0 = "TOKEN"')
 
 
 def read_token(path: str, setting: str = "transport.token_file") -> str:
@@ -80,8 +80,8 @@ def require_files(transport: TransportConfig) -> None:
 
 
 def read_secret(path: str) -> str:
-    """Read ``syncer.worker_secret``, shared by a hub and its workers. Raises UserError, which never quotes it."""
-    return _read_one(path, "syncer.worker_secret", f"{_MAKE} and copy it to each worker")
+    """Read ``hub.worker_secret``, shared by a hub and its workers. Raises UserError, which never quotes it."""
+    return _read_one(path, "hub.worker_secret", f"{_MAKE} and copy it to each worker")
 
 
 def _read_one(path: str, setting: str, remedy: str) -> str:

@@ -122,7 +122,7 @@ class Inbox:
             if self._used[sender] + len(data) + OVERHEAD > self._quota:
                 raise Busy(
                     f"island {sender} exceeds its {self._quota >> 20} MiB of undelivered messages; lower "
-                    "transport.streams or, with a hub, raise syncer.relay_quota_mb",
+                    "transport.streams or, with a hub, raise hub.relay_quota_mb",
                     1.0,
                 )
             self._used[sender] += len(data) + OVERHEAD

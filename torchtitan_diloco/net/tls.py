@@ -11,12 +11,12 @@ def check_certificate(cert: str, key: str) -> None:
     if cert:
         server_context(cert, key)
     elif key:
-        raise UserError("syncer.key: a key is of no use without syncer.cert; give the certificate as well")
+        raise UserError("hub.key: a key is of no use without hub.cert; give the certificate as well")
 
 
 def server_context(cert: str, key: str) -> ssl.SSLContext:
     """Create a TLS context that serves this certificate. Raises UserError naming the setting."""
-    for setting, path in (("syncer.cert", cert), ("syncer.key", key)):
+    for setting, path in (("hub.cert", cert), ("hub.key", key)):
         if path:
             _require_readable(setting, path)
     encrypted = False
@@ -30,7 +30,7 @@ def server_context(cert: str, key: str) -> ssl.SSLContext:
     try:
         context.load_cert_chain(cert, key or None, password)
     except ssl.SSLError as error:
-        named = f"syncer.key: {key}" if key else f"syncer.cert: {cert}"
+        named = f"hub.key: {key}" if key else f"hub.cert: {cert}"
         if encrypted:
             message = f"{named} has a passphrase, which is not supported; remove it with `openssl pkey`"
         elif error.reason == "KEY_VALUES_MISMATCH":
@@ -38,9 +38,9 @@ def server_context(cert: str, key: str) -> ssl.SSLContext:
                 f"{named} holds the key of another certificate than {cert}; give the one that belongs to it"
             )
         elif not key and "PRIVATE KEY" not in Path(cert).read_text(errors="replace"):
-            message = f"syncer.key is empty, and {cert} (syncer.cert) holds no key; give the file of its key"
+            message = f"hub.key is empty, and {cert} (hub.cert) holds no key; give the file of its key"
         else:
-            message = f"syncer.cert: {cert} and {named} are not a certificate and key ({_reason(error)}); give PEM files"
+            message = f"hub.cert: {cert} and {named} are not a certificate and key ({_reason(error)}); give PEM files"
         raise UserError(message) from None
     return context
 

@@ -156,7 +156,7 @@ def _rows(
         add_row(
             "fail",
             seen,
-            "check that a hub with syncer.cert listens there (otherwise use http://) and that no firewall blocks TLS",
+            "check that a hub with hub.cert listens there (otherwise use http://) and that no firewall blocks TLS",
         )
         return give_up()
     if secure:
@@ -209,9 +209,7 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: str) -> tuple[
     if kind == "stranger":
         return "ok", f"island {config.island.id} of run {config.job.name} is accepted", ""
     if kind == "forbidden":
-        remedy = (
-            f"give transport.token_file with the token that syncer.tokens has for island-{config.island.id}"
-        )
+        remedy = f"give transport.token_file with the token that hub.tokens has for island-{config.island.id}"
         return "fail", reason, remedy
     if kind == "refused":
         return "fail", f"{reason}, and job.name is {config.job.name}", "give the hub's job.name"

@@ -57,7 +57,7 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
     try:
         written = speed.time_writes(folder, min(speed.WRITE_BYTES, shutil.disk_usage(folder).free // 4 + 1))
     except OSError as error:
-        remedy = "set syncer.dir to a folder that you can write"
+        remedy = "set hub.dir to a folder that you can write"
         return [*rows, _row("writes", str(folder), error.strerror or str(error), "fail", remedy)]
     rows.append(_row("writes", str(folder), f"{size(1 / written.wall_s)}/s"))
     if not is_run_known:
@@ -76,8 +76,8 @@ def hub_host_rows(scenario: Scenario, is_run_known: bool) -> list[Row]:
         "use a host with more or faster cores, a smaller semi_sync.codec.wire or a cheaper merge rule"
     )
     disk_remedy = (
-        f"move syncer.dir to a faster disk, or raise syncer.save_interval_s (now {config.syncer.save_interval_s:g}) "
-        "and syncer.result_log_size in the hub's file"
+        f"move hub.dir to a faster disk, or raise hub.save_interval_s (now {config.syncer.save_interval_s:g}) "
+        "and hub.result_log_size in the hub's file"
     )
     return [
         *rows,
@@ -146,12 +146,12 @@ def _capacity(scenario: Scenario, host: str, folder: Path) -> list[Row]:
     return [
         _row(
             "memory", host, f"needs {size(memory)} of {size(total)}", "ok" if memory <= total else "fail",
-            "use a host with more memory, or spread the hub with syncer.worker_urls",
+            "use a host with more memory, or spread the hub with hub.worker_urls",
         ),
         _row(
             "disk space", str(folder), f"needs up to {size(disk)}; {size(free)} free",
             "ok" if disk <= free else "warn" if is_begun else "fail",
-            "move syncer.dir to a larger disk, or lower milestones.keep",
+            "move hub.dir to a larger disk, or lower milestones.keep",
         ),
     ]  # fmt: skip
 

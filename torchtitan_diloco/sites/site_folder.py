@@ -159,7 +159,7 @@ def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], str]:
     if any(url.scheme != "https" for url in urls) or (hub.workers and not hub.worker_port):
         raise UserError(
             f"island {config.island.id} connects through a login node, which forwards only HTTPS to known ports; use "
-            "https:// in transport.urls, and set syncer.worker_port if the hub has workers"
+            "https:// in transport.urls, and set hub.worker_port if the hub has workers"
         )
     places = [(url.hostname or "", url.port or 443) for url in (*urls, *map(urlsplit, hub.worker_urls))]
     places += [(url.hostname or "", hub.worker_port + i) for url in urls for i in range(hub.workers)]

@@ -204,7 +204,7 @@ def test_silence_within_the_lease_costs_one_wait_and_keeps_membership(tmp_path):
             assert one.hub.membership.awaited(1) == [0]
             one.now = 2000.0
             (lost,) = one.hub.tick()
-            assert "syncer.spool_timeout_s" in lost.why
+            assert "hub.spool_timeout_s" in lost.why
 
     run(scenario())
 

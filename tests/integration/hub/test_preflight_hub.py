@@ -80,10 +80,10 @@ def test_a_run_may_have_any_name(name: str, tmp_path: Path, monkeypatch: pytest.
         (
             {"token": "another-token-of-somebody"},
             "does not know this token",
-            "syncer.tokens has for island-1",
+            "hub.tokens has for island-1",
         ),
         ({"token": ""}, "requires a token", "give transport.token_file"),
-        ({"island": 0}, "may not act as island 0", "syncer.tokens has for island-0"),
+        ({"island": 0}, "may not act as island 0", "hub.tokens has for island-0"),
         ({"run": "yesterday"}, f"this hub serves run {RUN}, and job.name is yesterday", "the hub's job.name"),
     ],
 )

@@ -70,9 +70,7 @@ def test_only_who_has_an_islands_token_speaks_for_it(make_hub, tmp_path: Path, s
     together([whole(near, 3), whole(far, 3)], 60)
     # Each has its own incarnation, so that none reads the refusal of an earlier one.
     for number, wrong in enumerate(("", token_file(tmp_path, "some-other-token"), files[0])):
-        with pytest.raises(
-            UserError, match=r"^transport\.token_file .* that syncer\.tokens has for island-1$"
-        ):
+        with pytest.raises(UserError, match=r"^transport\.token_file .* that hub\.tokens has for island-1$"):
             behind(spool, token_file=wrong, incarnation=f"intruder{number}", started=1e9).join()
     together([lambda i=i: i.run(6) for i in (near, far)], 60)
     assert [outcome.participants for outcome in near.outcomes] == [(0, 1)] * 6

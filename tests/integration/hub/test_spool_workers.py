@@ -83,7 +83,7 @@ def test_workers_give_a_spool_island_the_same_bits_through_results_the_log_and_t
 def test_a_worker_that_is_too_old_for_spools_is_refused(make_worker, make_hub, tmp_path, monkeypatch):
     monkeypatch.setattr(Worker, "begin", lambda worker, start: None)  # it lists no features
     pool = PoolConfig(urls=[make_worker().url], secret=private(tmp_path / "secret", SECRET))
-    with pytest.raises(UserError, match=r"too old for syncer.spools; install"):
+    with pytest.raises(UserError, match=r"too old for hub.spools; install"):
         make_hub(folder=tmp_path / "hub", pool=pool, spools=[tmp_path / "spool"])
 
 

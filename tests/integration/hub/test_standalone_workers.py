@@ -278,18 +278,18 @@ def test_a_hub_and_workers_that_do_not_fit_are_distinguished(make_worker, make_h
     worker = make_worker()
     wrong = private(tmp_path / "wrong", WRONG)
     with pytest.raises(
-        UserError, match=r"^syncer.worker_urls: the worker .* refuses this hub .*syncer.worker_secret$"
+        UserError, match=r"^hub.worker_urls: the worker .* refuses this hub .*hub.worker_secret$"
     ):
         make_hub(folder=tmp_path / "hub", pool=PoolConfig(urls=[worker.url], secret=wrong))
     open_to_all = tmp_path / "open"
     open_to_all.write_text(SECRET)
     open_to_all.chmod(0o644)
-    with pytest.raises(UserError, match=r"^syncer.worker_secret: users other than its owner .*chmod 600"):
+    with pytest.raises(UserError, match=r"^hub.worker_secret: users other than its owner .*chmod 600"):
         make_hub(folder=tmp_path / "hub", pool=PoolConfig(urls=[worker.url], secret=str(open_to_all)))
     short = private(tmp_path / "short", "short")
-    with pytest.raises(UserError, match=r"^syncer.worker_secret: .* must hold a token of at least 16"):
+    with pytest.raises(UserError, match=r"^hub.worker_secret: .* must hold a token of at least 16"):
         make_hub(folder=tmp_path / "hub", pool=PoolConfig(urls=[worker.url], secret=short))
-    with pytest.raises(UserError, match=r"^syncer.worker_port = .*cannot listen on .*choose another"):
+    with pytest.raises(UserError, match=r"^hub.worker_port = .*cannot listen on .*choose another"):
         make_hub(folder=tmp_path / "hub", pool=PoolConfig(1, worker.port))
 
 

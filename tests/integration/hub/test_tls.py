@@ -92,13 +92,13 @@ def test_files_that_are_of_no_use_are_named_with_their_setting(tmp_path: Path, c
     rubbish = tmp_path / "rubbish.pem"
     rubbish.write_text("no certificate\n")
     for settings, says in (
-        ((nothing, key), rf"syncer\.cert: {re.escape(nothing)} cannot be read \(No such file or directory\)"),
-        ((cert, nothing), rf"syncer\.key: {re.escape(nothing)} cannot be read"),
-        ((str(tmp_path), key), r"syncer\.cert: .* cannot be read \(Is a directory\)"),
-        ((cert, other), r"syncer\.key: .* holds the key of another certificate"),
-        ((str(rubbish), key), r"syncer\.cert: .* not a certificate and key"),
-        ((cert, ""), r"syncer\.key is empty, and .* holds no key"),
-        (("", key), r"syncer\.key: .* without syncer\.cert"),
+        ((nothing, key), rf"hub\.cert: {re.escape(nothing)} cannot be read \(No such file or directory\)"),
+        ((cert, nothing), rf"hub\.key: {re.escape(nothing)} cannot be read"),
+        ((str(tmp_path), key), r"hub\.cert: .* cannot be read \(Is a directory\)"),
+        ((cert, other), r"hub\.key: .* holds the key of another certificate"),
+        ((str(rubbish), key), r"hub\.cert: .* not a certificate and key"),
+        ((cert, ""), r"hub\.key is empty, and .* holds no key"),
+        (("", key), r"hub\.key: .* without hub\.cert"),
     ):
         with pytest.raises(UserError, match=says):
             check_certificate(*settings)
@@ -119,6 +119,6 @@ def test_a_key_with_a_passphrase_is_refused_instead_of_asked_for(tmp_path: Path,
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "192.0.2.1", "example.org"])
 def test_without_tokens_a_hub_listens_on_loopback_only(host: str) -> None:
-    with pytest.raises(UserError, match=r"syncer\.bind = .*: beyond loopback a hub needs syncer\.tokens"):
+    with pytest.raises(UserError, match=r"hub\.bind = .*: beyond loopback a hub needs hub\.tokens"):
         HubServer(host, 0, "run", Timeouts())
     Access({}).require_loopback(host)

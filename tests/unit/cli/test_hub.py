@@ -154,12 +154,13 @@ def test_files_that_the_commands_did_not_write_are_respected(capsys):
     transport = tomllib.loads(Path("hub/sites/island-2/settings.toml").read_text())["transport"]
     assert transport["urls"] == ["https://hub.example.org:29520"] and "ca_file" not in transport
     config = Path("hub/hub.toml")
-    config.write_text(config.read_text().replace("tokens.toml", "elsewhere.toml"))
-    assert hub("revoke hub 1") == 2 and "syncer.tokens" in capsys.readouterr().err
+    for old, new in (("tokens.toml", "elsewhere.toml"), ("[syncer]", "[hub]")):
+        config.write_text(config.read_text().replace(old, new))
+        assert hub("revoke hub 1") == 2 and "hub.tokens" in capsys.readouterr().err
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("name, setting", [("tokens.toml", "syncer.tokens"), ("hub.pem", "syncer.cert")])
+@pytest.mark.parametrize("name, setting", [("tokens.toml", "hub.tokens"), ("hub.pem", "hub.cert")])
 def test_a_damaged_file_leaves_the_previous_version_in_use(name, setting, caplog):
     with serving() as server:
         assert is_accepted(server, 0, token_of(0))

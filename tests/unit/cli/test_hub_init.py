@@ -213,7 +213,7 @@ def test_a_hub_of_hub_toml_keeps_its_credentials_and_its_state(capsys):
     claim(Path("hub-state"), "run", "run")
     Path("hub-state/state.json").touch()
     before = contents()
-    assert hub("init run.toml") == 2 and "set syncer.dir" in capsys.readouterr().err
+    assert hub("init run.toml") == 2 and "set hub.dir" in capsys.readouterr().err
     edit(HUB, f'{HUB}dir = "hub-state"\n')
     assert hub("init run.toml") == 0
     assert [name for name, data in before.items() if contents()[name] != data] == ["run.toml"]
@@ -249,11 +249,11 @@ def test_systemd_reads_the_unit_as_it_was_meant(tmp_path, monkeypatch):
         ('urls = ["https://hub.example.org:29520"]', "", "", "names no hub"),
         ("https://", "http://", "", "must begin with https://"),
         ("hub.example.org", "0.0.0.0", "", "transport.urls"),
-        ("heartbeat_timeout_s = 60.0", "workers = 2", "", "syncer.worker_port"),
+        ("heartbeat_timeout_s = 60.0", "workers = 2", "", "hub.worker_port"),
         ('"lumi"', '"lumy"', "", 'did you mean "lumi"'),
-        ("island = 2", "island = 5", "", "syncer.mirrors[0].island"),
-        ("[[hub.mirrors]]", '[[hub.mirrors]]\nisland = 2\nremote = "a:b"\n[[hub.mirrors]]', "", "syncer.mirrors[1].island"),
-        ('key = "hub.key"', 'key = "run.toml"', "", "syncer.key"),
+        ("island = 2", "island = 5", "", "hub.mirrors[0].island"),
+        ("[[hub.mirrors]]", '[[hub.mirrors]]\nisland = 2\nremote = "a:b"\n[[hub.mirrors]]', "", "hub.mirrors[1].island"),
+        ('key = "hub.key"', 'key = "run.toml"', "", "hub.key"),
         ("", "", "--port 443", "do not apply"),
         ("", "", "--name a --islands 2", "do not apply"),
     ],

@@ -56,11 +56,9 @@ def test_a_silence_that_outlasts_an_exchange_is_refused_and_the_time_outs_are_re
         told[0]
         == "lighthouse.heartbeat_timeout_s = 5 s: time without a heartbeat before an island is evicted"
     )
-    assert not any("syncer" in line for line in told)
+    assert not any(line.startswith("hub.") for line in told)
     config.transport.kind = "hub"
-    assert "syncer.wait_s = 3600 s or two measured windows: a slot's wait for live islands" in timeouts(
-        config
-    )
+    assert "hub.wait_s = 3600 s or two measured windows: a slot's wait for live islands" in timeouts(config)
     config.semi_sync.method = "none"
     assert list(timeouts(config)) == []
 

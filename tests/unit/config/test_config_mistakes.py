@@ -39,15 +39,15 @@ ONE_MISTAKE = {
     ),
     "workers of two kinds": (
         '[syncer]\nworkers = 2\nworker_urls = ["http://a:1"]\nworker_secret = "secret"',
-        "FILE:2: syncer.workers: (2) are processes that the hub starts itself, syncer.worker_urls those that it finds",
+        "FILE:2: syncer.workers: (2) starts local workers, and cannot be combined with the remote workers of hub.worker_urls",
     ),
     "workers that anybody may use": (
         '[syncer]\nworker_urls = ["http://a:1"]',
-        "FILE:2: syncer.worker_secret: must name a file where there are syncer.worker_urls, to authenticate requests",
+        "FILE:2: syncer.worker_secret: must name a file if hub.worker_urls is set, to authenticate requests",
     ),
     "workers to whom tokens go in the clear": (
         '[syncer]\ncert = "c.pem"\nworker_secret = "s"\nworker_urls = ["http://a:1"]',
-        "FILE:4: syncer.worker_urls: must all begin with https where the hub has a certificate (syncer.cert)",
+        "FILE:4: syncer.worker_urls: must all begin with https if the hub has a certificate (hub.cert)",
     ),
     "fewer workers than none": (
         "[syncer]\nworkers = -1",

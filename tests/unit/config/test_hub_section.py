@@ -19,11 +19,24 @@ def test_both_names_set_the_same_settings(tmp_path):
     [
         ("[hub]\nworkers = 1\n[syncer]\nworkers = 2", "is given a second time, as hub.workers"),
         ("[syncer]\nworkers = 1\n[hub]\nworkers = 2", "is given a second time, as syncer.workers"),
-        ("[hub]\nworkers = -1", "written as hub.workers"),
+        ("[hub]\nworkers = -1", "FILE:2: hub.workers: must be"),
+        ("[syncer]\nworkers = -1", "FILE:2: syncer.workers: must be"),
+        ("[syncer]\nwait_s = 9\n[hub]\nworkers = -1", "FILE:4: hub.workers: must be"),
+        ("[hub]\nworker_urls = ['http://a:1']", "FILE:2: hub.worker_secret: must"),
+        ("[[hub.mirrors]]\nremote = 'a:b'\nevery_s = 0", "FILE:3: hub.mirrors[0].every_s: must"),
+        ("[hubb]\nworkers = 1", "did you mean [hub]?"),
+        ("[syncr]\nworkers = 1", "did you mean [hub]?"),
         ("[hub]\nworkers = 'two'", "hub.workers"),
-        ("[hub]\nwrkers = 1", "did you mean syncer.workers"),
+        ("[hub]\nwrkers = 1", "did you mean hub.workers"),
     ],
 )
 def test_a_mistake_is_reported_once(text, message, tmp_path):
     (problem,) = problems(tmp_path, text)
     assert message in problem
+
+
+@pytest.mark.parametrize("value", ["-1", "two"])
+@pytest.mark.parametrize("section", ["hub", "syncer"])
+def test_a_mistake_on_the_command_line_is_named_as_typed(section, value, tmp_path):
+    (problem,) = problems(tmp_path, "[syncer]\nworkers = 1", f"--{section}.workers", value)
+    assert problem.startswith(f"command line: {section}.workers: must be")

@@ -20,7 +20,9 @@ from torchtitan_diloco.hub.storage.store import FileStore
 from torchtitan_diloco.launcher import server as local
 from torchtitan_diloco.net.hub_messages import SlotRecord
 
-SENTENCE = r"^syncer\.dir: cannot write .*: the disk is full; free some space or set syncer\.dir to a writable folder$"
+SENTENCE = (
+    r"^hub\.dir: cannot write .*: the disk is full; free some space or set hub\.dir to a writable folder$"
+)
 
 
 def fill(store: FileStore) -> None:
@@ -77,7 +79,7 @@ def test_a_last_state_that_cannot_be_saved_is_no_good_end(
     commit(hub, talkers, 1)
     with pytest.raises(UserError, match=SENTENCE):
         store.close()
-    assert "the state of slot 2 is not saved: syncer.dir: cannot write" in caplog.text
+    assert "the state of slot 2 is not saved: hub.dir: cannot write" in caplog.text
 
 
 def test_a_state_that_could_not_be_saved_is_forgotten_once_a_later_one_is(
@@ -113,9 +115,9 @@ def test_run_reports_a_hub_that_exits_without_saving(
     hub._now = local.time.monotonic
     hub._child = SimpleNamespace(  # type: ignore[assignment]
         pid=0, poll=lambda: codes[0], kill_tree=lambda: None, log=tmp_path / "hub.log",
-        log_tail=lambda lines: "error: syncer.dir: cannot write",
+        log_tail=lambda lines: "error: hub.dir: cannot write",
     )  # fmt: skip
     words = hub.stop()
     assert bool(words) == said
     if words:
-        assert "its last state may not be saved" in words and "error: syncer.dir: cannot write" in words
+        assert "its last state may not be saved" in words and "error: hub.dir: cannot write" in words

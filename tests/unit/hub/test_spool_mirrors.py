@@ -52,7 +52,7 @@ def test_the_hub_of_a_local_run_leaves_the_sites_alone(tmp_path):
 
 def test_a_missing_program_is_named_before_the_hub_starts(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(UserError, match=r"syncer.mirrors\[0\]: rclone is not installed"):
+    with pytest.raises(UserError, match=r"hub.mirrors\[0\]: rclone is not installed"):
         Mirrors(SyncerConfig(mirrors=[MirrorConfig(remote="rclone:store:b")]), tmp_path)
 
 

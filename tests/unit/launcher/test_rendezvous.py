@@ -21,7 +21,7 @@ def config(folder: str = "", spools: tuple[str, ...] = ()) -> RunConfig:
 def test_a_local_run_over_a_spool_needs_one_folder_for_both_sides(folder, spools):
     meeting = rendezvous_of(config(folder, spools))
     assert meeting is not None
-    with pytest.raises(UserError, match=r"transport\.dir and syncer\.spools"):
+    with pytest.raises(UserError, match=r"transport\.dir and hub\.spools"):
         meeting.check()
 
 

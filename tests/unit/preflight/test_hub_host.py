@@ -66,7 +66,7 @@ def test_an_incredible_step_time_gets_no_verdict_and_a_missing_certificate_a_war
 
 def test_a_folder_that_cannot_be_written_fails(preflight):
     code, rows, shown = preflight(RECIPE, "--hub", "--syncer.dir=hub/ca.pem/state")
-    assert (code, rows["writes"]) == (2, "fail") and "set syncer.dir" in shown
+    assert (code, rows["writes"]) == (2, "fail") and "set hub.dir" in shown
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from typing import Any
 
 from torchtitan_diloco.config.parsing.shell_words import Undefined, UnsupportedSyntax, escape, expand
 from torchtitan_diloco.config.schema.diloco import MirrorConfig
-from torchtitan_diloco.config.schema.fields import get, put
+from torchtitan_diloco.config.schema.fields import display_name, get, put
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.validation.errors import ConfigError, without_secrets
 
@@ -89,7 +89,10 @@ def expand_paths(config: RunConfig) -> Expansion:
         if expanded == path and not isinstance(expanded, Unexpanded):
             return path
         if _exists_literally(key, path, Path(dump_folder) / config.job.name):
-            note = f'{key}: "{path}" exists under this literal name and is not expanded; move it to use the expanded path'
+            note = (
+                f'{display_name(key)}: "{path}" exists under this literal name and is not expanded; move it to use '
+                "the expanded path"
+            )
             if note not in result.notes:
                 result.notes.append(note)
             return path
@@ -128,7 +131,7 @@ def path_items(config: RunConfig, keys: Collection[str] = PATHS) -> Iterator[tup
 def unexpanded(config: RunConfig, keys: Collection[str] = PATHS) -> list[str]:
     """Return one message for each path in ``keys`` that could not be expanded on this machine."""
     return [
-        without_secrets(f'{key}: cannot expand "{path}": {path.reason}')
+        without_secrets(f'{display_name(key)}: cannot expand "{path}": {path.reason}')
         for key, path in path_items(config, keys)
         if isinstance(path, Unexpanded)
     ]

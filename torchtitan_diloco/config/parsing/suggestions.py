@@ -3,7 +3,14 @@
 from collections.abc import Iterable
 from difflib import SequenceMatcher
 
-from torchtitan_diloco.config.schema.fields import is_array_of_tables, keys, kinds, sections
+from torchtitan_diloco.config.schema.fields import (
+    display_name,
+    is_array_of_tables,
+    keys,
+    kinds,
+    schema_name,
+    sections,
+)
 from torchtitan_diloco.config.schema.legacy import ALIASES, FAULT_TOLERANCE_MOVED, MOVED
 
 _CLOSE_ENOUGH = 0.7
@@ -28,6 +35,10 @@ def _best(scored: Iterable[tuple[float, str]], limit: int = 3) -> list[str]:
     return [name for score, name in ranked if score > ranked[0][0] - 1e-9][:limit]
 
 
+def _top_sections() -> str:
+    return ", ".join(display_name(section) for section in sections() if "." not in section)
+
+
 def unknown_key(path: str) -> str:
     """Return the error message for an unknown dotted key, with suggestions."""
     section, _, leaf = path.rpartition(".")
@@ -42,13 +53,13 @@ def unknown_key(path: str) -> str:
             bonus = _SAME_SECTION / 2
         else:
             bonus = 0.0
-        scored.append((_likeness(leaf, its_leaf) + bonus, name))
+        scored.append((_likeness(leaf, its_leaf) + bonus, display_name(name)))
     best = list(dict.fromkeys(_best(scored)))
     if best:
         return f"unknown key; did you mean {' or '.join(best)}?"
     if section in sections():
-        return f"unknown key; [{section}] has: {', '.join(kinds(sections()[section]))}"
-    return f"unknown key; sections: {', '.join(s for s in sections() if '.' not in s)}"
+        return f"unknown key; [{display_name(section)}] has: {', '.join(kinds(sections()[section]))}"
+    return f"unknown key; sections: {_top_sections()}"
 
 
 def unknown_item_key(leaf: str, prefix: str, table: type) -> str:
@@ -60,15 +71,16 @@ def unknown_item_key(leaf: str, prefix: str, table: type) -> str:
 
 
 def unknown_section(path: str) -> tuple[str, str]:
-    """Return the error message for an unknown table, and the closest section name or ""."""
+    """Return the error message for an unknown table, and the schema's name of the closest section or ""."""
     leaf = path.rpartition(".")[2]
-    headers = {s: f"[{s}]" for s in sections()}
-    headers |= {key: f"[[{key}]]" for key in keys() if is_array_of_tables(key)}
+    headers = {s: f"[{display_name(s)}]" for s in sections()}
+    headers |= {key: f"[[{display_name(key)}]]" for key in keys() if is_array_of_tables(key)}
+    headers |= {display_name(name): header for name, header in headers.items()}
     scored = [(max(_likeness(path, s), _likeness(leaf, s.rpartition(".")[2])), h) for s, h in headers.items()]
-    best = [ALIASES[path]] if path in ALIASES else _best(scored)
+    best = [ALIASES[path]] if path in ALIASES else list(dict.fromkeys(_best(scored)))
     if best:
-        return f"unknown section; did you mean {' or '.join(best)}?", best[0].strip("[]")
-    return f"unknown section; there are: {', '.join(s for s in sections() if '.' not in s)}", ""
+        return f"unknown section; did you mean {' or '.join(best)}?", schema_name(best[0].strip("[]"))
+    return f"unknown section; there are: {_top_sections()}", ""
 
 
 def nearest_choice(value: str, choices: Iterable[str]) -> str | None:

@@ -148,7 +148,7 @@ class TransportConfig:
 
 @dataclass(kw_only=True, slots=True)
 class MirrorConfig:
-    """One [[syncer.mirrors]] table: a site's spool that the hub mirrors and serves (docs/spool.md)."""
+    """One [[hub.mirrors]] table: a site's spool that the hub mirrors and serves (docs/spool.md)."""
 
     remote: str
     """The site's `transport.dir` as "HOST:FOLDER" for rsync, or the site's bucket as "rclone:NAME:BUCKET/FOLDER"."""
@@ -166,7 +166,8 @@ class MirrorConfig:
 
 @dataclass(kw_only=True, slots=True)
 class SyncerConfig:
-    """[syncer]: the hub that islands with `transport.kind = "hub"` connect to; also written [hub]; all times in seconds"""
+    """[hub]: the hub that islands with `transport.kind = "hub"` connect to. [hub] and [syncer] are two names of this
+    section, and messages call its keys `hub.KEY`. All times are in seconds"""
 
     bind: str = "127.0.0.1:29520"
     """HOST:PORT to listen on; port 0 takes a free one. Beyond loopback, `tokens` is needed."""
@@ -181,7 +182,7 @@ class SyncerConfig:
     cert.
     """
     dir: str = ""
-    """Folder of its durable state; "" = `syncer` in the run's folder."""
+    """Folder of the hub's saved state; "" = the subfolder `syncer` of the run's folder."""
     save_every: int = 1
     """Committed versions between saves of anchor and momentum. The hub also saves at exit; after a crash, it replays its
     result log, or islands supply the newer state."""
@@ -214,7 +215,7 @@ class SyncerConfig:
     worker_port: int = 0
     """First of the workers' consecutive ports; 0 = any free ports, if there is no firewall."""
     worker_urls: list[str] = field(default_factory=list)
-    """Instead of `workers`: addresses at which islands reach workers started with `syncer FILE.toml --worker`."""
+    """Instead of `workers`: addresses at which islands reach workers started with `hub serve FILE.toml --worker`."""
     worker_secret: str = ""
     """With `worker_urls`, file with the secret of the hub and these workers on one line, readable by its owner only."""
 

@@ -91,6 +91,12 @@ def schema_name(path: str) -> str:
     return f"syncer{dot}{rest}" if section == "hub" else path
 
 
+def display_name(path: str) -> str:
+    """Return the name by which messages call a dotted key or section: ``hub.cert`` for the schema's ``syncer.cert``."""
+    section, dot, rest = path.partition(".")
+    return f"hub{dot}{rest}" if section == "syncer" else path
+
+
 def get(config: RunConfig, path: str) -> Any:
     """Value of a dotted key; KeyError when there is none."""
     if path not in keys():

@@ -369,23 +369,25 @@ RULES: tuple[Rule, ...] = (
     _rule(
         "syncer.save_interval_s syncer.save_every",
         lambda interval, every: not interval or every == 1,
-        "({0} s) replaces syncer.save_every ({1}); remove one of them",
+        "({0} s) replaces hub.save_every ({1}); remove one of them",
     ),
     _rule(
         "syncer.workers syncer.worker_urls",
         lambda count, urls: not count or not urls,
-        "({0}) are processes that the hub starts itself, syncer.worker_urls those that it finds; give one of them",
+        "({0}) starts local workers, and cannot be combined with the remote workers of hub.worker_urls; remove one "
+        "of the two",
     ),
     _rule(
         "syncer.worker_secret syncer.worker_urls",
         lambda secret, urls: bool(secret) or not urls,
-        "must name a file where there are syncer.worker_urls, to authenticate requests; make one with "
-        "`openssl rand -hex 32` and copy it to each",
+        "must name a file if hub.worker_urls is set, to authenticate requests; write a secret to the file with "
+        "`openssl rand -hex 32`, and copy it to each worker",
     ),
     _rule(
         "syncer.worker_urls syncer.cert",
         lambda urls, cert: not cert or all(url.startswith("https:") for url in urls),
-        "must all begin with https where the hub has a certificate (syncer.cert): tokens could be read on the way to others",
+        "must all begin with https if the hub has a certificate (hub.cert), because http would send the islands' "
+        "tokens unencrypted",
     ),
     _rule(
         "syncer.heartbeat_timeout_s lighthouse.heartbeat_interval_s transport.kind",
@@ -399,8 +401,8 @@ RULES: tuple[Rule, ...] = (
             or enable
             or ((transport_traits(kind).uses_hub or bool(hub_folder)) and method_traits(method).shared_anchor)
         ),
-        "({0}) needs checkpoint.enable = true: no hub holds this run's state, and islands make their milestones of "
-        "checkpoints; in a hub's own file, set syncer.dir",
+        "({0}) needs checkpoint.enable = true: no hub holds this run's state, so the islands make milestones from "
+        "their checkpoints; if this file is for a hub, set hub.dir instead",
     ),
     _rule(
         "lighthouse.heartbeat_interval_s lighthouse.heartbeat_timeout_s",

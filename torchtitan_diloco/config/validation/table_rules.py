@@ -4,6 +4,7 @@ import json
 import os
 from collections.abc import Callable, Iterator
 
+from torchtitan_diloco.config.schema.fields import display_name
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.ranges import shards
 from torchtitan_diloco.standalone import mirror
@@ -70,7 +71,7 @@ def _twice(
             other = "" if values[before] == value else f" ({_quoted(values[before])}), written differently"
             yield (
                 (f"{table}[{i}].{key}",),
-                f"({_quoted(value)}) is already that of {table}[{before}]{other}; remove one of them "
+                f"({_quoted(value)}) is already that of {display_name(table)}[{before}]{other}; remove one of them "
                 f"or give it another {key}",
             )
         first.setdefault(meaning(value), i)

@@ -31,7 +31,7 @@ class _RawLink(HubLink):
 class RelayMailbox(HttpMailbox):
     """While the hub is unreachable, the island has no peers."""
 
-    reset = f"stop the hub and delete {PROGRESS_FILE} in syncer.dir"
+    reset = f"stop the hub and delete {PROGRESS_FILE} in hub.dir"
 
     def __init__(
         self, lighthouse: LighthouseConfig, transport: TransportConfig,

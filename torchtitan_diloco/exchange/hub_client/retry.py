@@ -78,7 +78,7 @@ class RetryPolicy:
         if refusal.kind == "forbidden":
             return (
                 f"transport.token_file ({self._token_file or 'which is empty'}): the hub does not let island {self._island} "
-                f"in: {refusal}; give the file with the token that syncer.tokens has for island-{self._island}"
+                f"in: {refusal}; give the file with the token that hub.tokens has for island-{self._island}"
             )
         sentence = f"the hub refuses island {self._island}: {refusal}"
         if not str(refusal).startswith(OTHER_RUN):

@@ -46,8 +46,8 @@ class Access:
         """Raise UserError if a hub without tokens would listen beyond loopback."""
         if self._tokens is None and not is_loopback(host):
             raise UserError(
-                f"syncer.bind = {host}: beyond loopback a hub needs syncer.tokens, or any client could read and "
-                "change the run; set syncer.tokens, or bind 127.0.0.1 and connect islands through `ssh -L`"
+                f"hub.bind = {host}: beyond loopback a hub needs hub.tokens, or any client could read and "
+                "change the run; set hub.tokens, or bind 127.0.0.1 and connect islands through `ssh -L`"
             )
 
     def check(self, who: frozenset[str], island: str | None, authorization: str | None, peer: str) -> None:

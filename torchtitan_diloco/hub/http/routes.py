@@ -244,8 +244,8 @@ class Service:
             self._is_write_backlog_full = True
             if self.hub.now() - began > SLOW_DISK_S:
                 self._warn_once(
-                    "merges are waiting for the disk; raise syncer.save_interval_s or syncer.write_backlog_mb, or move "
-                    "syncer.dir to a faster disk"
+                    "merges are waiting for the disk; raise hub.save_interval_s or hub.write_backlog_mb, or move "
+                    "hub.dir to a faster disk"
                 )
             await asyncio.sleep(TICK_S / 10)
         self._is_write_backlog_full = False

@@ -25,6 +25,7 @@ CONFIG, TOKENS, SITES = "hub.toml", "tokens.toml", "sites"
 CA_CERT, CA_KEY, CERT, KEY = "ca.pem", "ca.key", "hub.pem", "hub.key"
 SITE_TOKEN, SITE_SETTINGS = "island.token", "settings.toml"
 ROLE_FILES = tuple(f"{role}.{kind}" for role in (OPERATOR, READER) for kind in ("token", "header"))
+_CONFIG_NOTE = "# [syncer] is another name for [hub]. Messages call its keys hub.cert, hub.dir and so on.\n"
 
 
 class HubFolder:
@@ -74,7 +75,7 @@ class HubFolder:
                     CA_KEY: authority.key_pem,
                     KEY: hub.key_pem,
                     TOKENS: tomli_w.dumps(tokens),
-                    CONFIG: tomli_w.dumps(config),
+                    CONFIG: _CONFIG_NOTE + tomli_w.dumps(config),
                 }
             )
         return hub
@@ -174,19 +175,19 @@ class HubFolder:
             raise UserError(f"{self.path} has no {CONFIG}; give the run's TOML file instead of the folder")
         try:
             config = tomllib.loads((self.path / CONFIG).read_text("utf-8-sig"))
-            syncer = config.get("syncer", {})
+            syncer = config.get("syncer", {}) | config.get("hub", {})
             for key, name in (("tokens", TOKENS), ("cert", CERT)):
                 given = os.path.expandvars(os.path.expanduser(syncer.get(key, name)))
                 if (self.path / given).resolve() != (self.path / name).resolve():
                     raise UserError(
-                        f"syncer.{key}: {self.path / CONFIG} names {given}, but this command changes {name}; set it back, "
+                        f"hub.{key}: {self.path / CONFIG} names {given}, but this command changes {name}; set it back, "
                         "or edit that file yourself"
                     )
             bind = syncer.get("bind", SyncerConfig().bind)
             return str(config["job"]["name"]), int(bind.rpartition(":")[2])
         except (ValueError, LookupError, TypeError, AttributeError) as error:
             raise UserError(
-                f"{self.path / CONFIG} must be TOML with job.name and a valid syncer.bind ({error})"
+                f"{self.path / CONFIG} must be TOML with job.name and a valid hub.bind ({error})"
             ) from None
 
     def _identity(self, certificate: str, key: str) -> Identity:

@@ -30,7 +30,7 @@ from torchtitan_diloco.net.reachability import needs_hub
 
 
 class RunHubFolder(HubFolder):
-    """The folder that holds ``syncer.tokens``. The constructor and all methods raise UserError."""
+    """The folder that holds ``hub.tokens``. The constructor and all methods raise UserError."""
 
     def __init__(self, run: Resolved) -> None:
         require_expanded(run.config, hub_paths(run.config))
@@ -98,7 +98,7 @@ class RunHubFolder(HubFolder):
             is_kept = known.issuperset(map(str.lower, hosts)) or not self.can_issue
             return hub if is_kept else self._reissue(days, hosts)
         if Path(self._key).exists():
-            raise UserError(f"syncer.key: {self._key} would be replaced; remove it, or restore {self._cert}")
+            raise UserError(f"hub.key: {self._key} would be replaced; remove it, or restore {self._cert}")
         if (self.path / CA_CERT).exists() or (self.path / CA_KEY).exists():
             authority = self._identity(CA_CERT, CA_KEY)
         else:
@@ -111,13 +111,14 @@ class RunHubFolder(HubFolder):
     def _refuse_other_state(self) -> None:
         """A hub that has started from hub.toml so far must keep its state when it changes to the run's file."""
         try:
-            state = self.path / tomllib.loads((self.path / CONFIG).read_text("utf-8-sig"))["syncer"]["dir"]
+            written = tomllib.loads((self.path / CONFIG).read_text("utf-8-sig"))
+            state = self.path / (written.get("syncer", {}) | written.get("hub", {}))["dir"]
         except (OSError, ValueError, LookupError, TypeError):
             return
         config, owner = self._run.config, owner_of(state)
         if owner and owner.name == config.job.name and state.resolve() != folder_of(config).resolve():
             raise UserError(
-                f"syncer.dir: the hub of {CONFIG} keeps this run's state in {state}; set syncer.dir to that folder in "
+                f"hub.dir: the hub of {CONFIG} keeps this run's state in {state}; set hub.dir to that folder in "
                 f"{self._run.path}"
             )
 
@@ -142,7 +143,7 @@ def _require_settings(run: Resolved) -> None:
         )
     places, hub = [urlsplit(url) for url in urls], config.syncer
     if hub.cert and (plain := [place.geturl() for place in places if place.scheme != "https"]):
-        raise UserError(f"transport.urls: {plain[0]} must begin with https://, since syncer.cert is set")
+        raise UserError(f"transport.urls: {plain[0]} must begin with https://, since hub.cert is set")
     missing = {} if hub.tokens else {"tokens": TOKENS}
     if not hub.cert and any(place.scheme == "https" for place in places):
         missing |= {"cert": CERT, "key": hub.key or KEY}

@@ -33,7 +33,7 @@ class GossipProgress:
             pass
         except (OSError, ValueError) as error:
             raise UserError(
-                f"syncer.dir: {self._file} cannot be read ({error}); delete it, and start the most advanced island first"
+                f"hub.dir: {self._file} cannot be read ({error}); delete it, and start the most advanced island first"
             ) from None
         self._saved = dict(relay.turns)
 

@@ -77,4 +77,4 @@ class IncarnationLog:
         try:
             write_whole(folder / FILE, [content])
         except OSError as error:
-            raise unwritable(folder, error, "syncer.dir") from None
+            raise unwritable(folder, error, "hub.dir") from None

@@ -52,7 +52,7 @@ class HubMilestones:
         self.record: ModelRecord | None = None
         for newest in milestones(self.folder)[-1:] if interval else ():
             with suppress(UserError):  # an island sends it again
-                self.record = ModelRecord.read(newest.path, newest.files, "syncer.dir")
+                self.record = ModelRecord.read(newest.path, newest.files, "hub.dir")
 
     def needs_record(self, identity: Identity) -> bool:
         return bool(self._writer.interval) and (
@@ -69,7 +69,7 @@ class HubMilestones:
         try:
             written = self._writer.offer(step, partial(self._link, step, manifest))
         except OSError as error:
-            why = unwritable(self.folder, error, "syncer.dir")
+            why = unwritable(self.folder, error, "hub.dir")
             self.failure = f"the milestone of step {step} is not saved: {why}"
             logger.error("%s", self.failure)
             return

@@ -68,13 +68,13 @@ def claim(folder: Path, run_id: str, name: str) -> None:
         owner = owner_of(folder)
         if owner and owner.run_id not in (run_id, name) and not (run_id == name == owner.name):
             raise UserError(
-                f"syncer.dir: {folder} holds the hub's state of run {owner.name} ({owner.run_id}), not of {name} "
-                f"({run_id}); set syncer.dir to another folder, or move that one away: islands upload the state on joining"
+                f"hub.dir: {folder} holds the hub's state of run {owner.name} ({owner.run_id}), not of {name} "
+                f"({run_id}); set hub.dir to another folder, or move that one away: islands upload the state on joining"
             )
         folder.mkdir(parents=True, exist_ok=True)
         write_whole(folder / OWNER, [json.dumps(asdict(Owner(run_id, name))).encode() + b"\n"])
     except OSError as error:
-        raise unwritable(folder, error, "syncer.dir") from None
+        raise unwritable(folder, error, "hub.dir") from None
 
 
 def set_aside(folder: Path, known: set[str], now: float) -> str:
@@ -99,7 +99,7 @@ def set_aside(folder: Path, known: set[str], now: float) -> str:
                 (folder / name).rename(aside / name)
     except OSError as error:
         raise UserError(
-            f"syncer.dir: an earlier run's state in {folder} cannot be moved aside: "
-            f"{error.strerror}; set syncer.dir to another folder"
+            f"hub.dir: an earlier run's state in {folder} cannot be moved aside: "
+            f"{error.strerror}; set hub.dir to another folder"
         ) from None
-    return f"syncer.dir holds the hub's state of another run ({owner.run_id}); moved aside to {aside}"
+    return f"hub.dir holds the hub's state of another run ({owner.run_id}); moved aside to {aside}"

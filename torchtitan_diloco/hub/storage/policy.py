@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class DiskPolicy:
-    """See ``syncer.save_interval_s``, ``syncer.write_backlog_mb`` and ``[milestones]``."""
+    """See ``hub.save_interval_s``, ``hub.write_backlog_mb`` and ``[milestones]``."""
 
     save_interval_s: float = 0.0
     backlog_bytes: int = 4096 << 20

@@ -124,7 +124,7 @@ class Store(ABC):
 
     def read_milestone(self, milestone: Milestone) -> Snapshot:
         """Load one of ``milestones``, on the workers if there are any. Blocks. Raises UserError."""
-        raise UserError("this hub stores nothing; set syncer.dir")
+        raise UserError("this hub stores nothing; set hub.dir")
 
     def wait_for_save(self) -> str:
         """Block until the latest snapshot, or a later one, is written. Return why that has failed, or ""."""
@@ -201,7 +201,7 @@ class FileStore(Store):
             self._count = self._lines[-1]["number"] + 1 if self._lines else 0
             self._journal = open(folder / "journal.jsonl", "ab")  # noqa: SIM115 - open as long as the hub is
         except OSError as error:
-            raise unwritable(folder, error, "syncer.dir") from None
+            raise unwritable(folder, error, "hub.dir") from None
         disk = disk or DiskPolicy()
         self._milestones = HubMilestones(folder, self._parts, disk.milestone_interval, disk.milestones_kept)
         self._step: int | None = None  # of the next manifest
@@ -235,7 +235,7 @@ class FileStore(Store):
         try:
             found = (self._folder / "epoch").read_bytes()
         except OSError as error:
-            raise unwritable(self._folder, error, "syncer.dir") from None
+            raise unwritable(self._folder, error, "hub.dir") from None
         if found != self._mine.encode():
             who = found.decode(errors="replace").partition(" ")[0]
             raise Fenced(f"another hub, epoch {who}, was started on {self._folder}")
@@ -259,7 +259,7 @@ class FileStore(Store):
             try:
                 write_whole(self._folder / REQUESTS, [content])
             except OSError as error:
-                raise unwritable(self._folder, error, "syncer.dir") from None
+                raise unwritable(self._folder, error, "hub.dir") from None
 
         self.writes.submit(write)
 
@@ -373,7 +373,7 @@ class FileStore(Store):
             self._journal.flush()
             os.fsync(self._journal.fileno())
         except OSError as error:
-            raise unwritable(self._folder, error, "syncer.dir") from None
+            raise unwritable(self._folder, error, "hub.dir") from None
         self._check_epoch()  # a hub that was started meanwhile may have read the journal without this line
 
     def needs_save(self, step: int) -> bool:
@@ -451,9 +451,7 @@ class FileStore(Store):
                     self._milestones.offer(step, manifest)
             except (OSError, UserError) as error:
                 # The previous snapshot is intact, and the journal records the missing commits.
-                named = (
-                    error if isinstance(error, UserError) else unwritable(self._folder, error, "syncer.dir")
-                )
+                named = error if isinstance(error, UserError) else unwritable(self._folder, error, "hub.dir")
                 self._unsaved = named
                 logger.error(
                     "the state of slot %d is not saved: %s", manifest["state"]["slot"], self._unsaved

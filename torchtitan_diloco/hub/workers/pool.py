@@ -226,8 +226,8 @@ class Worker:
             raise self._fault
         if kind in ("forbidden", "refused"):
             raise UserError(
-                f"syncer.worker_urls: the worker {self.url} refuses this hub ({reason}); give both the same job.name and "
-                "syncer.worker_secret"
+                f"hub.worker_urls: the worker {self.url} refuses this hub ({reason}); give both the same job.name and "
+                "hub.worker_secret"
             )
         raise self._lost(reason)
 
@@ -277,7 +277,7 @@ class WorkerPool(MergeBackend):
         for worker in self._workers:
             if not worker.has_relay:
                 raise UserError(
-                    f"syncer.worker_urls: the worker {worker.url} is too old for syncer.spools; install the hub's version "
+                    f"hub.worker_urls: the worker {worker.url} is too old for hub.spools; install the hub's version "
                     "of torchtitan-diloco there"
                 )
 
@@ -386,7 +386,7 @@ class RemoteMergeJob(MergeJob):
         )
         if "amendments" not in reply and (original.lr, original.momentum) != (amended.lr, amended.momentum):
             raise UserError(
-                f"syncer.worker_urls: the worker {worker.url} ignores amended semi_sync.outer settings; install the "
+                f"hub.worker_urls: the worker {worker.url} ignores amended semi_sync.outer settings; install the "
                 "hub's version of torchtitan-diloco there, then restart the worker and the hub"
             )
 

@@ -73,7 +73,7 @@ class WorkerServer:
         access = Access(read_tokens(place.tokens) if place.tokens else None)
         access.require_loopback(place.host)
         check_certificate(place.cert, place.key)
-        setting = place.setting or f"syncer.bind = {place.host}:{place.port}"
+        setting = place.setting or f"hub.bind = {place.host}:{place.port}"
         self._socket = ListeningSocket(bind(place.host, place.port, setting))
         self.port: int = self._socket.getsockname()[1]
         self.url = url_of(place.host, self.port, "https" if place.cert else "http")
@@ -81,7 +81,7 @@ class WorkerServer:
             self.service = WorkerService(place.run_id, Path(place.folder), secret, access)
         except OSError as error:
             raise UserError(
-                f"syncer.dir: {place.folder} cannot be written ({error.strerror}); choose another folder"
+                f"hub.dir: {place.folder} cannot be written ({error.strerror}); choose another folder"
             ) from None
         self._server = server_of(self.service.app, place.cert, place.key)
         reload_credentials(self._server.config, access, place.tokens)
@@ -106,7 +106,7 @@ def start_pool(pool: PoolConfig, at: WorkerEndpoint) -> list[Worker]:
     try:
         for k in range(pool.count):
             port = pool.first_port and pool.first_port + k
-            place = replace(at, port=port, setting=f"syncer.worker_port = {pool.first_port}")
+            place = replace(at, port=port, setting=f"hub.worker_port = {pool.first_port}")
             children.append(Child(place))
         workers = [child.worker() for child in children]
     finally:
@@ -138,7 +138,7 @@ class Child:
         try:
             reply = json.loads(self._process.stdout.readline())
         except ValueError:
-            raise UserError("syncer.workers: a worker exited during startup; see the log above") from None
+            raise UserError("hub.workers: a worker exited during startup; see the log above") from None
         if "error" in reply:
             raise UserError(reply["error"])
         # The hub's own machine, under whatever name islands know it.

@@ -189,7 +189,7 @@ def test_stalled_uploader_delays_one_slot_and_rejoins_after_a_sample() -> None:
     assert merge(hub) and a.outcome(0)["participants"] == (0,)
     a.take()
     with pytest.raises(
-        RequestError, match=r"nothing of its payload has come for 60 s \(syncer.wait_s\)"
+        RequestError, match=r"nothing of its payload has come for 60 s \(hub.wait_s\)"
     ) as refusal:
         b.beat()
     assert refusal.value.kind == "stranger"

@@ -33,7 +33,7 @@ def test_silence_beyond_the_lease_ends_membership(membership: Membership, clock:
     assert membership.expired() == []
     clock.t += 0.1
     (lost,) = membership.expired()
-    assert lost.phase is Phase.LOST and "syncer.heartbeat_timeout_s" in lost.why
+    assert lost.phase is Phase.LOST and "hub.heartbeat_timeout_s" in lost.why
     assert membership.expired() == []
     with pytest.raises(RequestError, match="dropped from the run: not heard") as refusal:
         membership.heartbeat(OLD, 0.0)
@@ -44,7 +44,7 @@ def test_an_island_that_beats_but_does_not_train_is_given_up(membership: Members
     membership.take(OLD)
     membership.heartbeat(OLD, 601.0)
     (lost,) = membership.expired()
-    assert "its training loop has not moved for 601 s (syncer.hang_timeout_s)" in lost.why
+    assert "its training loop has not moved for 601 s (hub.hang_timeout_s)" in lost.why
 
 
 def test_a_second_live_copy_is_refused(membership: Membership, clock: Clock) -> None:

@@ -29,7 +29,7 @@ def test_tokens_are_read_by_name_and_kept_as_digests(tmp_path: Path) -> None:
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o644, 0o660, 0o620])
 def test_a_file_that_others_can_read_is_refused_with_the_remedy(tmp_path: Path, mode: int) -> None:
     path = written(tmp_path, f'island-0 = "{SECRET}"', mode)
-    for read, setting in ((read_tokens, "syncer.tokens"), (read_token, "transport.token_file")):
+    for read, setting in ((read_tokens, "hub.tokens"), (read_token, "transport.token_file")):
         with pytest.raises(UserError, match=rf"^{setting}: .*; run `chmod 600 {path}`$"):
             read(path)
 
@@ -51,7 +51,7 @@ def test_a_file_that_others_can_read_is_refused_with_the_remedy(tmp_path: Path, 
 def test_a_mistake_in_the_tokens_is_named_and_no_token_quoted(tmp_path: Path, text: str, says: str) -> None:
     with pytest.raises(UserError) as mistake:
         read_tokens(written(tmp_path, text))
-    assert str(mistake.value).startswith("syncer.tokens: ") and says in str(mistake.value)
+    assert str(mistake.value).startswith("hub.tokens: ") and says in str(mistake.value)
     assert SECRET not in str(mistake.value)
 
 
@@ -63,7 +63,7 @@ def test_a_token_file_holds_one_token(tmp_path: Path, text: str) -> None:
 
 
 def test_a_missing_file_is_named_with_its_setting(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"^syncer\.tokens: .*nothing cannot be read"):
+    with pytest.raises(UserError, match=r"^hub\.tokens: .*nothing cannot be read"):
         read_tokens(str(tmp_path / "nothing"))
     path = tmp_path / "bytes"
     path.write_bytes(b"\xff\xfe" + SECRET.encode())

@@ -47,7 +47,7 @@ def test_fresh_run_ignores_state_in_syncer_dir(tmp_path: Path, plan: Plan) -> No
     finally:
         run.close()
     assert isinstance(said.file, StringIO)
-    assert "syncer.dir holds the hub's state of another run (an earlier run); moved" in said.file.getvalue()
+    assert "hub.dir holds the hub's state of another run (an earlier run); moved" in said.file.getvalue()
     claim(tmp_path / "hub", run_id, "trial")
     assert state_of(tmp_path / "hub") is None
     (aside,) = (tmp_path / "hub").glob("earlier.*")
@@ -77,7 +77,7 @@ def test_what_does_not_belong_to_the_hub_stays_where_it_is(tmp_path: Path) -> No
 
 def test_a_hub_refuses_the_state_of_another_run_by_name(tmp_path: Path) -> None:
     leave_state(tmp_path, "theirs", "theirs")
-    with pytest.raises(UserError, match=r"^syncer\.dir: .* run theirs .*set syncer\.dir to another folder"):
+    with pytest.raises(UserError, match=r"^hub\.dir: .* run theirs .*set hub\.dir to another folder"):
         claim(tmp_path, "mine", "mine")
 
 
