@@ -17,6 +17,7 @@ from torchtitan_diloco.config.schema import legacy
 from torchtitan_diloco.config.schema.catalog import bases
 from torchtitan_diloco.config.schema.fields import (
     Kind,
+    display_name,
     get,
     is_array_of_tables,
     keys,
@@ -33,19 +34,49 @@ _INTRODUCTION = """\
 
 <!-- Generated: python -m torchtitan_diloco.config.reference > docs/config.md -->
 
-One TOML file describes a run. Its sections and keys are those of TorchTitan v0.2.2, the last release that reads TOML,
-and ours: `data`, `island`, `islands`, `lighthouse`, `transport`, `semi_sync`, `syncer`, `alerts`, `walltime`, `slurm`.
-`torchtitan-diloco validate FILE` checks a file and shows every value with its origin. A value comes from the first of these
-places that sets it:
+One TOML file describes a run. `torchtitan-diloco init` writes one to start from, and `torchtitan-diloco validate FILE`
+checks it and shows every value with its origin.
+
+## The keys that most runs need
+
+{essentials}
+## Sections and precedence
+
+The sections {own} belong to this package. The others are based on those of TorchTitan v0.2.2, the last release
+that reads TOML.
+
+A value comes from the first of these places that sets it:
 
 1. the command line, `--section.key value`
-2. the `[[islands]]` table of the island that `--island.id N` names
+2. the island's own `[[islands]]` table
 3. the rest of the file
 4. the TorchTitan config function that `job.base` names
 5. the default
 
-TOML has no null: write `"none"` for an optional key that something above its default would otherwise fill.
+TOML has no null. To unset an optional key that a later place in this list sets, write `"none"`.
 """
+
+ESSENTIALS = {
+    "job.dump_folder": "Folder below which the run's checkpoints and logs are written.",
+    "model.name": "Model family from TorchTitan.",
+    "model.flavor": "Size of the model within its family.",
+    "model.hf_assets_path": "Folder that holds the tokenizer.",
+    "data.sources": "The corpora to train on, one `[[data.sources]]` table with a `path` for each.",
+    "training.seq_len": "Tokens per sequence; it must match the corpora.",
+    "training.local_batch_size": "Sequences that each data-parallel rank processes at a time.",
+    "training.steps": "Length of the run in inner steps. Set `training.tokens` to end it by tokens instead.",
+    "optimizer.lr": "Peak learning rate of the inner optimizer.",
+    "checkpoint.enable": "Save checkpoints. Turn this on for any run that has to resume.",
+    "semi_sync.method": 'How the islands synchronize. With `"decoupled"`, no island waits for another.',
+    "semi_sync.sync_every": "Inner steps between two syncs (H).",
+    "semi_sync.outer.lr": "Learning rate of the outer optimizer.",
+    "semi_sync.codec.wire": 'Format in which updates are sent; `"bf16"` or `"int4"` reduces the traffic.',
+    "transport.kind": 'How updates travel: directly (`"gloo"`), through a `"hub"`, or as files in a `"spool"`.',
+    "transport.urls": "Addresses of the hub.",
+    "islands": "One `[[islands]]` table per island, with its `id`, `site`, `nodes` and own settings.",
+    "slurm.account": "Slurm account that the jobs charge.",
+}
+"""The keys at the top of the page, each with its purpose. Their defaults come from the schema."""
 
 _PATHS = r"""## Paths
 
@@ -114,28 +145,45 @@ method is "sync", as it was too.
 
 def page() -> str:
     """The whole page, in Markdown."""
-    parts = [_INTRODUCTION, _PATHS + ", ".join(f"`{key}`" for key in PATHS) + ".\n"]
+    parts = [_introduction(), _PATHS + ", ".join(f"`{display_name(key)}`" for key in PATHS) + ".\n"]
     for section, table in sections().items():
         rows = list(_rows(section, table))
         if rows:
-            parts.append(_section(f"[{section}]", table, rows))
+            parts += [f'<a id="{section}"></a>'] * (
+                section != display_name(section)
+            )  # for links to the earlier name
+            parts.append(_section(f"[{display_name(section)}]", table, rows))
     for key in filter(is_array_of_tables, keys()):
         table = getattr(keys()[key].item, "table", object)
         if table is not IslandTable:
-            parts.append(_section(f"[[{key}]]", table, list(_entry_rows(table))))
+            parts.append(_section(f"[[{display_name(key)}]]", table, list(_entry_rows(table))))
     parts += [
         _ISLANDS,
-        _table("Key", "Type", "Default", "Meaning", rows=_entry_rows(IslandTable)),
+        markdown_table("Key", "Type", "Default", "Meaning", rows=_entry_rows(IslandTable)),
         _agreement(),
     ]
     parts += [_bases(), _SECTIONS, _moved(), _fault_tolerance(), _retired()]
     return "\n".join(part.rstrip() + "\n" for part in parts)
 
 
+def _introduction() -> str:
+    def rows() -> Iterator[tuple[str, ...]]:
+        for key, purpose in ESSENTIALS.items():
+            is_array = is_array_of_tables(key)
+            anchor = (key if is_array else key.rpartition(".")[0]).replace(".", "")
+            yield f"[`{key}`](#{anchor})", "none" if is_array else _shown(get(RunConfig(), key)), purpose
+
+    names = list(kinds(RunConfig))
+    own = ", ".join(
+        f"`{display_name(name)}`" for name in names[names.index("data") :]
+    )  # TorchTitan's come first
+    return _INTRODUCTION.format(essentials=markdown_table("Key", "Default", "Purpose", rows=rows()), own=own)
+
+
 def _section(title: str, table: type, rows: list[tuple[str, ...]]) -> str:
     summary = " ".join((inspect.getdoc(table) or "").split()).partition(": ")[2].rstrip(".")
     head = f"## `{title}`\n\n" + (f"{summary[:1].upper()}{summary[1:]}.\n\n" if summary else "")
-    return head + _table("Key", "Type", "Default", "Meaning", rows=iter(rows))
+    return head + markdown_table("Key", "Type", "Default", "Meaning", rows=iter(rows))
 
 
 def _rows(section: str, table: type) -> Iterator[tuple[str, ...]]:
@@ -187,7 +235,8 @@ def field_docs(table: type) -> dict[str, str]:
     return docs
 
 
-def _table(*titles: str, rows: Iterator[tuple[str, ...]]) -> str:
+def markdown_table(*titles: str, rows: Iterator[tuple[str, ...]]) -> str:
+    """Format a table for GitHub and MkDocs."""
     lines = [titles, tuple("---" for _ in titles), *rows]
     return "".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |\n" for line in lines)
 
@@ -199,11 +248,14 @@ def _agreement() -> str:
     reasons = ((f"`{key}`", reason) for key, reason in AGREED.items())
     return (
         "### What may differ between islands\n\n"
-        f"- every key of {', '.join(f'`[{s}]`' for s in whole)}\n- {', '.join(f'`{k}`' for k in single)}\n\n"
+        f"- every key of {', '.join(f'`[{display_name(s)}]`' for s in whole)}\n"
+        f"- {', '.join(f'`{display_name(k)}`' for k in single)}\n\n"
         "These must agree; islands compare them, and the content of their tokenizers, when they join:\n\n"
-        + _table("Key or section", "Why", rows=reasons)
+        + markdown_table("Key or section", "Why", rows=reasons)
         + '\nWith `semi_sync.method = "sync"`, and beside them the number of processes, these as well:\n\n'
-        + _table("Key or section", "Why", rows=((f"`{key}`", reason) for key, reason in LOCKSTEP.items()))
+        + markdown_table(
+            "Key or section", "Why", rows=((f"`{key}`", reason) for key, reason in LOCKSTEP.items())
+        )
     )
 
 
@@ -220,7 +272,7 @@ def _moved() -> str:
     rows = [(f"`{old}`", f"`{moved.new}`") for old, moved in legacy.MOVED.items()]
     where = " and ".join(f"`{key}`" for key in legacy.NAME_MODULES)
     rows += [(f"module `{old}` in {where}", f"`{new}`") for old, new in legacy.RENAMED_MODULES.items()]
-    return "## Names that have changed\n\nTaken over, with a note.\n\n" + _table(
+    return "## Names that have changed\n\nTaken over, with a note.\n\n" + markdown_table(
         "Old", "Now", rows=iter(rows)
     )
 
@@ -234,7 +286,7 @@ def _fault_tolerance() -> str:
         for old, (value, remedy) in legacy.FAULT_TOLERANCE_RETIRED.items():
             yield f"`{old}`", f"accepted as `{json.dumps(value)}`; otherwise refused: {remedy}"
 
-    return _FAULT_TOLERANCE + "\n" + _table("Key", "Becomes", rows=rows())
+    return _FAULT_TOLERANCE + "\n" + markdown_table("Key", "Becomes", rows=rows())
 
 
 def _retired() -> str:
@@ -249,7 +301,7 @@ def _retired() -> str:
         "## Keys that TorchTitan 0.3 cannot honour\n\nAn error with the remedy, unless the value matches current "
         "behaviour or nothing uses it: a `[quantize]` table whose name is not in `model.converters`, the overlap of a "
         "pipeline that is not there. [migrate.md](migrate.md) lists values that are replaced by an equivalent, and "
-        "the limits on file size.\n\n" + _table("Key", "Accepted", "Otherwise", rows=rows())
+        "the limits on file size.\n\n" + markdown_table("Key", "Accepted", "Otherwise", rows=rows())
     )
 
 

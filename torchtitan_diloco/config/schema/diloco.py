@@ -166,8 +166,8 @@ class MirrorConfig:
 
 @dataclass(kw_only=True, slots=True)
 class SyncerConfig:
-    """[hub]: the hub that islands with `transport.kind = "hub"` connect to. [hub] and [syncer] are two names of this
-    section, and messages call its keys `hub.KEY`. All times are in seconds"""
+    """[hub]: the server that merges the islands' updates. Its earlier name, `[syncer]`, still works. All times are in
+    seconds"""
 
     bind: str = "127.0.0.1:29520"
     """HOST:PORT to listen on; port 0 takes a free one. Beyond loopback, `tokens` is needed."""
