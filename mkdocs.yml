@@ -67,6 +67,7 @@ nav:
           - Fault injection: chaos.md
           - Troubleshooting: troubleshooting.md
   - Reference:
+      - Commands: cli.md
       - Configuration: config.md
       - Supported combinations: support.md
       - Versions: versions.md

@@ -29,7 +29,7 @@ MOVED: dict[str, tuple[str, ...]] = {
     "checkpoint.seal": ("checkpoint.commit_marker",),
     "checkpoint.warm_start": ("titan.warm_start",),
     "cli": ("errors",),
-    "cli.chaos": (),
+    "cli.chaos": ("cli.arguments",),
     "cli.chaos.kinds": ("launcher.chaos.kinds",),
     "cli.chaos.levers": ("launcher.chaos.injector",),
     "cli.chaos.plan": ("launcher.chaos.plan",),

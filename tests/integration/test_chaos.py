@@ -88,7 +88,7 @@ def tried(tmp_path_factory: pytest.TempPathFactory, corpus: Path) -> Iterator[Tr
 def test_the_run_passes_the_correctness_checks(tried: Tried) -> None:
     assert tried.code == 0, tried.run.output + tried.run.errors
     assert tried.figures["problems"] == []
-    assert "one digest for every version" in tried.run.output
+    assert "all checks passed" in tried.run.output
 
 
 def test_every_fault_was_injected_and_cleared(tried: Tried) -> None:

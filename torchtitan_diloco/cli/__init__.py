@@ -3,6 +3,7 @@
 import importlib
 import sys
 from collections.abc import Sequence
+from types import ModuleType
 from typing import NoReturn
 
 from torchtitan_diloco import __version__
@@ -18,31 +19,48 @@ from torchtitan_diloco.errors import (
 )
 from torchtitan_diloco.launcher.signals import stop_requests
 
-COMMANDS = {
-    "init": "write a starting TOML file from a bundled recipe",
-    "run": "train with several islands on this machine",
-    "lighthouse": "start the Lighthouse, which tracks membership for the gloo transport",
-    "hub": "set up, start and manage the hub, which merges updates for islands that cannot reach each other",
-    "syncer": "the earlier name of `hub serve`",
-    "mirror": "copy a spool between the hub and a site, over ssh or through a bucket",
-    "forward": "let jobs without outbound access reach the hub through a login node",
-    "build-env": "build the Python environment or an image for a cluster without internet access",
-    "status": "show the state of a run's islands, or serve its dashboard",
-    "alerts": "send a test message to the webhook or command that receives a run's alerts",
-    "report": "compare runs in a self-contained HTML file",
-    "sweep": "train a grid of settings and seeds on this machine, and compare them by held-out loss",
-    "amend": "change settings of a live run on all islands",
-    "rollback": "return a whole run to a milestone or checkpoint",
-    "validate": "check configuration files and print each value with its origin",
-    "plan": "predict utilization, traffic and memory, or simulate goodput under failures",
-    "selftest": "train, fail and resume a tiny model on this machine's devices or in a Slurm job",
-    "preflight": "check network, storage and GPUs before starting a job",
-    "slurm": "submit and manage an island's Slurm jobs, and list the known sites",
-    "chaos": "inject faults into a local run and report goodput",
-    "eval": "measure the held-out loss and perplexity of a run's global model",
-    "export": "export a run's global parameters for TorchTitan or Hugging Face",
-    "data": "prepare, verify and inspect corpora, and audit the samples a run consumed",
+PROGRAM = "torchtitan-diloco"
+
+GROUPS = {
+    "Train on this machine": {
+        "init": "write a starting TOML file from a bundled recipe",
+        "run": "train with several islands on this machine",
+        "sweep": "train a grid of settings and seeds, and compare them by held-out loss",
+        "chaos": "inject faults into a local run and report goodput",
+    },
+    "Check before a run": {
+        "validate": "check configuration files and print each value with its origin",
+        "plan": "predict utilization, traffic and memory, or simulate goodput under failures",
+        "preflight": "check network, storage and GPUs before starting a job",
+        "selftest": "train, fail and resume a tiny model on this machine's devices or in a Slurm job",
+    },
+    "Connect the sites": {
+        "hub": "set up, start and manage the hub, which merges the islands' updates",
+        "forward": "let jobs without outbound access reach the hub through a login node",
+        "mirror": "copy a spool between the hub and a site, over ssh or through a bucket",
+        "lighthouse": "start the Lighthouse, which tracks membership for the gloo transport",
+        "syncer": "the earlier name of `hub serve`",
+    },
+    "Train on a cluster": {
+        "slurm": "submit and manage an island's Slurm jobs, and list the known sites",
+        "build-env": "build the Python environment or an image for a cluster without internet access",
+    },
+    "Watch and change a run": {
+        "status": "show the state of a run's islands, or serve its dashboard",
+        "report": "compare runs in a self-contained HTML file",
+        "alerts": "send a test message to the webhook or command that receives a run's alerts",
+        "amend": "change settings of a live run on all islands",
+        "rollback": "return a whole run to a milestone or checkpoint",
+    },
+    "Data and weights": {
+        "data": "prepare, copy, verify and inspect corpora, and audit the samples that a run consumed",
+        "eval": "measure the held-out loss and perplexity of a run's global model",
+        "export": "export a run's global parameters for TorchTitan or Hugging Face",
+    },
 }
+"""The commands by purpose, each with its help line."""
+
+COMMANDS = {name: line for commands in GROUPS.values() for name, line in commands.items()}
 """Help line of each command. Only the chosen command's module is imported."""
 
 DRAINING = frozenset({"run", "chaos", "sweep"})
@@ -52,10 +70,16 @@ DRAINING = frozenset({"run", "chaos", "sweep"})
 def usage() -> str:
     """The text of ``--help``."""
     width = max(map(len, COMMANDS))
-    listed = "\n".join(f"  {name:<{width}}  {does}" for name, does in COMMANDS.items())
-    return (
-        f"usage: torchtitan-diloco COMMAND ...\n       torchtitan-diloco --version\n\n{listed}\n\n"
-        "Run torchtitan-diloco COMMAND --help for a command's options."
+    groups = (
+        f"{title}:\n" + "".join(f"  {name:<{width}}  {line}\n" for name, line in commands.items())
+        for title, commands in GROUPS.items()
+    )
+    return "\n".join(
+        (
+            f"usage: {PROGRAM} COMMAND ...\n       {PROGRAM} --version\n",
+            *groups,
+            f"Run {PROGRAM} COMMAND --help for a command's options.",
+        )
     )
 
 
@@ -86,20 +110,25 @@ def dispatch(argv: list[str]) -> int:
         with best_effort_output():
             return _command(argv)
     try:
-        code = _command(argv)
-        if sys.stdout is not None:
-            sys.stdout.flush()
-        return code
+        try:
+            return _command(argv)
+        finally:  # also after --help, which raises SystemExit
+            if sys.stdout is not None:
+                sys.stdout.flush()
     except BrokenPipeError:
         # The pipe is closed (`... | head`). Discard buffered output, or the flush at exit would fail too.
         to_nowhere(sys.stdout)
         return EXIT_FAILED
 
 
+def module_of(command: str) -> ModuleType:
+    """Import the module that implements a command."""
+    return importlib.import_module(f"torchtitan_diloco.cli.{command.replace('-', '_')}")
+
+
 def _command(argv: list[str]) -> int:
     try:
-        command = importlib.import_module(f"torchtitan_diloco.cli.{argv[0].replace('-', '_')}")
-        return int(command.main(argv[1:]))
+        return int(module_of(argv[0]).main(argv[1:]))
     except UserError as e:
         print("\n".join(f"error: {line}" for line in str(e).splitlines()), file=sys.stderr)
         return EXIT_USAGE

@@ -4,12 +4,8 @@ import socket
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Annotated, Literal
 
-import tyro
-
-from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.arguments import Parser, RunFile
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
@@ -21,20 +17,22 @@ from torchtitan_diloco.net.alert_receivers import COMMAND, WEBHOOK, receivers_of
 class AlertsOptions:
     """Send a test message to the webhook and the command in [alerts]. Exits with 1 if one of them fails.
 
-    Run it where the hub or `run` will run. Any setting of FILE can be overridden with --section.key value.
+    Run it on the machine where the hub or `run` will run. Any setting of FILE can be overridden with --section.key
+    value.
     """
 
-    action: Annotated[Literal["test"], tyro.conf.Positional]
-    """What to do."""
-
-    file: Annotated[Path, tyro.conf.Positional]
+    file: RunFile
     """The TOML file of the hub or the run."""
+
+
+PARSER = Parser[AlertsOptions]("alerts test", AlertsOptions, with_settings=AlertsOptions)
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError."""
-    own, overrides = split_overrides(argv)
-    options = tyro.cli(AlertsOptions, args=own, prog="torchtitan-diloco alerts")
+    if not argv or argv[0] not in ("test", "-h", "--help"):
+        raise UserError("alerts: the only subcommand is `test`; run `torchtitan-diloco alerts test FILE`")
+    options, overrides = PARSER.parse(argv[1:] if argv[0] == "test" else argv)
     config = load_config(options.file, overrides).config
     if not config.alerts.has_receiver:
         raise UserError(f"{options.file} names no receiver; set {WEBHOOK} or {COMMAND}")

@@ -1,6 +1,5 @@
 """`torchtitan-diloco amend`: change settings of a live run on all islands."""
 
-import os
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,7 +9,7 @@ from typing import Annotated, Any
 
 import tyro
 
-from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.arguments import Parser, shown
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
 from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
@@ -44,35 +43,33 @@ LOOK_S = 0.5
 class AmendOptions(SourceOptions):
     """Change settings of a live run. All islands apply the change at the same slot.
 
-    Run this once, with --section.key value, for the hub or on a cluster where an island is training or will resume. It
-    prints the slot once the islands have agreed. Ctrl-C stops waiting but does not cancel the change. Editing the run's
-    TOML files is optional.
+    Give the changes as --section.key value. Run the command once, either with the hub or on a cluster where an island is
+    training or will resume. It prints the slot once the islands have agreed. Ctrl-C stops waiting but does not cancel
+    the change. You need not edit the run's TOML files.
     """
 
-    run: Annotated[str, tyro.conf.Positional]
+    run: Annotated[str, tyro.conf.Positional, shown("RUN")]
     """The hub's URL, or the run's folder or TOML file. In the hub's folder, the file stands for the hub."""
-
-    token_file: Path | None = None
-    """File that holds the hub's operator token."""
-
+    token_file: Annotated[Path | None, shown("FILE", "no token")] = None
+    """File that holds the hub's operator token. It is not needed if RUN is the TOML file in the hub's folder."""
     wait: bool = True
-    """Wait until the islands have agreed."""
-
-    weights: str | None = None
+    """Wait until the islands have agreed. With --no-wait, the command returns as soon as it has made the request."""
+    weights: Annotated[str | None, shown("W,W...", "unchanged")] = None
     """New weights of the [[data.sources]], in order, such as 3,1. A weight of 0 disables a source."""
-
-    lr_scale: float | None = None
+    lr_scale: Annotated[float | None, shown("FACTOR", "unchanged")] = None
     """Multiply the configured inner learning rate by this factor. It replaces an earlier factor, so 1 undoes it."""
-
     list: bool = False
-    """Show the amendments that the hub knows of, and whether the run has adopted them."""
+    """Show the amendments that the hub has received, and whether the run has adopted them."""
+
+
+PARSER = Parser[AmendOptions]("amend", AmendOptions, with_settings=AmendOptions)
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError."""
-    own, overrides = split_overrides(argv)
-    options = tyro.cli(AmendOptions, args=own, prog="torchtitan-diloco amend")
-    source = options.run = _hub_of(options, overrides) or str(options.run)
+    options, overrides = PARSER.parse(argv)
+    selects_run = any(word.startswith("--job.") for word in overrides)
+    source = options.run = ("" if selects_run else options.hub_of(options.run)) or options.run
     options.reject_unused([source])
     if options.list and (
         not is_url(source) or overrides or (options.weights, options.lr_scale) != (None, None)
@@ -81,18 +78,6 @@ def main(argv: Sequence[str]) -> int:
             "--list takes the hub's URL and no changes; a site's amendments are in its events.jsonl"
         )
     return (amend_at_hub if is_url(source) else amend_at_site)(options, overrides)
-
-
-def _hub_of(options: AmendOptions, overrides: Sequence[str]) -> str:
-    """Return the hub's URL if RUN is the run's file in the hub's folder and no island has trained there, or else ""."""
-    selects_run = any(word.startswith("--job.") for word in overrides)
-    if selects_run or is_url(options.run) or not os.path.isfile(options.run):
-        return ""
-    run = load_config(options.run)
-    is_hub = run.config.transport.urls and os.path.isfile(run.config.syncer.tokens)
-    if not is_hub or any(run_folder(run.config).glob("island-*")):
-        return ""
-    return options.find_hub(run)
 
 
 def amend_at_hub(options: AmendOptions, overrides: Sequence[str]) -> int:
@@ -175,7 +160,7 @@ def read(
         if bool(before) != bool(changes[MOMENTUM]):
             raise UserError(
                 f"{MOMENTUM}: cannot change from {before:g} to {changes[MOMENTUM]:g} in a run, since an amendment cannot "
-                "change it to or from 0; begin another run for that"
+                "change it to or from 0; start a new run for that"
             )
     if run.is_dir():
         return run, changes
@@ -251,7 +236,7 @@ def await_agreement(name: str, islands: Sequence[Path], tails: Sequence[EventTai
             if all(_state(island) == "done" for island in islands):
                 with suppress(OSError):
                     take_back(islands[0].parent, name)  # or it would apply if the run were extended
-                print("the run has ended before its islands could agree: nothing was changed")
+                print("the run ended before its islands could agree, so nothing was changed")
                 return 1
             print("no island of the run is running here; the change stays pending until one resumes")
             return 0

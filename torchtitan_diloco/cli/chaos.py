@@ -6,11 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
-import tyro
 from rich.console import Console
 from rich.table import Table
 
-from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -34,33 +33,35 @@ WITHOUT_END = 1_000_000
 class ChaosOptions:
     """Train on this machine as `run` does, inject faults, and report their cost.
 
-    PLAN is a TOML file: duration_s, seed, and [[faults]] (at_s, kind, island, lasts_s) or [random] (count, kinds,
-    lasts_s). An earlier run of this name is moved aside. Exit code 0: digests, ledger and losses pass their checks, 1: a
-    check failed or an island could not continue, 2: usage error.
+    An earlier run of the same name is moved aside. Any setting of FILE can be overridden with --section.key value. The
+    exit code is 0 if the digests, the ledger and the losses pass their checks, and 1 if a check fails or an island
+    cannot continue.
     """
 
-    file: Annotated[Path, tyro.conf.Positional]
+    file: RunFile
     """The run's TOML file."""
+    plan: Annotated[Path, shown("PLAN")]
+    """TOML file with the fault schedule. It has duration_s, seed, and either [[faults]] tables (at_s, kind, island,
+    lasts_s) or a [random] table (count, kinds, lasts_s).
+    """
+    islands: Annotated[int | None, shown("N", "the [[islands]] of FILE, or its semi_sync.num_islands")] = None
+    """Number of islands."""
+    ranks: Annotated[
+        str | None, shown("N[,N...]", "nodes x ranks of the island's [[islands]] table, or 1")
+    ] = None
+    """Processes per island: one number for all islands, or one number for each, such as 2,1."""
+    seed: Annotated[int | None, shown("N", "the seed in PLAN")] = None
+    """Seed from which the random faults are drawn."""
 
-    plan: Path
-    """TOML file with the fault schedule."""
 
-    islands: int | None = None
-    """Number of islands, as for `run`."""
-
-    ranks: str | None = None
-    """Processes per island, as for `run`."""
-
-    seed: int | None = None
-    """Seed for random faults; overrides the plan's seed."""
+PARSER = Parser[ChaosOptions]("chaos", ChaosOptions, with_settings=ChaosOptions)
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
     if argv[:1] == ["wire"]:
         return proxy.main(argv[1:])
-    own, overrides = split_overrides(argv)
-    options = tyro.cli(ChaosOptions, args=own, prog="torchtitan-diloco chaos")
+    options, overrides = PARSER.parse(argv)
     # Log every step so that steps can be counted.
     forced = [
         *("--metrics.log_freq", "1"),
@@ -130,7 +131,7 @@ def _print(console: Console, found: Goodput, chaos: FaultInjector, plan: Plan) -
     )
     if found.wall_s < plan.duration_s:
         console.print(
-            f"the run was over {plan.duration_s - found.wall_s:.0f} s before the plan's end: raise training.steps, "
+            f"the run ended {plan.duration_s - found.wall_s:.0f} s before the end of the plan; raise training.steps, "
             "or training.tokens if it is set"
         )
     if chaos.left_over:
@@ -139,5 +140,6 @@ def _print(console: Console, found: Goodput, chaos: FaultInjector, plan: Plan) -
         console.print(f"PROBLEM: {problem}")
     if not found.problems:
         console.print(
-            "one digest for every version, a ledger without gaps or repetitions, all losses are finite"
+            "all checks passed: the islands agree on every version of the parameters, the ledger has no gaps or "
+            "repetitions, and all losses are finite"
         )

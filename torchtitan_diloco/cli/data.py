@@ -12,7 +12,13 @@ from typing import Annotated, Any
 import tyro
 
 from torchtitan_diloco import units
-from torchtitan_diloco.cli.overrides import merge_repeated
+from torchtitan_diloco.cli.arguments import (
+    Also,
+    Parser,
+    shown,
+    shown_as_output,
+)
+from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.data.auditing.run_audit import audit_run, describe
 from torchtitan_diloco.data.megatron import is_megatron, megatron_paths, read_index
 from torchtitan_diloco.data.preparing.formats import Format
@@ -30,27 +36,32 @@ _FLAGS = Settings(input="--input", output="--output", tokenizer="--tokenizer", s
 
 @dataclass(kw_only=True, slots=True)
 class Prepare:
-    """Tokenise and pack text into a corpus folder.
+    """Tokenize text and pack it into a corpus folder.
 
-    Text files hold documents separated by blank lines, JSONL files one document a line, tables one a row.
+    In a text file, blank lines separate the documents. A JSONL file has one document per line, and a table has one per
+    row. If the input exceeds 16 MiB, an interrupted command resumes when you run it again.
     """
 
-    input: tuple[str, ...]
-    """Files (may be compressed), folders, quoted globs, hf:DATASET[:CONFIG[:SPLIT]] or bundled:kjv. May be repeated."""
-    tokenizer: str
-    """Folder, tokenizer.json or Hub name (OWNER/NAME) of a Hugging Face tokenizer; or bundled:bpe2048."""
-    seq_len: int
-    """Tokens per sequence (training.seq_len)."""
-    output: Path
-    """Corpus folder to create."""
-    text_key: str = "text"
-    """JSONL key or table column that contains the text."""
+    input: Annotated[tuple[str, ...], shown("SOURCE...")]
+    """The text to read: files (which may be compressed), folders, quoted globs, hf:DATASET[:CONFIG[:SPLIT]] or
+    bundled:kjv.
+    """
+    tokenizer: Annotated[str, shown("TOKENIZER")]
+    """A Hugging Face tokenizer, given as its folder, its tokenizer.json or its Hub name (OWNER/NAME); or
+    bundled:bpe2048.
+    """
+    seq_len: Annotated[int, shown("N")]
+    """Tokens per sequence. It must equal training.seq_len of the runs that read the corpus."""
+    output: Annotated[Path, shown_as_output("FOLDER")]
+    """The corpus folder to create."""
+    text_key: Annotated[str, shown("KEY")] = "text"
+    """The JSONL key or table column that contains the text."""
     format: Format = "auto"
-    """Input format, detected per file by default. `lines` reads text with one document per line."""
-    jobs: int | None = None
-    """Tokenizer processes (default: one per core). Input above 16 MiB resumes after an interruption."""
-    max_bad_rows: int = 0
-    """Skip and list up to this many malformed rows of JSON, CSV or tables, in all files together."""
+    """Format of the input. `auto` detects it for each file, and `lines` reads text with one document per line."""
+    jobs: Annotated[int | None, shown("N", "one per core")] = None
+    """Number of tokenizer processes."""
+    max_bad_rows: Annotated[int, shown("N")] = 0
+    """Skip and list up to this many malformed rows of JSON, CSV or tables, counted over all files."""
 
     def run(self) -> None:
         """Prepares and shows a summary."""
@@ -73,18 +84,18 @@ class Prepare:
 
 @dataclass(kw_only=True, slots=True)
 class Push:
-    """Copy corpora, tokenizers or checkpoints to a cluster with rsync. Rerun the command to resume."""
+    """Copy corpora, tokenizers or checkpoints to a cluster with rsync. Run the same command to resume."""
 
-    paths: tyro.conf.Positional[tuple[Path, ...]]
-    """Folders or files. For a Megatron corpus, give its prefix or the .bin file."""
-    site: str
-    """Profile of the cluster."""
-    to: str
-    """Destination folder on the cluster. Each path keeps its name."""
-    host: tuple[str, ...] = ()
-    """Hosts to copy through, [USER@]HOST, instead of the profile's."""
-    streams: int = 8
-    """Parallel connections. Between centres, one often carries 15 MB/s, while 32 carried 450 MB/s."""
+    paths: Annotated[tuple[Path, ...], tyro.conf.Positional, shown("PATH...")]
+    """The folders or files to copy. For a Megatron corpus, give its prefix or its .bin file."""
+    site: Annotated[str, shown("SITE")]
+    """Name of the cluster's site profile."""
+    to: Annotated[str, shown_as_output("FOLDER"), Also("--to")]
+    """Absolute path of the destination folder on the cluster. Each PATH keeps its name below that folder."""
+    host: Annotated[tuple[str, ...], shown("[USER@]HOST...", "those of the site profile")] = ()
+    """The cluster's hosts that receive the copy."""
+    streams: Annotated[int, shown("N")] = 8
+    """Number of parallel connections. Between centres, one often carries 15 MB/s, while 32 carried 450 MB/s."""
 
     def run(self) -> None:
         """Raises UserError when the cluster cannot be reached, or refuses."""
@@ -117,14 +128,14 @@ class Verify:
     Without --site, the result is stored, so that jobs need not verify the corpus again.
     """
 
-    path: tyro.conf.Positional[Path]
-    """Corpus folder, or the prefix or .bin of a Megatron corpus; with --site any folder or file."""
-    site: str | None = None
-    """Profile of a cluster that holds a copy."""
-    to: str = ""
-    """Destination folder that was given to `data push`."""
-    host: tuple[str, ...] = ()
-    """Transfer hosts, as for `data push`."""
+    path: Annotated[Path, tyro.conf.Positional, shown("CORPUS")]
+    """The corpus folder, or the prefix or .bin file of a Megatron corpus. With --site, any folder or file."""
+    site: Annotated[str | None, shown("SITE", "compare with the manifest")] = None
+    """Compare with the copy on the cluster that has this site profile."""
+    to: Annotated[str, shown_as_output("FOLDER", "none"), Also("--to")] = ""
+    """With --site, the destination folder that was given to `data push`. Nothing is written there."""
+    host: Annotated[tuple[str, ...], shown("[USER@]HOST...", "those of the site profile")] = ()
+    """With --site, the cluster's hosts that read the copy."""
 
     def run(self) -> None:
         """Raises UserError when something is missing or changed."""
@@ -137,16 +148,16 @@ class Verify:
             print(f"{place.folder}{files.below}: {len(files.names)} files, all identical")
             return
         if is_megatron(self.path):
-            largest = verify_megatron(self.path, setting="DIR", force=True)["largest"]
-            index = read_index(megatron_paths(self.path)[0], setting="DIR")
+            largest = verify_megatron(self.path, setting="CORPUS", force=True)["largest"]
+            index = read_index(megatron_paths(self.path)[0], setting="CORPUS")
             print(
                 f"{self.path}: {len(index.lengths)} sequences, {index.tokens} tokens, index and tokens agree; "
                 f"largest id {largest}"
             )
             return
-        manifest = verify_once(self.path, setting="DIR", force=True)
+        manifest = verify_once(self.path, setting="CORPUS", force=True)
         # Opening counts the sequences, which detects an incomplete file list, and stores the layout.
-        open_corpus(self.path, setting="DIR", force=True)
+        open_corpus(self.path, setting="CORPUS", force=True)
         size = sum(record.bytes for record in manifest.files)
         print(
             f"{self.path}: {len(manifest.files)} files, {size} bytes, all match the manifest; digest {manifest.digest}"
@@ -157,37 +168,38 @@ class Verify:
 class Inspect:
     """Show a corpus's size, tokenizer and digest."""
 
-    path: tyro.conf.Positional[Path]
-    """Corpus folder, or the prefix or .bin of a Megatron corpus."""
+    path: Annotated[Path, tyro.conf.Positional, shown("CORPUS")]
+    """The corpus folder, or the prefix or .bin file of a Megatron corpus."""
 
     def run(self) -> None:
         """Reads the manifest, or the head of a Megatron index, only."""
         if is_megatron(self.path):
-            index = read_index(megatron_paths(self.path)[0], setting="DIR")
+            index = read_index(megatron_paths(self.path)[0], setting="CORPUS")
             print(
                 f"{self.path}: Megatron corpus, {len(index.documents) - 1} documents in {len(index.lengths)} sequences, "
                 f"{index.tokens} tokens ({index.dtype.name})"
             )
             return
-        print(_summary(self.path, load_manifest(self.path, setting="DIR")))
+        print(_summary(self.path, load_manifest(self.path, setting="CORPUS")))
 
 
 @dataclass(slots=True)
 class Audit:
-    """Count a run's consumed, lost, repeated and deferred samples, per source and epoch, and its merged tokens.
+    """Count the samples that a run consumed, lost, repeated and deferred, per source and epoch, and its merged tokens.
 
-    Exits with 1 when a sample was consumed twice, or the ledgers conflict.
+    Exits with 1 if a sample was consumed twice, or if the islands' ledgers conflict.
     """
 
-    runs: tyro.conf.Positional[tuple[Path, ...]]
-    """Run folder. Give several if the islands use different file systems."""
+    runs: Annotated[tuple[Path, ...], tyro.conf.Positional, shown("RUN...")]
+    """The run's folder or TOML file. Give several folders if the islands use different file systems."""
     json: bool = False
-    """Print everything as JSON."""
+    """Print the result as JSON."""
 
     def run(self) -> int:
         """The exit code."""
-        run = read_folders(*self.runs)
-        report, accounts = audit_run(self.runs, events=run), accounts_of(run)
+        folders = [folder for given in self.runs for folder in run_folders(given)]
+        run = read_folders(*folders)
+        report, accounts = audit_run(folders, events=run), accounts_of(run)
         if self.json:
             print(json.dumps(report.to_json() | token_fields(*accounts.values()), indent=1))
         else:
@@ -202,16 +214,12 @@ Command = (
     | Annotated[Inspect, tyro.conf.subcommand("inspect")]
     | Annotated[Audit, tyro.conf.subcommand("audit")]
 )
+PARSER = Parser[Any]("data", Command)
 
 
 def main(argv: list[str]) -> int:
     """Runs ``data`` with the arguments after it; returns the exit code. Raises UserError."""
-    command = tyro.cli(
-        Command,
-        prog="torchtitan-diloco data",
-        description=__doc__,
-        args=merge_repeated(argv, ("--input", "--host")),
-    )
+    command, _ = PARSER.parse(argv)
     with interruptible():
         return command.run() or 0
 
@@ -222,7 +230,7 @@ def _summary(path: Path, manifest: Manifest) -> str:
         "corpus": str(path),
         "digest": manifest.digest,
         "sequences": f"{counts.sequences} of {manifest.seq_len} tokens ({manifest.dtype})",
-        "tokens": f"{counts.tokens} ({counts.dropped_tokens} more filled no whole sequence)",
+        "tokens": f"{counts.tokens} ({counts.dropped_tokens} more were dropped, because they did not fill a sequence)",
         "documents": str(counts.documents),
         "tokenizer": f"{tokenizer.path} ({tokenizer.vocab_size} entries, sha256 {tokenizer.sha256[:12]})",
         "sources": ", ".join(f"{record.name} ({record.bytes} bytes)" for record in manifest.sources[:10])

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import tyro
 
+from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, shown
 from torchtitan_diloco.cli.export import select
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
@@ -20,32 +21,38 @@ from torchtitan_diloco.observe.scores import combined, describe, scores, source_
 class Eval:
     """Measure the held-out loss and perplexity of the global parameters in a run's latest checkpoint.
 
-    Runs in one process, on a GPU if there is one. Relative paths in the run's configuration start at the working directory.
+    Runs in one process, on a GPU if there is one. Relative paths in the run's configuration start at the working
+    directory.
     """
 
-    run: Annotated[tyro.conf.Positional[Path], tyro.conf.arg(metavar="RUN")]
-    """Folder of the run, <job.dump_folder>/<job.name>; or that of its hub or of one milestone."""
-    data: Path | None = None
-    """Prepared or Megatron corpus (default: validation.dataset_path, or the data.held_out share)."""
-    sequences: int | None = None
-    """Evaluate a fixed sample of this many sequences (default: validation.sequences, or all; with --data, all)."""
-    batch_size: int = 1
+    run: Annotated[Path, tyro.conf.Positional, shown("RUN")]
+    """The run's folder or TOML file, the folder of its hub, or the folder of one milestone."""
+    data: Annotated[Path | None, shown("CORPUS", "validation.dataset_path, or the data.held_out share")] = (
+        None
+    )
+    """The prepared or Megatron corpus to evaluate on."""
+    sequences: Annotated[int | None, shown("N", "validation.sequences, or all; with --data, all")] = None
+    """Evaluate a fixed sample of this many sequences."""
+    batch_size: Annotated[int, shown("N")] = 1
     """Sequences per forward pass."""
-    island: int | None = None
-    """Island whose checkpoint is read (default: the most advanced)."""
-    step: int | None = None
-    """Step of the checkpoint or milestone to evaluate (default: the latest)."""
+    island: Annotated[int | None, shown("N", "the most advanced"), ISLAND_ID] = None
+    """The island whose checkpoint is read."""
+    step: Annotated[int | None, shown("STEP", "the latest")] = None
+    """Step of the checkpoint or milestone to evaluate."""
     hub: tyro.conf.FlagCreatePairsOff[bool] = False
     """Read a milestone of the hub, even if an island has a checkpoint."""
-    config: Path | None = None
-    """TOML file that the run was started with (default: RUN/config.toml, or the settings in the checkpoint)."""
+    config: Annotated[Path | None, shown("FILE", "RUN/config.toml, or the settings in the checkpoint")] = None
+    """The TOML file that the run was started with. Only checkpoints from before 0.4.0 need one."""
     json: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Print one JSON object."""
+    """Print the result as one JSON object."""
+
+
+PARSER = Parser[Eval]("eval", Eval)
 
 
 def main(argv: list[str]) -> int:
     """Returns 0. Raises UserError."""
-    options = tyro.cli(Eval, prog="torchtitan-diloco eval", args=argv)
+    options, _ = PARSER.parse(argv)
     for flag, count in (("--sequences", options.sequences), ("--batch-size", options.batch_size)):
         if count is not None and count < 1:
             raise UserError(f"{flag}: must be at least 1, not {count}")

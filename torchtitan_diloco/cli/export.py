@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import tyro
 
 from torchtitan_diloco.checkpoint.milestones import FOLDER, is_milestone
+from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, shown, shown_as_output
+from torchtitan_diloco.cli.sources import is_run_file, run_folders
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
@@ -28,27 +30,31 @@ FORMATS = {
 class Export:
     """Export the global parameters from a run's latest checkpoint, for evaluation, release or another run.
 
-    These are the parameters after the last sync, without later local steps. Training can continue during the export. Needs
-    no GPU or network, and memory for only a few layers.
+    These are the parameters after the last sync, without later local steps. Training can continue during the export. The
+    command needs no GPU or network, and memory for only a few layers.
     """
 
-    run: Annotated[tyro.conf.Positional[Path], tyro.conf.arg(metavar="RUN")]
-    """Folder of the run, <job.dump_folder>/<job.name>; or that of its hub or of one milestone."""
-    to: Path
-    """Output folder, created atomically."""
+    run: Annotated[Path, tyro.conf.Positional, shown("RUN")]
+    """The run's folder or TOML file, the folder of its hub, or the folder of one milestone."""
+    to: Annotated[Path, shown_as_output("FOLDER"), Also("--to")]
+    """The folder to create. It appears only when the export is complete."""
     format: Literal["dcp", "hf", "safetensors"]
-    """dcp: a checkpoint of TorchTitan. hf: a model folder of Hugging Face, with the tokenizer. safetensors: as hf, with
-    TorchTitan's names."""
+    """`dcp` writes a TorchTitan checkpoint. `hf` writes a Hugging Face model folder with the tokenizer. `safetensors` is
+    like `hf`, but keeps TorchTitan's tensor names.
+    """
     dtype: Literal["float32", "bfloat16"] = "float32"
     """Data type of the exported tensors; float32 is exact."""
-    island: int | None = None
-    """Island to export from (default: the most advanced)."""
-    step: int | None = None
-    """Step of the checkpoint or milestone to export (default: the latest)."""
+    island: Annotated[int | None, shown("N", "the most advanced"), ISLAND_ID] = None
+    """The island whose checkpoint is read."""
+    step: Annotated[int | None, shown("STEP", "the latest")] = None
+    """Step of the checkpoint or milestone to export."""
     hub: tyro.conf.FlagCreatePairsOff[bool] = False
     """Read a milestone of the hub, even if an island has a checkpoint."""
-    config: Path | None = None
-    """TOML file that the run was started with (default: RUN/config.toml). Only checkpoints from before 0.4.0 need one."""
+    config: Annotated[Path | None, shown("FILE", "RUN/config.toml, or the settings in the checkpoint")] = None
+    """The TOML file that the run was started with. Only checkpoints from before 0.4.0 need one."""
+
+
+PARSER = Parser[Export]("export", Export)
 
 
 def run_config(run: Path, file: Path | None) -> RunConfig:
@@ -73,6 +79,10 @@ def select(
     run: Path, file: Path | None, island: int | None, step: int | None, hub: bool
 ) -> tuple["Checkpoint", RunConfig]:
     """Select a checkpoint. Without a TOML file, return the configuration in its record. Raises UserError."""
+    if is_run_file(run):
+        run, given = run_folders(run, island)[0], run
+        if file is None and not (run / "config.toml").is_file():  # which also has the overrides
+            file = given
     has_file = _config_file(run, file, required=file is not None).is_file()
     config = run_config(run, file) if has_file else RunConfig()
     from torchtitan_diloco.export.checkpoints import newest
@@ -88,12 +98,12 @@ def select(
 
 def main(argv: list[str]) -> int:
     """Returns 0. Raises UserError."""
-    options = tyro.cli(Export, prog="torchtitan-diloco export", args=argv)
+    options, _ = PARSER.parse(argv)
     run, to = options.run, options.to
     if to.exists():
-        raise UserError(f"--to: {to} exists; name a new folder")
+        raise UserError(f"--output: {to} exists; name a new folder")
     if not to.absolute().parent.is_dir():
-        raise UserError(f"--to: there is no folder {to.absolute().parent}; make it, or name another")
+        raise UserError(f"--output: there is no folder {to.absolute().parent}; create it, or name another")
     chosen, config = select(run, options.config, options.island, options.step, options.hub)
     from torchtitan_diloco.export import export
 

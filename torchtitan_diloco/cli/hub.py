@@ -5,13 +5,13 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import tyro
 
 from torchtitan_diloco.cli import hub_init
+from torchtitan_diloco.cli.arguments import ISLAND_ID, POSITIONAL, Also, Parser, shown
 from torchtitan_diloco.cli.hub_init import MAX_ISLANDS, show_certificate
-from torchtitan_diloco.cli.overrides import split_overrides
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
 from torchtitan_diloco.cli.syncer import SyncerOptions, start
 from torchtitan_diloco.config.load import load_config
@@ -24,34 +24,36 @@ from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
 from torchtitan_diloco.observe.logs import log_to_stderr
 
 PORT, MILESTONE_INTERVAL = 29520, 1000
-Folder = Annotated[Path, tyro.conf.Positional, tyro.conf.arg(metavar="RUN.toml|FOLDER")]
-Island = Annotated[int, tyro.conf.Positional, tyro.conf.arg(metavar="ISLAND")]
-Hosts = Annotated[list[str], tyro.conf.UseAppendAction, tyro.conf.arg(metavar="NAME")]
+Folder = Annotated[Path, tyro.conf.Positional, shown("RUN")]
+Island = Annotated[int, shown("N"), Also(POSITIONAL), ISLAND_ID]
+Hosts = Annotated[list[str], tyro.conf.UseAppendAction]
 
 
 @dataclass(kw_only=True, slots=True)
 class Init:
     """Write the hub's certificate, tokens and systemd unit, and for each site a folder with its TOML file and commands.
 
-    Run it in the folder from which the hub will start, and again after each edit of the run's file. It keeps all credentials.
+    Run it in the folder from which the hub will start, and again after each edit of the run's file. Existing credentials
+    are kept.
 
-    With a FOLDER, --host, --name and --islands, it writes credentials and a hub.toml for a hub that lacks the run's file.
+    For a hub that does not have the run's file, give a folder as RUN, with --host, --name and --islands. The command
+    then writes the credentials and a hub.toml there.
     """
 
     folder: Folder
     """The run's TOML file, or the folder to write."""
-    host: Hosts = field(default_factory=list)
-    """A name or address for the certificate, besides those in transport.urls; repeat it for several."""
-    name: str | None = None
-    """With FOLDER, the run's job.name."""
-    islands: int | None = None
-    """With FOLDER, create tokens for islands 0 to this number minus 1."""
-    port: int = PORT
-    """With FOLDER, the hub's port."""
-    days: int = hub_init.DAYS
-    """Validity of the hub's certificate."""
-    milestone_interval: int = MILESTONE_INTERVAL
-    """With FOLDER, steps between the hub's milestones, to which `rollback URL` can return; 0 keeps none."""
+    host: Annotated[Hosts, shown("NAME", "only those in transport.urls")] = field(default_factory=list)
+    """A host name or address to put in the hub's certificate. Repeat the flag for several."""
+    name: Annotated[str | None, shown("NAME", "none")] = None
+    """The run's job.name. Required if RUN is a folder."""
+    islands: Annotated[int | None, shown("N", "none")] = None
+    """Create tokens for islands 0 to N - 1. Required if RUN is a folder."""
+    port: Annotated[int, shown("PORT")] = PORT
+    """If RUN is a folder, the port on which the hub listens."""
+    days: Annotated[int, shown("N")] = hub_init.DAYS
+    """Days for which the hub's certificate is valid."""
+    milestone_interval: Annotated[int, shown("STEPS")] = MILESTONE_INTERVAL
+    """If RUN is a folder, the steps between the hub's milestones, to which `rollback` can return; 0 keeps none."""
 
     def run(self) -> None:
         _require_range("--days", self.days, 1, AUTHORITY_DAYS)
@@ -66,7 +68,7 @@ class Init:
         ):
             raise UserError(
                 f"--name, --islands, --port and --milestone-interval do not apply to {self.folder}; set job.name, "
-                "[[islands]], syncer.bind and milestones.interval in that file"
+                "[[islands]], hub.bind and milestones.interval in that file"
             )
         else:
             hub_init.init(self.folder, self.host, self.days)
@@ -93,16 +95,18 @@ class Init:
 
 @dataclass(kw_only=True, slots=True)
 class Serve(SyncerOptions):
-    """Serve the islands of a run until SIGTERM or SIGINT. Needs no GPU or model, only the run's TOML file.
+    """Serve the islands of a run until SIGTERM or SIGINT. The hub needs no GPU or model, only the run's TOML file.
 
-    Any setting of FILE can be overridden with --section.key value. Logs go to stderr. A hub restarted on the same folder
-    resumes from its saved state, and islands reconnect automatically.
+    Any setting of FILE can be overridden with --section.key value. Logs go to stderr. A hub that is restarted in the
+    same folder resumes from its saved state, and the islands reconnect automatically.
     """
 
     restart: bool = False
     """Start the hub again whenever it ends, unless its first start fails or another hub takes over its folder."""
     unattended: bool = False
-    """For a start at boot: only warn of an unusable receiver of alerts, and with --restart, repeat a failed first start."""
+    """Use this for a start at boot. An unusable receiver of alerts is then only a warning, and --restart also repeats a
+    first start that fails.
+    """
 
     def run(self, overrides: Sequence[str]) -> int:
         if self.restart:
@@ -140,17 +144,17 @@ class Serve(SyncerOptions):
 class Evict(SourceOptions):
     """Remove an island from the running hub. The island exits, and can rejoin when it is started again."""
 
-    hub: Annotated[str, tyro.conf.Positional, tyro.conf.arg(metavar="URL|RUN.toml")]
-    """The hub's URL; or, in the hub's folder, the run's TOML file, which needs no options."""
+    hub: Annotated[str, tyro.conf.Positional, shown("RUN")]
+    """The hub's URL or, in the hub's folder, the run's TOML file."""
     island: Island
-    """The island's id."""
-    token_file: Path | None = None
-    """File that holds the hub's operator token."""
+    """The id of the island to evict."""
+    token_file: Annotated[Path | None, shown("FILE", "no token")] = None
+    """File that holds the hub's operator token. It is not needed if RUN is the TOML file in the hub's folder."""
 
     def run(self) -> None:
         from torchtitan_diloco.net.eviction import RemoteEviction
 
-        _require_range("ISLAND", self.island, 0, sys.maxsize)
+        _require_range("--island", self.island, 0, sys.maxsize)
         url = self.hub if is_url(self.hub) else self.find_hub(load_config(self.hub))
         RemoteEviction(url, self.token(), str(self.ca_file or "")).evict(self.island)
         print(
@@ -164,14 +168,16 @@ class Add:
     """Give another island a token. A running hub accepts it within seconds."""
 
     folder: Folder
-    """The run's TOML file, or the folder of a hub.toml."""
+    """The run's TOML file, or the folder that holds a hub.toml."""
     island: Island
-    """The island's id."""
-    host: Hosts = field(default_factory=list)
-    """The name by which this island reaches the hub. By default, all names in a certificate of the hub's own CA."""
+    """The id of the island to admit."""
+    host: Annotated[Hosts, shown("NAME", "all names in the certificate from `hub init`")] = field(
+        default_factory=list
+    )
+    """A host name by which this island reaches the hub. Repeat the flag for several."""
 
     def run(self) -> None:
-        _require_range("ISLAND", self.island, 0, MAX_ISLANDS - 1)
+        _require_range("--island", self.island, 0, MAX_ISLANDS - 1)
         if _is_file(self.folder):
             hub_init.add(self.folder, self.island, self.host)
             return
@@ -185,9 +191,9 @@ class Revoke:
     """Delete an island's token. A running hub refuses it within seconds, and then evicts the island."""
 
     folder: Folder
-    """The run's TOML file, or the folder of a hub.toml."""
+    """The run's TOML file, or the folder that holds a hub.toml."""
     island: Island
-    """The island's id."""
+    """The id of the island whose token is deleted."""
 
     def run(self) -> None:
         _folder_of(self.folder).revoke(self.island)
@@ -196,14 +202,14 @@ class Revoke:
 
 @dataclass(kw_only=True, slots=True)
 class Renew:
-    """Replace the hub's certificate. A running hub uses it within seconds, and the sites need nothing new."""
+    """Replace the hub's certificate. A running hub uses it within seconds, and the sites need no new files."""
 
     folder: Folder
-    """The run's TOML file, or the folder of a hub.toml."""
-    host: Hosts = field(default_factory=list)
-    """Another name or address for the certificate; it keeps the earlier ones."""
-    days: int = hub_init.DAYS
-    """Validity of the new certificate."""
+    """The run's TOML file, or the folder that holds a hub.toml."""
+    host: Annotated[Hosts, shown("NAME", "only the earlier names")] = field(default_factory=list)
+    """A host name or address to add to the certificate. Repeat the flag for several."""
+    days: Annotated[int, shown("N")] = hub_init.DAYS
+    """Days for which the new certificate is valid."""
 
     def run(self) -> None:
         _require_range("--days", self.days, 1, AUTHORITY_DAYS)
@@ -218,16 +224,14 @@ Command = (
     | Annotated[Revoke, tyro.conf.subcommand("revoke")]
     | Annotated[Renew, tyro.conf.subcommand("renew")]
 )
+PARSER = Parser[Any]("hub", Command, with_settings=Serve)
 
 
 def main(argv: list[str]) -> int:
     """Run the command and return the exit code. Raises UserError, or Resumable if a serving hub loses a worker."""
-    own, overrides = split_overrides(argv)
-    command = tyro.cli(Command, prog="torchtitan-diloco hub", args=own)  # type: ignore[call-overload]
+    command, overrides = PARSER.parse(argv)
     if isinstance(command, Serve):
         return command.run(overrides)
-    if overrides:
-        raise UserError(f"{overrides[0]}: only `hub serve` takes settings; write this one in the run's file")
     command.run()
     return 0
 

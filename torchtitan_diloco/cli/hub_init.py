@@ -67,7 +67,7 @@ def add(file: Path, island: int, hosts: Sequence[str]) -> None:
     config, folder = run.config, RunHubFolder(run)
     if not Path(config.syncer.tokens).exists():
         raise UserError(
-            f"syncer.tokens: {config.syncer.tokens} does not exist; run `hub init` in this folder first"
+            f"hub.tokens: {config.syncer.tokens} does not exist; run `hub init` in this folder first"
         )
     if config.islands and island not in (table.id for table in config.islands):
         raise UserError(f"{file} has no [[islands]] table with id = {island}; add one first")
@@ -112,7 +112,7 @@ def _address_warnings(run: Resolved) -> list[str]:
     host, _, port = bind.rpartition(":")
     found = []
     if urls and int(port) not in [url.port or (443 if url.scheme == "https" else 80) for url in urls]:
-        found.append(f"no address in transport.urls has the port of syncer.bind ({bind})")
+        found.append(f"no address in transport.urls has the port of hub.bind ({bind})")
     if is_loopback(host) and not all(is_loopback(url.hostname or "") for url in urls):
-        found.append(f'syncer.bind ({bind}) accepts only local connections; "0.0.0.0:{port}" accepts all')
+        found.append(f'hub.bind ({bind}) accepts only local connections; "0.0.0.0:{port}" accepts all')
     return found

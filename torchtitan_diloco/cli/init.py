@@ -9,6 +9,7 @@ from typing import Annotated
 import tyro
 
 from torchtitan_diloco import assets
+from torchtitan_diloco.cli.arguments import Parser, shown, shown_as_output
 from torchtitan_diloco.errors import UserError
 
 RECIPES = Path(assets.__file__).parent / "configs"
@@ -21,12 +22,15 @@ DEFAULT_RECIPE = "quickstart"
 class InitOptions:
     """Write a starting TOML file from a bundled recipe, and print the command that runs it."""
 
-    recipe: Annotated[tyro.conf.Positional[str | None], tyro.conf.arg(metavar="RECIPE")] = None
-    """Recipe to copy; quickstart if omitted."""
-    output: Annotated[Path | None, tyro.conf.arg(metavar="FILE")] = None
-    """File to create; RECIPE.toml if omitted. An existing file is never overwritten."""
+    recipe: Annotated[str | None, tyro.conf.Positional, shown("RECIPE", DEFAULT_RECIPE)] = None
+    """Name of the recipe to copy."""
+    output: Annotated[Path | None, shown_as_output("FILE", "RECIPE.toml")] = None
+    """The file to create. An existing file is never overwritten."""
     list: tyro.conf.FlagCreatePairsOff[bool] = False
     """List the recipes and exit."""
+
+
+PARSER = Parser[InitOptions]("init", InitOptions)
 
 
 def recipes() -> dict[str, str]:
@@ -40,7 +44,7 @@ def main(argv: list[str]) -> int:
     Raises:
         UserError: The recipe is unknown, or the output file exists or cannot be written.
     """
-    options = tyro.cli(InitOptions, prog="torchtitan-diloco init", args=argv)
+    options, _ = PARSER.parse(argv)
     known = recipes()
     if options.list:
         if options.recipe is not None or options.output is not None:

@@ -8,10 +8,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import tyro
 
+from torchtitan_diloco.cli.arguments import (
+    Also,
+    Parser,
+    shown,
+)
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.checks import require_torchft
 from torchtitan_diloco.net.port_file import write_port
@@ -22,27 +27,58 @@ if TYPE_CHECKING:
 COMPILED = "torchft._torchft"
 
 
+def _milliseconds(words: list[str]) -> int:
+    """Parse seconds into TorchFT's unit. Raises ValueError."""
+    milliseconds = 1000 * float(words[0])
+    if not (milliseconds == 0 or 1 <= milliseconds < 2**63):
+        raise ValueError(f"give a number of seconds, at least 0.001, not {words[0]}")
+    return round(milliseconds)
+
+
+def _seconds(milliseconds: str) -> str:
+    return str(int(milliseconds) / 1000)
+
+
+Milliseconds = Annotated[
+    int,
+    tyro.constructors.PrimitiveConstructorSpec(
+        nargs=1,
+        metavar="SECONDS",
+        instance_from_str=_milliseconds,
+        is_instance=lambda value: isinstance(value, int),
+        str_from_instance=lambda value: [f"{value / 1000:g}"],
+    ),
+]
+"""A duration that the command line gives in seconds, as [lighthouse] does."""
+
+
 @dataclass(kw_only=True, slots=True)
 class LighthouseOptions:
-    """Start a TorchFT Lighthouse and serve until SIGTERM or SIGINT. It logs on stderr."""
+    """Start a TorchFT Lighthouse and serve until SIGTERM or SIGINT. Logs go to stderr."""
 
-    bind: str = "127.0.0.1:29510"
-    """HOST:PORT to listen on; port 0 takes a free one. Anybody who can reach it can evict islands: keep it private."""
+    bind: Annotated[str, shown("HOST:PORT")] = "127.0.0.1:29510"
+    """Address to listen on; port 0 takes a free port. Keep it private, because anybody who can reach it can evict
+    islands.
+    """
+    min_replicas: Annotated[int, shown("N")] = 1
+    """Number of islands that a quorum needs."""
+    join_timeout_ms: Annotated[
+        Milliseconds, shown("SECONDS", name="join-timeout-s"), Also("--join-timeout-ms", _seconds)
+    ] = 1000
+    """How long a quorum waits for islands that send heartbeats but have not yet requested the quorum."""
+    quorum_tick_ms: Annotated[
+        Milliseconds, shown("SECONDS", name="quorum-tick-s"), Also("--quorum-tick-ms", _seconds)
+    ] = 100
+    """Time between two checks for a quorum."""
+    heartbeat_timeout_ms: Annotated[
+        Milliseconds, shown("SECONDS", name="heartbeat-timeout-s"), Also("--heartbeat-timeout-ms", _seconds)
+    ] = 5000
+    """Time without a heartbeat after which an island is evicted."""
+    port_file: Annotated[Path | None, shown("PATH", "no file")] = None
+    """Write the server's port to this file once it listens."""
 
-    min_replicas: int = 1
-    """Islands needed for a quorum."""
 
-    join_timeout_ms: int = 1000
-    """How long a quorum waits for islands that heartbeat but have not asked for it."""
-
-    quorum_tick_ms: int = 100
-    """Interval between quorum checks."""
-
-    heartbeat_timeout_ms: int = 5000
-    """An island without a heartbeat for this long counts as gone."""
-
-    port_file: Path | None = None
-    """Write the port here once the server listens."""
+PARSER = Parser[LighthouseOptions]("lighthouse", LighthouseOptions)
 
 
 def serve(options: LighthouseOptions) -> None:
@@ -79,7 +115,7 @@ def _serve_until(stop: set[signal.Signals], options: LighthouseOptions) -> None:
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code."""
-    serve(tyro.cli(LighthouseOptions, args=list(argv), prog="torchtitan-diloco lighthouse"))
+    serve(PARSER.parse(argv)[0])
     return 0
 
 
@@ -101,7 +137,7 @@ def _listen(options: LighthouseOptions) -> "LighthouseServer":
     host, _, port = options.bind.rpartition(":")
     if not host or not port.isdigit():
         raise UserError(
-            f"--bind {options.bind}: not HOST:PORT; for instance 127.0.0.1:29510, or 127.0.0.1:0 for a free port"
+            f"--bind {options.bind}: not HOST:PORT; give for instance 127.0.0.1:29510, or 127.0.0.1:0 for a free port"
         )
     try:
         return _server_class()(

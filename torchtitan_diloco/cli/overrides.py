@@ -9,18 +9,19 @@ BOOLEAN = ("true", "false", "yes", "no", "on", "off", "1", "0")
 """Words treated as boolean values. Only the first two are valid; the others produce an error later."""
 
 
-def split_overrides(argv: Sequence[str]) -> tuple[list[str], list[str]]:
+def split_overrides(argv: Sequence[str], flags: Sequence[str] = ()) -> tuple[list[str], list[str]]:
     """Split ``argv`` into the command's own arguments and `--section.key [value]` overrides.
 
     The word after a key, known or not, is its value unless it starts with `--`. A boolean key may omit its value, even
-    before a path.
+    before a path. ``flags`` are the command's own, even if they contain a dot.
     """
     own: list[str] = []
     overrides: list[str] = []
     words = list(argv)
     while words:
         word = words.pop(0)
-        if not (word.startswith("--") and "." in word.partition("=")[0]):
+        name = word.partition("=")[0]
+        if not (name.startswith("--") and "." in name) or name in flags:
             own.append(word)
             continue
         overrides.append(word)

@@ -12,7 +12,7 @@ import tyro
 from rich.console import Console
 
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
-from torchtitan_diloco.cli.overrides import merge_repeated, split_overrides
+from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.validation.gateways import broken_gateways
 from torchtitan_diloco.config.validation.rules import broken_relations
@@ -43,65 +43,69 @@ class PlanOptions:
     Any setting of FILE can be overridden with --section.key value. See also `torchtitan-diloco plan goodput --help`.
     """
 
-    file: Annotated[Path, tyro.conf.Positional]
+    file: RunFile
     """The run's TOML file."""
-
-    wan: tyro.conf.UseAppendAction[list[str]] = field(default_factory=list)
-    """Rate and one-way delay of the islands' links, such as 2Gbit,25ms. Give it once, or once per island."""
-
-    hub_wan: str | None = None
-    """Rate of the hub's link, which the islands share (default: not a limit)."""
-
-    merge_threads: int = 1
-    """The hub's cores or, over gloo, each island's OMP_NUM_THREADS."""
-
-    calibrate: tyro.conf.UseAppendAction[list[Path]] = field(default_factory=list)
-    """Take step times from this run folder, of the same model, batch and hardware. Repeat it for several sites."""
-
-    step_s: tyro.conf.UseAppendAction[list[float]] = field(default_factory=list)
-    """Seconds per inner step. Give it once, or once per island."""
-
-    mfu: float = DEFAULT_MFU
+    wan: Annotated[list[str], tyro.conf.UseAppendAction, shown("RATE,DELAY", "none")] = field(
+        default_factory=list
+    )
+    """Rate and one-way delay of the islands' links, such as 2Gbit,25ms. You must give it, either once or once per
+    island.
+    """
+    hub_wan: Annotated[str | None, shown("RATE", "no limit")] = None
+    """Rate of the hub's link, which the islands share."""
+    merge_threads: Annotated[int, shown("N")] = 1
+    """Threads that merge the updates: the hub's cores or, over gloo, each island's OMP_NUM_THREADS."""
+    calibrate: Annotated[list[Path], tyro.conf.UseAppendAction, shown("FOLDER", "none")] = field(
+        default_factory=list
+    )
+    """Take the step times from this folder of a run with the same model, batch and hardware. Repeat the flag for several
+    sites.
+    """
+    step_s: Annotated[list[float], tyro.conf.UseAppendAction, shown("SECONDS", "estimated from --mfu")] = (
+        field(default_factory=list)
+    )
+    """Time of one inner step. Give it once, or once per island."""
+    mfu: Annotated[float, shown("FRACTION")] = DEFAULT_MFU
     """Model FLOPs utilization from which unknown step times are estimated."""
-
-    site: str = DEFAULT_SITE
-    """Site profile of islands that name none."""
-
+    site: Annotated[str, shown("SITE")] = DEFAULT_SITE
+    """Site profile of the islands that do not name one."""
     json: bool = False
-    """Print JSON."""
+    """Print the result as JSON."""
+
+
+PARSER = Parser[PlanOptions]("plan", PlanOptions, with_settings=PlanOptions)
 
 
 @dataclass(kw_only=True, slots=True)
 class GoodputOptions:
-    """Simulate chip failures, and compare data parallelism with islands that fail independently."""
+    """Simulate chip failures, and compare data parallelism with islands that fail independently.
 
-    chips: tuple[int, ...] = failures.CHIPS
-    """Total chip counts, one per column."""
+    The simulation models the system of the Decoupled DiLoCo paper, not a run of this package.
+    """
 
-    islands: tuple[int, ...] = failures.ISLANDS
-    """Island counts, one per row."""
-
-    days: float = 7.0
-    """Simulated time."""
-
-    seed: int = 0
-    """Seed of the failures."""
-
+    chips: Annotated[tuple[int, ...], shown("N...")] = failures.CHIPS
+    """Total numbers of chips to simulate. Each is a column of the table."""
+    islands: Annotated[tuple[int, ...], shown("N...")] = failures.ISLANDS
+    """Numbers of islands to simulate. Each is a row of the table."""
+    days: Annotated[float, shown("DAYS")] = 7.0
+    """Length of the simulated training."""
+    seed: Annotated[int, shown("N")] = 0
+    """Seed from which the failures are drawn."""
     model: tyro.conf.OmitArgPrefixes[failures.FailureModel] = field(default_factory=failures.FailureModel)
-
     json: bool = False
-    """Print JSON."""
+    """Print the result as JSON."""
+
+
+GOODPUT_PARSER = Parser[GoodputOptions]("plan goodput", GoodputOptions)
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
     console = Console(highlight=False, markup=False, emoji=False, width=None if sys.stdout.isatty() else 120)
     if argv and argv[0] == "goodput":
-        words = merge_repeated(argv[1:], ("--chips", "--islands"))
-        _goodput(tyro.cli(GoodputOptions, args=words, prog="torchtitan-diloco plan goodput"), console)
+        _goodput(GOODPUT_PARSER.parse(argv[1:])[0], console)
     else:
-        own, overrides = split_overrides(argv)
-        _plan(tyro.cli(PlanOptions, args=own, prog="torchtitan-diloco plan"), overrides, console)
+        _plan(*PARSER.parse(argv), console)
     return 0
 
 

@@ -10,13 +10,12 @@ from pathlib import Path
 from typing import Annotated
 
 import psutil
-import tyro
 from rich import box
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, RunFile, shown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, hub_paths, island_paths, require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
@@ -49,47 +48,44 @@ WAY = {"out": "out ->", "in": "<- in", "here": "here"}
 class PreflightOptions:
     """Check that an island can run, in at most ten seconds.
 
-    On a login node, with --site: checks settings, files, disk space and software. On a compute node: checks GPUs, memory,
-    files, and outbound and inbound connections. On the hub's host, with --hub: measures for up to a minute whether the host
-    keeps up with the run. Exit code 0: no check failed, 2: a check failed; the table shows the remedy. Any setting of FILE
-    can be overridden with --section.key value.
+    On a login node, give --site to check settings, files, disk space and software. On a compute node, the command checks
+    GPUs, memory, files, and outbound and inbound connections. On the hub's host, give --hub to measure for up to a
+    minute whether the host keeps up with the run.
+
+    If a check fails, the exit code is 2 and the table shows the remedy. Any setting of FILE can be overridden with
+    --section.key value.
     """
 
-    file: Annotated[Path, tyro.conf.Positional]
+    file: RunFile
     """The run's TOML file."""
-
-    site: str | None = None
-    """Site profile of this login node's cluster."""
-
-    island: int | None = None
-    """Island to check (default: the island at the site, or island.id of FILE)."""
-
-    leave_out: Path | None = None
-    """In a job: if this node is faulty, record it in this folder for later jobs to exclude, and exit with 75; otherwise
-    exit with 0.
+    site: Annotated[str | None, shown("SITE", "check a compute node")] = None
+    """Check a login node of the cluster that has this site profile."""
+    island: Annotated[int | None, shown("N", "the island at the site, or island.id of FILE"), ISLAND_ID] = (
+        None
+    )
+    """The island to check."""
+    leave_out: Annotated[Path | None, shown("FOLDER", "record nothing")] = None
+    """Inside a job, record this node in FOLDER if it is faulty, so that later jobs exclude it. The exit code is then 75
+    for a faulty node, and otherwise 0.
     """
-
-    wait: float = 0.0
-    """Additional seconds to wait for the preflights of other islands."""
-
+    wait: Annotated[float, shown("SECONDS")] = 0.0
+    """Additional time to wait for the preflights of other islands."""
     hub: bool = False
-    """Measure this host as the run's hub. It is the default for a file from `hub init`."""
+    """Measure this host as the run's hub. A hub.toml from `hub init` implies this flag."""
+    run: Annotated[Path | None, shown("ISLANDS_FILE", "FILE")] = None
+    """With --hub, the islands' TOML file, if FILE has only the hub's settings."""
+    step_s: Annotated[float | None, shown("SECONDS", "estimated as by `plan`")] = None
+    """With --hub, the time of one inner step."""
 
-    run: Path | None = None
-    """With --hub: the islands' TOML file, if FILE has only the hub's settings."""
 
-    step_s: float | None = None
-    """With --hub: seconds per inner step (default: estimated as by `plan`)."""
+PARSER = Parser[PreflightOptions]("preflight", PreflightOptions, with_settings=PreflightOptions)
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
-    own, overrides = split_overrides(argv)
-    options = tyro.cli(PreflightOptions, args=own, prog="torchtitan-diloco preflight")
+    options, overrides = PARSER.parse(argv)
     if not 0 <= options.wait < 86400:
-        raise UserError(f"--wait {options.wait:g}: give seconds from 0 to a day")
-    if any(word.partition("=")[0] == "--island.id" for word in overrides):
-        raise UserError("island.id: `preflight` takes --island N instead")
+        raise UserError(f"--wait {options.wait:g}: give a number of seconds, at least 0 and less than a day")
     loaded = load_config(options.file, overrides)
     if options.hub or (has_only_hub(loaded.config) and options.site is None and options.island is None):
         return check_hub_host(loaded.config, options, overrides)

@@ -10,6 +10,7 @@ from typing import Annotated
 import tyro
 from rich.console import Group
 
+from torchtitan_diloco.cli.arguments import Parser, shown, shown_as_output
 from torchtitan_diloco.cli.sources import SourceOptions
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import NotARun
@@ -27,19 +28,22 @@ HTML = (".html", ".htm")
 class Report(SourceOptions):
     """Compare runs by loss, time, traffic and fault recovery, in one HTML file that works offline."""
 
-    runs: Annotated[tyro.conf.Positional[list[str]], tyro.conf.arg(metavar="RUN...")]
+    runs: Annotated[list[str], tyro.conf.Positional, shown("RUN...")]
     """The runs' folders or TOML files, or their hubs' URLs."""
-    output: Annotated[Path, tyro.conf.arg(aliases=["-o"])] = Path("report.html")
-    """HTML file to write."""
-    csv: Path | None = None
-    """Also write the summary to this file, NAME.csv, with NAME-curves.csv and NAME-faults.csv beside it."""
-    target_loss: float | None = None
-    """Loss for "time to target" (default: the lowest that all runs reach)."""
+    output: Annotated[Path, shown_as_output("FILE")] = Path("report.html")
+    """The HTML file to write."""
+    csv: Annotated[Path | None, shown("NAME.csv", "no CSV files")] = None
+    """Also write the summary to this file, with NAME-curves.csv and NAME-faults.csv beside it."""
+    target_loss: Annotated[float | None, shown("LOSS", "the lowest that all runs reach")] = None
+    """The loss for which the report gives each run's "time to target"."""
+
+
+PARSER = Parser[Report]("report", Report)
 
 
 def main(argv: list[str]) -> int:
     """Returns 0. Raises UserError."""
-    options = tyro.cli(Report, prog="torchtitan-diloco report", args=argv)
+    options, _ = PARSER.parse(argv)
     if not options.runs:
         raise UserError("report: give at least one run folder, <job.dump_folder>/<job.name>")
     if options.target_loss is not None and not 0 < options.target_loss < math.inf:

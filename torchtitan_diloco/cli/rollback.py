@@ -8,6 +8,7 @@ from typing import Annotated
 
 import tyro
 
+from torchtitan_diloco.cli.arguments import Also, Parser, shown
 from torchtitan_diloco.cli.sources import SourceOptions, is_url
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.rollback import LocalRollback
@@ -16,35 +17,38 @@ from torchtitan_diloco.net.rollbacks import History, RemoteRollback, RollbackReq
 
 @dataclass(kw_only=True, slots=True)
 class RollbackOptions(SourceOptions):
-    """Return a whole run to a milestone or checkpoint. Run it once, at the hub or at any one site.
+    """Return a whole run to a milestone or checkpoint. Run the command once, at the hub or at any one site.
 
-    Training islands follow at their next sync, and the others when they next start. Later checkpoints and milestones are
-    moved to a folder named "discarded", and the run never returns to them. The command is safe to interrupt and to repeat.
+    Islands that are training follow at their next sync, and the others when they next start. Later checkpoints and
+    milestones are moved to a folder named "discarded", and the run never returns to them. The command is safe to
+    interrupt and to repeat.
     """
 
-    run: Annotated[str, tyro.conf.Positional]
-    """The hub's URL, for its milestones; or the run's folder or TOML file, for the checkpoints and milestones there."""
-
-    token_file: Path | None = None
-    """File that holds the hub's operator token."""
-
-    to: int | None = None
-    """The step to return to."""
-
+    run: Annotated[str, tyro.conf.Positional, shown("RUN")]
+    """The hub's URL, to use the hub's milestones; or the run's folder or TOML file, to use the checkpoints and
+    milestones in that folder. In the hub's folder, the file stands for the hub.
+    """
+    token_file: Annotated[Path | None, shown("FILE", "no token")] = None
+    """File that holds the hub's operator token. It is not needed if RUN is the TOML file in the hub's folder."""
+    to: Annotated[int | None, shown("STEP", "none", name="step"), Also("--to")] = None
+    """The step to return to. Give either this or --list."""
     list: bool = False
     """Show the steps that the run can return to, and its earlier rollbacks."""
-
     skip_data: bool = False
-    """Skip the samples that the run has consumed since that step. By default it reads [[data.sources]] again from there."""
+    """Skip the samples that the run has consumed since that step. Without this flag, the run reads them again."""
+
+
+PARSER = Parser[RollbackOptions]("rollback", RollbackOptions)
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError."""
-    options = tyro.cli(RollbackOptions, args=argv, prog="torchtitan-diloco rollback")
+    options, _ = PARSER.parse(argv)
     if options.list == (options.to is not None) or (options.list and options.skip_data):
-        raise UserError("rollback: give either --list, or --to STEP with or without --skip-data")
+        raise UserError("rollback: give either --list, or --step STEP with or without --skip-data")
     if options.to is not None and options.to < 0:
-        raise UserError(f"--to {options.to}: give a step that --list shows")
+        raise UserError(f"--step {options.to}: give a step that --list shows")
+    options.run = options.hub_of(options.run) or options.run
     options.reject_unused([options.run])
     run = (
         RemoteRollback(options.run, options.token(), str(options.ca_file or ""))
@@ -62,9 +66,9 @@ def main(argv: Sequence[str]) -> int:
     else:
         print(f"requested: the run returns to step {options.to}{data}")
         print(
-            "an island of this folder carries it out at its next sync or start; all other islands then follow"
+            "an island in this folder rolls back at its next sync or start, and all other islands then follow"
         )
-    print('the later checkpoints stay on the disk, in "discarded", until the next ones do not fit')
+    print('the later checkpoints stay in "discarded" until new checkpoints need the disk space')
     return 0
 
 

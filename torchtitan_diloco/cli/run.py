@@ -5,9 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
-import tyro
-
-from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
@@ -21,34 +19,34 @@ from torchtitan_diloco.observe.tape import read_tape, recorded_islands
 
 @dataclass(kw_only=True, slots=True)
 class RunOptions:
-    """Train on this machine: a Lighthouse (or a hub), one torchrun per island, one live table.
+    """Train on this machine. The command starts a Lighthouse or a hub and one torchrun per island, and shows their
+    progress.
 
-    Any setting of FILE can be overridden with --section.key value. Ctrl-C drains: every island saves a checkpoint and
-    exits. Rerun the command to resume. Exit code 0: done, 75: stopped early and resumable, 2: usage error, 1: failure.
+    Any setting of FILE can be overridden with --section.key value. On Ctrl-C every island saves a checkpoint and exits,
+    and the exit code is 75. Run the same command to resume.
     """
 
-    file: Annotated[Path, tyro.conf.Positional]
+    file: RunFile
     """The run's TOML file."""
-
-    islands: int | None = None
-    """Number of islands (default: the [[islands]] of FILE, or its semi_sync.num_islands)."""
-
-    ranks: str | None = None
-    """Processes per island: one number for all, or a comma list with one per island (default: nodes x ranks of its
-    [[islands]] table, or 1)."""
-
-    max_restarts: int = 3
-    """Maximum consecutive restarts of an island that makes no progress."""
-
-    drain_limit: float = DRAIN_LIMIT_S
-    """Seconds that islands get to save and exit after a stop request, before they are killed."""
-
+    islands: Annotated[int | None, shown("N", "the [[islands]] of FILE, or its semi_sync.num_islands")] = None
+    """Number of islands."""
+    ranks: Annotated[
+        str | None, shown("N[,N...]", "nodes x ranks of the island's [[islands]] table, or 1")
+    ] = None
+    """Processes per island: one number for all islands, or one number for each, such as 2,1."""
+    max_restarts: Annotated[int, shown("N")] = 3
+    """How often in a row an island that makes no progress is restarted."""
+    drain_limit: Annotated[float, shown("SECONDS")] = DRAIN_LIMIT_S
+    """Time that islands get to save and exit after a stop request, before they are killed."""
     fresh: bool = False
     """Move an earlier run of this name aside and start from scratch."""
+    replay: Annotated[Path | None, shown("FOLDER", "no replay")] = None
+    """Reproduce a finished decoupled run bit for bit from the event tape in its folder. Give the same settings and
+    another job.name.
+    """
 
-    replay: Path | None = None
-    """Reproduce a finished decoupled run bit for bit from the event tape in this run folder. Give the same settings and
-    another job.name."""
+
+PARSER = Parser[RunOptions]("run", RunOptions, with_settings=RunOptions)
 
 
 def parse_ranks(ranks: str, islands: int) -> list[int]:
@@ -133,8 +131,7 @@ def require_replayable(config: RunConfig, islands: list[int]) -> None:
 
 def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
     """Run the command and return the exit code. Raises UserError for wrong usage or configuration."""
-    own, overrides = split_overrides(argv)
-    options = tyro.cli(RunOptions, args=own, prog="torchtitan-diloco run")
+    options, overrides = PARSER.parse(argv)
     if options.max_restarts < 0:
         raise UserError(f"--max-restarts {options.max_restarts}: give 0 or more")
     if not options.drain_limit > 0:

@@ -11,7 +11,13 @@ from typing import Annotated, Any
 
 import tyro
 
-from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.arguments import (
+    ISLAND_ID,
+    Also,
+    Parser,
+    shown,
+    shown_as_output,
+)
 from torchtitan_diloco.cli.preflight import island_of
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
@@ -34,32 +40,36 @@ WALLTIME = "00:30:00"
 class Selftest:
     """Train a tiny model with each method, kill and rejoin an island, save, resume, and compare losses with a CPU run.
 
-    Uses up to four GPUs, or the CPU if there are none. With --site, set the job's options with --slurm.KEY VALUE.
-    Exit code 0: no check failed, 1: a check failed, 2: usage error.
+    Uses up to four GPUs, or the CPU if there are none. With --site, set the job's options with --slurm.KEY VALUE. Exits
+    with 1 if a check fails.
     """
 
-    file: Annotated[Path | None, tyro.conf.Positional] = None
-    """With --site, a run's TOML file whose [slurm] settings the job uses, except for its size and time."""
-    site: str | None = None
+    file: Annotated[Path | None, tyro.conf.Positional, shown("FILE", "none")] = None
+    """With --site, a run's TOML file. The job uses its [slurm] settings, except for the size and the walltime."""
+    site: Annotated[str | None, shown("SITE", "run on this machine")] = None
     """Submit a one-node Slurm job with this site profile, and wait for it."""
-    island: int | None = None
-    """The island of FILE whose settings apply (default: the one at the site)."""
-    only: str = ",".join(CHECKS)
-    """Comma list of the checks to run."""
-    folder: Path | None = None
-    """New or empty folder for the runs, logs and report.json (default: outputs/selftest-TIME)."""
-    timeout: float = 600.0
-    """Seconds to wait for each run."""
+    island: Annotated[int | None, shown("N", "the island at the site"), ISLAND_ID] = None
+    """The island of FILE whose settings apply."""
+    only: Annotated[str, shown("CHECK,...")] = ",".join(CHECKS)
+    """The checks to run, separated by commas."""
+    folder: Annotated[Path | None, shown_as_output("FOLDER", "outputs/selftest-TIME"), Also("--folder")] = (
+        None
+    )
+    """A new or empty folder for the runs, the logs and report.json."""
+    timeout: Annotated[float, shown("SECONDS")] = 600.0
+    """Time to wait for each run."""
     json: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Print one JSON object, for a bug report."""
+    """Print the result as one JSON object, for a bug report."""
     dry_run: tyro.conf.FlagCreatePairsOff[bool] = False
     """With --site, print the job script and submit nothing."""
 
 
+PARSER = Parser[Selftest]("selftest", Selftest, with_settings=Selftest)
+
+
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError."""
-    own, overrides = split_overrides(argv)
-    options = tyro.cli(Selftest, args=own, prog="torchtitan-diloco selftest")
+    options, overrides = PARSER.parse(argv)
     _validate(options, overrides)
     folder = (options.folder or Path("outputs", time.strftime("selftest-%Y%m%d-%H%M%S"))).absolute()
     if options.site is None:
@@ -101,9 +111,9 @@ def _create(folder: Path) -> None:
             (folder / REPORT).touch()
             (folder / REPORT).unlink()
     except OSError as error:
-        raise UserError(f"--folder: cannot write to {folder} ({error.strerror}); choose another") from error
+        raise UserError(f"--output: cannot write to {folder} ({error.strerror}); choose another") from error
     if used:
-        raise UserError(f"--folder: {folder} is not empty; choose a new one")
+        raise UserError(f"--output: {folder} is not empty; choose a new one")
 
 
 def _run_here(options: Selftest, folder: Path) -> dict[str, Any]:

@@ -5,15 +5,16 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import tyro
 
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
-from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, RunFile, shown
 from torchtitan_diloco.cli.preflight import island_of
 from torchtitan_diloco.cli.run import require_ranks
-from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.cli.sources import run_folders
+from torchtitan_diloco.config import dump
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import SLURM_PATHS, require_expanded, unexpanded
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -38,36 +39,38 @@ DRAIN = "USR2"
 
 @dataclass(kw_only=True, slots=True)
 class Submit:
-    """Submit the jobs of one island, on a login node of its site.
+    """Submit the jobs of one island. Run the command on a login node of the island's site.
 
     Each job resumes from the previous one, and the job that finishes training cancels the rest. Any setting of FILE,
     including [slurm], can be overridden with --section.key value.
     """
 
-    file: Annotated[Path, tyro.conf.Positional]
+    file: RunFile
     """The run's TOML file."""
-    island: int | None = None
-    """Which island (default: the only one)."""
-    site: str | None = None
-    """Site profile (default: from the [[islands]] table, or detected from the hostname)."""
-    chain: int = 1
-    """Number of jobs, one after the other."""
+    island: Annotated[int | None, shown("N", "the only island, or the only one at --site"), ISLAND_ID] = None
+    """The island to submit."""
+    site: Annotated[
+        str | None, shown("SITE", "the island's site in [[islands]], or detected from the hostname")
+    ] = None
+    """Name of the cluster's site profile."""
+    chain: Annotated[int, shown("N")] = 1
+    """Number of jobs to submit. They run one after the other."""
     add: bool = False
     """Extend the chain of an island that already has queued jobs."""
     rejoin: bool = False
-    """Submit an island that has finished, because its run was rolled back at another site."""
+    """Submit an island even though it has finished. Use this after its run was rolled back at another site."""
     dry_run: bool = False
-    """Print the script and submit nothing."""
+    """Print the job script and submit nothing."""
 
 
 @dataclass(kw_only=True, slots=True)
 class OfRun:
     """Options that select a run and its islands."""
 
-    run: str
-    """Name of the run (job.name), or its folder where that is not below ./outputs."""
-    island: int | None = None
-    """Only this island."""
+    run: Annotated[str, tyro.conf.Positional, shown("RUN"), Also("--run")]
+    """The run's folder or TOML file. For a run below ./outputs, its job.name is enough."""
+    island: Annotated[int | None, shown("N", "all islands on this cluster"), ISLAND_ID] = None
+    """Limit the command to this island."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -89,8 +92,8 @@ class Cancel(OfRun):
 class Sites:
     """List the known sites, or show the profile of one with the origin of each value."""
 
-    name: Annotated[str | None, tyro.conf.Positional] = None
-    """Site name."""
+    name: Annotated[str | None, tyro.conf.Positional, shown("SITE", "list all sites")] = None
+    """The site whose profile is shown."""
 
 
 Command = (
@@ -100,16 +103,14 @@ Command = (
     | Annotated[Cancel, tyro.conf.subcommand("cancel")]
     | Annotated[Sites, tyro.conf.subcommand("sites")]
 )
+PARSER = Parser[Any]("slurm", Command, with_settings=Submit)
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError for wrong usage or configuration, or if Slurm fails."""
-    own, overrides = split_overrides(argv)
-    command = tyro.cli(Command, args=own, prog="torchtitan-diloco slurm", description=__doc__)  # type: ignore[arg-type]
+    command, overrides = PARSER.parse(argv)
     if isinstance(command, Submit):
         return submit(command, overrides)
-    if overrides:
-        raise UserError(f"{overrides[0]}: only `slurm submit` takes settings")
     if isinstance(command, Sites):
         show_sites(command.name)
     else:
@@ -119,8 +120,6 @@ def main(argv: Sequence[str]) -> int:
 
 def submit(options: Submit, overrides: Sequence[str]) -> int:
     """Validate and submit an island's jobs, and return the exit code. Raises as `main` does."""
-    if any(word.partition("=")[0] == "--island.id" for word in overrides):
-        raise UserError("island.id: `slurm submit` takes --island N instead")
     if options.chain < 1:
         raise UserError(f"--chain {options.chain}: give a number above 0")
     resolved = load_config(options.file, overrides).with_model()
@@ -247,7 +246,13 @@ def start(job: Job, script: str, options: Submit) -> None:
 
 def of_run(command: Status | Drain | Cancel) -> None:
     """Show, drain or cancel a run's jobs. Raise UserError if the run does not exist."""
-    places = (Path(command.run), Path("outputs") / command.run)
+    given = Path(command.run)
+    here, *others = run_folders(given, command.island) if given.is_file() else [given]
+    if others:
+        raise UserError(
+            f"RUN: {command.run} has islands in both {here} and {others[0]}; give one of these folders"
+        )
+    places = (here, Path("outputs") / command.run)
     folder = next((place for place in places if any(place.glob("island-*"))), places[0])
     prefix = job_name(folder, "")
     jobs: dict[int, list[client.Queued]] = {
@@ -260,7 +265,7 @@ def of_run(command: Status | Drain | Cancel) -> None:
             jobs.setdefault(int(job.name.removeprefix(prefix)), []).append(job)
     if not jobs:
         raise UserError(
-            f"--run {command.run}: no job or folder of this run was found; give the folder of the run"
+            f"RUN {command.run}: no job or folder of this run was found; give the folder of the run"
         )
     if command.island not in (None, *jobs):
         known = ", ".join(map(str, sorted(jobs)))
@@ -318,7 +323,7 @@ def show_sites(name: str | None) -> None:
             print(f"{known:<12} {load_site(known).site.title}")
         return
     profile: Profile = load_site(name)
-    values = {key: shown(getattr(profile.site, key)) for key in profile.origins}
+    values = {key: dump.shown(getattr(profile.site, key)) for key in profile.origins}
     for key, value in values.items():
         print(f"{key:<{max(map(len, values))}} = {value:<24}  {profile.origins[key]}")
 

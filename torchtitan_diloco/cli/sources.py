@@ -1,11 +1,15 @@
-"""The RUN argument of `status` and `report`: a run folder, a TOML file or a hub's URL."""
+"""The RUN argument that many commands take: a run folder, a TOML file or a hub's URL."""
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import combinations
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
+from torchtitan_diloco.cli.arguments import (
+    shown,
+)
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.summary.folder import RunFolder, combine
 from torchtitan_diloco.observe.summary.model import POINTS, Run
@@ -16,10 +20,10 @@ if TYPE_CHECKING:
 
 @dataclass(kw_only=True, slots=True)
 class SourceOptions:
-    token_file: Path | None = None
+    token_file: Annotated[Path | None, shown("FILE", "no token")] = None
     """File that holds the hub's reader token."""
-    ca_file: Path | None = None
-    """PEM file of the authority that signed the hub's certificate."""
+    ca_file: Annotated[Path | None, shown("FILE", "the system's authorities")] = None
+    """PEM file of the certificate authority that signed the hub's certificate."""
 
     def token(self) -> str:
         from torchtitan_diloco.net.auth_tokens import read_token
@@ -41,6 +45,19 @@ class SourceOptions:
             self.ca_file = folder / CA_CERT
         return next((url for url in urls if not why_unreachable(url)), urls[0])
 
+    def hub_of(self, run: str) -> str:
+        """Return the hub's URL if ``run`` is the TOML file in the hub's folder and no island has trained there, or ""."""
+        if is_url(run) or not os.path.isfile(run):
+            return ""
+        from torchtitan_diloco.config.folders import run_folder
+        from torchtitan_diloco.config.load import load_config
+
+        loaded = load_config(run)
+        is_hub = loaded.config.transport.urls and os.path.isfile(loaded.config.syncer.tokens)
+        if not is_hub or any(run_folder(loaded.config).glob("island-*")):
+            return ""
+        return self.find_hub(loaded)
+
     def reject_unused(self, runs: list[str], serving: bool = False) -> None:
         """Raise UserError for hub options without a hub."""
         for flag, given in (("--token-file", self.token_file and not serving), ("--ca-file", self.ca_file)):
@@ -53,10 +70,7 @@ class SourceOptions:
             from torchtitan_diloco.net.reports import RemoteRun
 
             return RemoteRun(run, self.token(), str(self.ca_file or "")).read
-        path = Path(run)
-        return RunFolder(
-            _folder_of(path) if path.suffix == ".toml" and not path.is_dir() else path, points
-        ).read
+        return RunFolder(run_folders(Path(run))[0], points).read
 
     def open_together(self, runs: list[str]) -> Callable[[], Run]:
         """Like ``open``, for the folders or the hub of one run at several sites."""
@@ -86,11 +100,26 @@ def is_url(run: str) -> bool:
     return "://" in run
 
 
-def _folder_of(file: Path) -> Path:
+def is_run_file(run: Path) -> bool:
+    return run.suffix == ".toml" and not run.is_dir()
+
+
+def run_folders(run: Path, island: int | None = None) -> list[Path]:
+    """Return a run folder as it is, or the folders that a TOML file stands for on this machine. Raises UserError.
+
+    An [[islands]] table may have a job.dump_folder of its own, so there can be several, and there is at least one.
+    """
+    if not is_run_file(run):
+        return [run]
     from torchtitan_diloco.config.folders import run_folder
     from torchtitan_diloco.config.load import load_config
     from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
+    from torchtitan_diloco.config.parsing.islands import for_island
 
-    config = load_config(file).config
-    require_expanded(config, [DUMP_FOLDER])
-    return run_folder(config)
+    config = load_config(run).config
+    views = [config, *(for_island(config, table.id) for table in config.islands)]
+    pattern = f"island-{'*' if island is None else island}"
+    found = {folder.resolve(): folder for folder in map(run_folder, views) if any(folder.glob(pattern))}
+    if not found:
+        require_expanded(config, [DUMP_FOLDER])
+    return list(found.values()) or [run_folder(config)]

@@ -10,6 +10,10 @@ from typing import Annotated, Any
 
 import tyro
 
+from torchtitan_diloco.cli.arguments import (
+    Parser,
+    shown,
+)
 from torchtitan_diloco.cli.sources import SourceOptions
 from torchtitan_diloco.errors import EXIT_FAILED, UserError
 from torchtitan_diloco.observe.summary.model import Run
@@ -24,29 +28,32 @@ BIND = "127.0.0.1:29530"
 class Status(SourceOptions):
     """Show the state, progress and health of each island. The run is not modified."""
 
-    run: Annotated[tyro.conf.Positional[str], tyro.conf.arg(metavar="RUN|URL")]
+    run: Annotated[str, tyro.conf.Positional, shown("RUN")]
     """The run's folder or TOML file, or its hub's URL."""
-    more: Annotated[tyro.conf.Positional[tuple[str, ...]], tyro.conf.arg(metavar="RUN...")] = ()
-    """The same run's folders at other sites."""
+    more: Annotated[tuple[str, ...], tyro.conf.Positional, shown("RUN...", "none")] = ()
+    """The folders of the same run at other sites."""
     check: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Print only the active alerts, and exit with 1 if there are any; for cron."""
-    ignore: Annotated[tuple[str, ...], tyro.conf.arg(metavar="KIND...")] = ()
-    """Kinds of alert that --check leaves out."""
+    """Print only the active alerts, and exit with 1 if there are any. Use this from cron."""
+    ignore: Annotated[tuple[str, ...], shown("KIND...", "none")] = ()
+    """The kinds of alert that --check ignores."""
     watch: tyro.conf.FlagCreatePairsOff[bool] = False
     """Refresh until all islands are done or Ctrl-C is pressed."""
     json: tyro.conf.FlagCreatePairsOff[bool] = False
-    """Print a JSON object; with --watch, one per line."""
+    """Print the status as a JSON object. With --watch, print one object per line."""
     serve: tyro.conf.FlagCreatePairsOff[bool] = False
     """Serve the dashboard and /metrics. With --token-file, viewers need that token."""
-    bind: Annotated[str, tyro.conf.arg(metavar="HOST:PORT")] = BIND
-    """Address for --serve. Any host other than loopback needs --token-file."""
-    interval: float = 5.0
-    """Seconds between updates of --watch and --serve."""
+    bind: Annotated[str, shown("HOST:PORT")] = BIND
+    """Address on which --serve listens. Any host other than loopback needs --token-file."""
+    interval: Annotated[float, shown("SECONDS")] = 5.0
+    """Time between the updates of --watch and --serve."""
+
+
+PARSER = Parser[Status]("status", Status)
 
 
 def main(argv: list[str]) -> int:
     """Returns 0, or 1 if --check finds an alert. Raises UserError."""
-    options = tyro.cli(Status, prog="torchtitan-diloco status", args=argv)
+    options, _ = PARSER.parse(argv)
     if not 0 < options.interval <= 86400:
         raise UserError(f"--interval: must be above 0 and at most 86400 seconds, not {options.interval:g}")
     if options.serve and (options.watch or options.json):

@@ -8,11 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
-import tyro
 from rich.console import Group
 from rich.text import Text
 
-from torchtitan_diloco.cli.overrides import merge_repeated, split_overrides
+from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.cli.validate import problems_of
 from torchtitan_diloco.config.folders import run_folder
@@ -33,38 +32,35 @@ from torchtitan_diloco.sweep.trials import FINAL, RunNames, Trial, require_same_
 
 @dataclass(kw_only=True, slots=True)
 class SweepOptions:
-    """Train every point of a grid with several seeds on this machine, and compare them by held-out loss.
+    """Train every point of a grid with several seeds on this machine, and compare the points by held-out loss.
 
-    --section.key value overrides a setting of FILE for all points. Rerun the command to resume or to extend the grid:
-    finished runs are reused. Exit code 0: done, 75: stopped early and resumable, 2: usage error, 1: a run failed.
+    --section.key value overrides a setting of FILE for all points. Run the command again to resume or to extend the
+    grid; finished runs are reused. The exit code is 75 if the sweep stopped early, and 1 if a run failed.
     """
 
-    file: Annotated[Path, tyro.conf.Positional]
+    file: RunFile
     """The TOML file that all points start from."""
-
-    grid: Annotated[tuple[str, ...], tyro.conf.arg(metavar="KEY=A,B,C ...")] = ()
-    """Values to try for a setting. Several settings give every combination."""
-
-    arms: Path | None = None
-    """TOML file with a table of settings for each named arm. Every arm is combined with --grid."""
-
-    seeds: int = 3
+    grid: Annotated[tuple[str, ...], shown("KEY=A,B,C...", "none")] = ()
+    """A setting and the values to try for it. With several settings, every combination is tried."""
+    arms: Annotated[Path | None, shown("ARMS", "none")] = None
+    """TOML file with one table per arm, which is a named group of settings. Every arm is combined with --grid."""
+    seeds: Annotated[int, shown("N")] = 3
     """Number of seeds per point. A seed selects the initial weights and the sample order."""
-
-    first_seed: int = 1
-    """The seeds count up from this one."""
-
-    ranks: str | None = None
-    """Processes per island, as for `run`."""
-
-    max_runs: int = 100
-    """Refuse a sweep of more runs."""
-
+    first_seed: Annotated[int, shown("N")] = 1
+    """The first seed. The others count up from it."""
+    ranks: Annotated[
+        str | None, shown("N[,N...]", "nodes x ranks of the island's [[islands]] table, or 1")
+    ] = None
+    """Processes per island: one number for all islands, or one number for each, such as 2,1."""
+    max_runs: Annotated[int, shown("N")] = 100
+    """Refuse a sweep that has more runs than this."""
     keep_checkpoints: bool = False
     """Keep the checkpoints, milestones, hub state and trace files of runs that have ended."""
-
     dry_run: bool = False
     """Check every point and list its state, without training."""
+
+
+PARSER = Parser[SweepOptions]("sweep", SweepOptions, with_settings=SweepOptions)
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,8 +95,7 @@ def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
 
 def parse(argv: Sequence[str]) -> tuple[SweepOptions, list[str]]:
     """Return the options, and the overrides of all points. Raises UserError."""
-    own, overrides = split_overrides(argv)
-    options = tyro.cli(SweepOptions, args=merge_repeated(own, ["--grid"]), prog="torchtitan-diloco sweep")
+    options, overrides = PARSER.parse(argv)
     if options.seeds < 1:
         raise UserError(f"--seeds {options.seeds}: give the number of seeds, 1 or more")
     if options.first_seed < 0:

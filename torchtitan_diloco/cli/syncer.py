@@ -8,9 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
-import tyro
-
-from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -26,30 +24,29 @@ from torchtitan_diloco.process import quick_imports
 
 @dataclass(kw_only=True, slots=True)
 class SyncerOptions:
-    """Serve the islands of a run until SIGTERM or SIGINT. Needs no GPU or model, only the run's TOML file.
+    """Start the hub. This is the earlier name of `hub serve`, which has more options.
 
-    Any setting of FILE can be overridden with --section.key value. Logs go to stderr. A hub restarted on the same folder
-    resumes from its saved state, and islands reconnect automatically.
+    Any setting of FILE can be overridden with --section.key value.
     """
 
-    file: Annotated[Path, tyro.conf.Positional]
+    file: RunFile
     """The run's TOML file."""
-
-    port_file: Path | None = None
-    """Write the port here once the hub listens."""
-
+    port_file: Annotated[Path | None, shown("PATH", "no file")] = None
+    """Write the hub's port to this file once it listens."""
     worker: bool = False
-    """Run as a worker of a remote hub that lists this address in syncer.worker_urls."""
-
+    """Run as a worker of a hub on another machine, which lists this worker's address in hub.worker_urls."""
     resume_together: bool = False
-    """Resume a stored run only when its islands have joined, by the rule for a new run (semi_sync.found). Use it when all
-    islands start at the same time, as under `run`. By default each island resumes as soon as it joins."""
+    """Resume a saved run only when its islands have joined, as semi_sync.found prescribes for a new run. Use it when all
+    islands start at the same time. Without it, each island resumes as soon as it joins.
+    """
+
+
+PARSER = Parser[SyncerOptions]("syncer", SyncerOptions, with_settings=SyncerOptions)
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the command and return the exit code. Raises UserError for wrong usage, Resumable when another hub took over."""
-    own, overrides = split_overrides(argv)
-    options = tyro.cli(SyncerOptions, args=own, prog="torchtitan-diloco syncer")
+    options, overrides = PARSER.parse(argv)
     start(options, overrides)
     return 0
 
@@ -88,9 +85,7 @@ def serve_as_worker(config: RunConfig, port_file: Path | None) -> None:
 
     syncer = config.syncer
     if not syncer.worker_secret:
-        raise UserError(
-            "syncer.worker_secret is empty: set it to the file with the secret shared with the hub"
-        )
+        raise UserError("hub.worker_secret is empty: set it to the file with the secret shared with the hub")
     host, _, port = syncer.bind.rpartition(":")
     folder = str(folder_of(config) / "parts")
     run_id = os.environ.get(RUN_ID, config.job.name)
@@ -109,7 +104,7 @@ def serve_as_worker(config: RunConfig, port_file: Path | None) -> None:
 
 def warn_of_readers(host: str, cert: str, url: str) -> None:
     if not cert and not is_loopback(host):
-        logging.warning("without syncer.cert, tokens and weights can be read on the way to %s", url)
+        logging.warning("without hub.cert, tokens and weights travel unencrypted to %s", url)
 
 
 def serve(config: RunConfig, port_file: Path | None, resume_together: bool = False) -> None:

@@ -1,11 +1,16 @@
 """``validate FILE... [--section.key value ...]``: check configurations and print them with the origin of each value."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import takewhile
+from typing import Annotated
 
+import tyro
 from rich.console import Console
 from rich.text import Text
 
+from torchtitan_diloco.cli import arguments
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
@@ -30,26 +35,51 @@ from torchtitan_diloco.preflight.disk_space import parameters
 from torchtitan_diloco.sites.load import site_names
 from torchtitan_diloco.sites.network import broken_transport, sites_of
 
-USAGE = """usage: torchtitan-diloco validate FILE... [--section.key value ...]
+USAGE = "usage: torchtitan-diloco validate FILE... [--island N] [--section.key value ...]"
 
-Checks each file with the given settings on top and prints its resolved configuration: every key, its value and where
-the value comes from; then the overrides of each island. All errors in all files are reported at once; exit
-code 2 if there is one. Paths that do not exist here are warnings: the run may start elsewhere. An unset variable
-in an island's path is an error; in a file with [[islands]] it is a warning unless --island.id selects that island.
-Prepared corpora that exist here must match training.seq_len and the tokenizer."""
+
+@dataclass(kw_only=True, slots=True)
+class ValidateOptions:
+    """Check configuration files, and print every key with its value and the origin of that value.
+
+    Any setting can be overridden with --section.key value, after the files. All errors in all files are reported at once,
+    with exit code 2. Prepared corpora that exist on this machine must match training.seq_len and the tokenizer.
+
+    A path that does not exist on this machine is only a warning, because the run may start elsewhere. An unset variable
+    in a path is an error, except in a file with [[islands]], where it is a warning unless --island selects that island.
+    """
+
+    files: Annotated[tuple[str, ...], tyro.conf.Positional, arguments.shown("FILE...")]
+    """The TOML files to check."""
+    island: Annotated[int | None, arguments.shown("N", "all islands"), arguments.ISLAND_ID] = None
+    """Show the configuration as this island sees it, and check that island's paths."""
+
+
+def _split(argv: Sequence[str], flags: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Everything after the files is a setting, so that mistakes are reported together with those in the files."""
+    own = list(takewhile(lambda word: not word.startswith("--"), argv))
+    words, overrides = list(argv[len(own) :]), []
+    while words:
+        word = words.pop(0)
+        if word == "--help" or (word.startswith("--") and word.partition("=")[0] in flags):
+            own += [word, words.pop(0)] if words and word in flags else [word]
+        else:
+            overrides.append(word)
+    return own, overrides
+
+
+PARSER = arguments.Parser[ValidateOptions]("validate", ValidateOptions, ValidateOptions, _split)
 
 
 def main(argv: list[str]) -> int:
     """Returns 0; raises UserError with every problem of every file."""
-    if argv and argv[0] in ("-h", "--help"):
-        print(USAGE)
-        return 0
-    count = next((i for i, arg in enumerate(argv) if arg.startswith("--")), len(argv))
-    files, overrides = argv[:count], argv[count:]
-    if not files:
-        raise UserError("validate: a configuration file is missing; " + USAGE.splitlines()[0])
+    if not argv or (argv[0].startswith("--") and "--help" not in argv):
+        raise UserError(f"validate: a configuration file is missing; {USAGE}")
+    options, overrides = PARSER.parse(argv)
+    if options.island is not None:
+        overrides = [f"--island.id={options.island}", *overrides]
     loaded, problems = [], []
-    for file in files:
+    for file in options.files:
         try:
             loaded.append(load_config(file, overrides).with_model())
             problems += [f"{file}: {problem}" for problem in problems_of(loaded[-1])]

@@ -92,7 +92,7 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
                 done.for_transformers = (folder / "config.json").is_file()
             done.bytes = sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
     except OSError as error:
-        raise unwritable(to, error, "--to") from None
+        raise unwritable(to, error, "--output") from None
     return done
 
 

@@ -79,7 +79,7 @@ class Rollbacks:
         assert run.spec is not None and run.state is not None
         if (state := run.spec.carry(target)) is None:
             raise UserError(
-                f"--to {milestone.step}: the milestone {milestone.path} belongs to another model or method"
+                f"--step {milestone.step}: the milestone {milestone.path} belongs to another model or method"
             )
         ends = [run_positions(run.state.describe())] if skip_data else []
         description = rolled_back(state.describe(), milestone.step, run.state.rollbacks, time.time(), ends)

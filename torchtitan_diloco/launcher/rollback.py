@@ -104,7 +104,7 @@ class LocalRollback:
             except OSError as error:
                 raise unwritable(self._run, error) from None
             return
-        raise UserError(f"--to {request.step}: damaged: {', '.join(damage)}; choose another step")
+        raise UserError(f"--step {request.step}: damaged: {', '.join(damage)}; choose another step")
 
     def _positions(self) -> Iterator[Mapping[str, int]]:
         """Yield the stream positions that the run is known to have committed."""

@@ -65,7 +65,7 @@ class History(msgspec.Struct, frozen=True):
             choices = f"the run can return to steps {', '.join(map(str, steps))}" if steps else self.remedy
             damage = ", ".join(f"{one.kept_as} ({why})" for one, why in self.damaged if one.step == step)
             problem = f"damaged: {damage}" if damage else "there is no milestone or checkpoint of that step"
-            raise UserError(f"--to {step}: {problem}; {choices}")
+            raise UserError(f"--step {step}: {problem}; {choices}")
 
     @classmethod
     def of(cls, found: list[tuple[Target, str]], rollbacks: tuple[Rollback, ...], remedy: str) -> "History":

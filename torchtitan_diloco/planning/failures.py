@@ -24,21 +24,21 @@ class FailureModel:
     """Failure and recovery times."""
 
     mtbi_days: float = 365.0
-    """Mean time between interruptions of one chip."""
+    """Mean time between interruptions of one chip, in days."""
     restart_s: float = 76.0
-    """Time to restart a job that is not elastic."""
+    """Seconds to restart a job that is not elastic."""
     rescale_s: float = 20.0
-    """Time for which an elastic island pauses to drop or add slices."""
+    """Seconds for which an elastic island pauses to drop or add slices."""
     rejoin_wait_s: float = 80.0
-    """Time for which a repaired slice waits for the island's next pause before it forces one."""
+    """Seconds for which a repaired slice waits for the island's next pause before it forces one."""
     slice_chips: int = 256
-    """Chips that one failure takes out."""
+    """Number of chips in a slice, all of which stop when one of them fails."""
     repair_scale_s: float = 300.0
-    """Scale of the repair time, which has an exponentiated Weibull distribution."""
+    """Scale in seconds of the repair time, which has an exponentiated Weibull distribution."""
     repair_shape: float = 0.7
-    """Its shape; below 1, the tail is heavy."""
+    """Shape of the repair time's distribution; below 1, the tail is heavy."""
     repair_exponent: float = 2.0
-    """Its exponent."""
+    """Exponent of the repair time's distribution."""
 
     def repair_s(self, quantile: float) -> float:
         """Invert the distribution function of the repair time."""

@@ -77,7 +77,7 @@ def _steps(profile: Profile) -> Iterator[str]:
     if site.transfer_hosts:
         yield (
             "1. Copy corpora and tokenizer from a machine that has them: `torchtitan-diloco data push data/my-corpus --site "
-            f"{name} --to FOLDER` ([data.md](../data.md))."
+            f"{name} --output FOLDER` ([data.md](../data.md))."
         )
     else:
         yield "1. Copy corpora and tokenizer to the site, or prepare them there ([data.md](../data.md))."

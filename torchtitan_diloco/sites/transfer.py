@@ -42,10 +42,10 @@ class Place:
         if not found:
             raise UserError(f"--host: the profile of {profile.name} names no host for transfers; name one")
         if not folder.startswith("/"):
-            raise UserError(f"--to {folder}: give an absolute path on {profile.name}")
+            raise UserError(f"--output {folder}: give an absolute path on {profile.name}")
         # Older versions of rsync pass the folder to the remote shell unquoted.
         if CONTROL.search(folder) or re.search(r"[;&|<>`]|\$\(", folder):
-            raise UserError(f"--to {folder!r}: give a path without control characters or shell operators")
+            raise UserError(f"--output {folder!r}: give a path without control characters or shell operators")
         for host in found:
             if host.startswith("-"):
                 raise UserError(f"--host {host!r}: give [USER@]HOST, not an option")

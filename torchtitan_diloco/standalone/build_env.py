@@ -1,15 +1,8 @@
 """Build the Python environment for a cluster without internet access: download packages elsewhere, then install offline.
 
-    wheels    on a machine with internet and the cluster's processors
-    install   on the cluster, which needs no network for it. `wheels` puts this program into FOLDER as build_env.py.
-    image     or all in one Apptainer image, built with internet on such processors
-    here      or into PYTHON's own environment, as in the recipe of an image
-
-The variable PYTHON selects the interpreter (default: the one that runs this command); for `wheels` its version must match the
-cluster's. Wheels need glibc 2.28 or newer. PACKAGEs are extra requirements, such as wandb. PyTorch's default build is for
-CUDA 13; for ROCm or CUDA 12 set, for example, TORCH_INDEX_URL=https://download.pytorch.org/whl/rocm7.2 (see
-https://pytorch.org). BASE is a base image with Python 3.11 or newer, such as the centre's image with its network libraries
-(docs/offline.md).
+The variable PYTHON selects the interpreter (default: the one that runs this command). For `wheels`, its version must match
+the cluster's. Wheels need glibc 2.28 or newer. PyTorch's default build is for CUDA 13; for ROCm or CUDA 12 set, for example,
+TORCH_INDEX_URL=https://download.pytorch.org/whl/rocm7.2 (see https://pytorch.org and docs/offline.md).
 """
 
 import base64
@@ -24,9 +17,10 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import textwrap
 import zipfile
 from pathlib import Path
-from typing import Dict, List, Optional, Sequence
+from typing import Dict, List, Optional, Sequence, Tuple
 
 USAGE = """usage: torchtitan-diloco build-env wheels FOLDER [PACKAGE...]
        python3 FOLDER/build_env.py install FOLDER VENV [PACKAGE...]
@@ -35,6 +29,29 @@ USAGE = """usage: torchtitan-diloco build-env wheels FOLDER [PACKAGE...]
 
 Every action also works as `torchtitan-diloco build-env ACTION` and, in a checkout, as in
 `scripts/build_env.sh install FOLDER VENV`."""
+ACTIONS = {
+    "wheels": (
+        "FOLDER [PACKAGE...]",
+        "Download all packages into FOLDER, and copy this program there as build_env.py. Run it on a machine that has "
+        "internet access and the cluster's processor architecture. Each PACKAGE is an extra requirement, such as wandb.",
+    ),
+    "install": (
+        "FOLDER VENV [PACKAGE...]",
+        "Create the virtual environment VENV from the packages in FOLDER, with each extra PACKAGE. Run it on the cluster "
+        "as `python3 FOLDER/build_env.py install`; it needs no network.",
+    ),
+    "image": (
+        "FILE.sif [BASE]",
+        "Build an Apptainer image with everything in it, on a machine that has internet access and the cluster's processor "
+        "architecture. BASE is a base image with Python 3.11 or newer, such as the centre's image with its network "
+        "libraries (default: python:3.12).",
+    ),
+    "here": (
+        "",
+        "Install the package into the environment of PYTHON itself, as the recipe of an image does.",
+    ),
+}
+"""The arguments and the description of each action."""
 PACKAGE = "torchtitan_diloco"
 CHECKOUT_FILES = ("pyproject.toml", "README.md", "LICENSE")
 INSTALLER_FILES = ("RECORD", "INSTALLER", "REQUESTED", "direct_url.json", "uv_cache.json")
@@ -241,26 +258,42 @@ def here() -> None:
         )
 
 
+def help_text() -> str:
+    actions = (
+        textwrap.fill(text, 110, initial_indent=f"  {name:<9}", subsequent_indent=" " * 11)
+        for name, (_, text) in ACTIONS.items()
+    )
+    return "\n\n".join((USAGE, "\n".join(actions), __doc__ or ""))
+
+
+def parse(argv: Sequence[str]) -> Tuple[str, Sequence[str]]:
+    """Return the action and its arguments. Raises UsageError."""
+    action, words = argv[0] if argv else "", argv[1:]
+    if any(not path or path.startswith("-") for path in words[: 2 if action == "install" else 1]):
+        raise UsageError(f"build-env {action} takes paths, and no options; see --help")
+    if action not in ACTIONS:
+        raise UsageError(f"give one of the actions {', '.join(ACTIONS)}\n{USAGE}")
+    syntax = ACTIONS[action][0]
+    least, most = len(syntax.partition("[")[0].split()), len(words if "..." in syntax else syntax.split())
+    if not least <= len(words) <= most:
+        raise UsageError(f"build-env {action} takes {syntax or 'no arguments'}\n{USAGE}")
+    return action, words
+
+
 def run(argv: Sequence[str]) -> int:
     if "-h" in argv or "--help" in argv:
-        print(f"{USAGE}\n\n{__doc__}")
+        print(help_text())
         return 0
-    action, words = argv[0] if argv else "", argv[1:]
-    paths = words[: 2 if action == "install" else 1]
+    action, words = parse(argv)
     try:
-        if any(not path or path.startswith("-") for path in paths):
-            raise UsageError(f"build-env {action} takes paths, and no options; see --help")
-        if action == "wheels" and words:
+        if action == "wheels":
             wheels(*words)
-        elif action == "install" and len(words) >= 2:
+        elif action == "install":
             install(*words)
-        elif action == "image" and len(words) in (1, 2):
+        elif action == "image":
             image(*words)
-        elif action == "here" and not words:
-            here()
         else:
-            print(f"{USAGE}\n\n{__doc__}", file=sys.stderr)
-            return 2
+            here()
     except subprocess.CalledProcessError as error:
         return max(error.returncode, 1)  # the program has printed the reason
     except OSError as error:

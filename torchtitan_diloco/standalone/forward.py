@@ -21,9 +21,10 @@ import threading
 import time
 from typing import List, NoReturn, Sequence, Set, Tuple
 
-USAGE = """torchtitan-diloco forward [--port 29520] [--bind ADDRESS] HUB[,HUB...]
+USAGE = """torchtitan-diloco forward [--bind HOST[:PORT]] [--port PORT] [--detach] HUB[,HUB...]
        scripts/login_forward.sh [--port 29520] hub.example.org:443"""
 ADDRESS = re.compile(r"(https://)?(\[[0-9a-f:.]+\]|[^][:/@,\s]+)(?::([0-9]{1,5}))?/?")
+PORT = 29520
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 CHUNK_BYTES = 1 << 20
 HEADER_LIMIT = 1 << 16
@@ -217,7 +218,7 @@ def detach(announcement: str) -> None:
             os.dup2(file.fileno(), number)
 
 
-def run(argv: Sequence[str]) -> int:
+def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="torchtitan-diloco forward",
         usage=USAGE,
@@ -228,27 +229,49 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument(
         "hubs",
         metavar="HUB",
-        help="HOST:PORT or https://HOST:PORT. List all of transport.urls and the hub's workers, separated by commas.",
+        help="The hub's address, as HOST:PORT or https://HOST:PORT. List all of transport.urls and the hub's workers, "
+        "separated by commas.",
     )
     parser.add_argument(
-        "--port", type=int, default=29520, help="port to listen on; 0 takes a free one (29520)"
+        "--bind",
+        default="",
+        metavar="HOST[:PORT]",
+        help="Address to listen on. (default: all addresses of this node)",
     )
-    parser.add_argument(
-        "--bind", default="", metavar="ADDRESS", help="address to listen on (all of this node)"
-    )
+    parser.add_argument("--port", type=int, help=f"Port to listen on; 0 takes a free port. (default: {PORT})")
     parser.add_argument(
         "--detach",
         action="store_true",
-        help=f"once listening, write the address to {ADDRESS_FILE} and continue in the background, logging to {LOG_FILE}; "
-        "start nothing if the forwarder at that address still serves these hubs",
+        help=f"Write the address to {ADDRESS_FILE} and continue in the background, logging to {LOG_FILE}. "
+        "Nothing is started if the forwarder at that address still serves these hubs.",
     )
+    return parser
+
+
+def parse(argv: Sequence[str]) -> argparse.Namespace:
+    """Exits with 2 after a usage error."""
+    parser = make_parser()
     options = parser.parse_args(argv)
     try:
-        hubs = {parse_address(text) for text in options.hubs.split(",")}
+        options.hubs = {parse_address(text) for text in options.hubs.split(",")}
     except ValueError as error:
         parser.error(str(error))
+    with_port = re.fullmatch(r"(\[.*\]|[^:]*):([0-9]+)", options.bind)
+    if with_port:
+        if options.port not in (None, int(with_port[2])):
+            parser.error(
+                f"--bind {options.bind} and --port {options.port} name different ports; give only one"
+            )
+        options.bind, options.port = with_port[1].strip("[]"), int(with_port[2])
+    options.port = PORT if options.port is None else options.port
     if not 0 <= options.port < 65536:
         parser.error(f"--port {options.port}: give a port from 0 to 65535")
+    return options
+
+
+def run(argv: Sequence[str]) -> int:
+    options = parse(argv)
+    hubs = options.hubs
     url = running_forwarder(hubs) if options.detach else ""
     if url:
         print(f"the forwarder at {url} is still running")

@@ -9,7 +9,7 @@ Through a bucket, or any other remote that `rclone config` has set up, run one m
     torchtitan-diloco mirror --at hub rclone:NAME:bucket/mn5 /srv/spool/mn5
     torchtitan-diloco mirror --at site rclone:NAME:bucket/mn5 /shared/fs/spool
 
-A hub runs its own mirrors if they are listed in [[syncer.mirrors]] (docs/spool.md).
+A hub runs its own mirrors if they are listed in [[hub.mirrors]] (docs/spool.md).
 
 Long outages are tolerated, and logged once at their start and end. A second mirror of the same folder exits with code 3.
 Parts are copied before their manifests, temporary files (.*) are skipped, and deletions are propagated.
@@ -416,8 +416,7 @@ def mirror(transfer: Union[Rsync, Rclone], folder: Path, options: argparse.Names
         time.sleep(float(options.every))
 
 
-def parse(argv: Sequence[str]) -> argparse.Namespace:
-    """Raises UsageError."""
+def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="torchtitan-diloco mirror",
         usage=USAGE,
@@ -429,31 +428,61 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     add(
         "remote",
         metavar="REMOTE",
-        help="HOST:FOLDER or a folder of this machine, or rclone:NAME:BUCKET/FOLDER",
+        help="The other end of the spool: HOST:FOLDER, rclone:NAME:BUCKET/FOLDER or a folder of this machine.",
     )
     add(
         "folder",
         metavar="FOLDER",
-        help="the spool on this machine: in syncer.spools, or a site's transport.dir",
+        help="The spool on this machine: a folder in hub.spools, or a site's transport.dir.",
     )
-    add("--at", choices=sorted(DIRECTIONS), help="where this mirror runs; required with rclone (hub)")
-    add("--once", action="store_true", help="run one round; exit with 0 on success, 1 on failure")
+    add(
+        "--at",
+        choices=sorted(DIRECTIONS),
+        help="The end at which this mirror runs. Required with rclone. (default: hub)",
+    )
+    add("--once", action="store_true", help="Run one round, and exit with 0 on success or 1 on failure.")
     add(
         "--detach",
         action="store_true",
-        help=f"check the settings and a bucket's keys, then continue in the background, logging to {LOG_FILE}; "
-        "start nothing if this mirror is already running",
+        help=f"Check the settings and a bucket's keys, and then continue in the background, logging to {LOG_FILE}. "
+        "Nothing is started if this mirror is already running.",
     )
-    add("--every", default="10", metavar="SECONDS", help="delay between rounds (10)")
-    add("--retries", default="3", metavar="N", help="attempts per transfer in each round (3)")
-    add("--wait", default="2", metavar="SECONDS", help="initial retry delay, doubled each time (2)")
-    add("--bwlimit", default="", metavar="RATE", help="bandwidth limit: 20m = 20 MiB/s (no limit)")
-    add("--rsh", default="", metavar="COMMAND", help="how rsync reaches HOST (ssh with a time-out)")
+    add("--every", default="10", metavar="SECONDS", help="Delay between two rounds. (default: %(default)s)")
+    add(
+        "--retries",
+        default="3",
+        metavar="N",
+        help="Attempts per transfer in each round. (default: %(default)s)",
+    )
+    add(
+        "--wait",
+        default="2",
+        metavar="SECONDS",
+        help="Delay before the first retry. It doubles with each further one. (default: %(default)s)",
+    )
+    add(
+        "--bwlimit",
+        default="",
+        metavar="RATE",
+        help="Bandwidth limit, such as 20m for 20 MiB/s. (default: no limit)",
+    )
+    add(
+        "--rsh",
+        default="",
+        metavar="COMMAND",
+        help="The command with which rsync reaches HOST. (default: ssh in batch mode, with a timeout)",
+    )
     add(
         "--until-eof",
         action="store_true",
-        help="stop when standard input is closed, as when a supervisor dies",
+        help="Stop when standard input is closed, as when a supervisor dies.",
     )
+    return parser
+
+
+def parse(argv: Sequence[str]) -> argparse.Namespace:
+    """Raises UsageError."""
+    parser = make_parser()
     options, unknown = parser.parse_known_args(argv)
     if unknown:
         flags = [word for word in unknown if word.startswith("-")]

@@ -274,8 +274,8 @@ def test_wrong_usage_is_one_sentence(tmp_path: Path) -> None:
     for arguments, sentence in (
         ((), "error: --island: specify which of the [[islands]] this is (0, 1)"),
         (("--island", "2"), "error: --island 2: there is no such island; there are 0, 1"),
-        (("--island.id", "1"), "error: island.id: `preflight` takes --island N instead"),
-        (("--island", "0", "--wait", "-1"), "error: --wait -1: give seconds from 0 to a day"),
+        (("--island.id", "1", "--island", "0"), "error: --island.id 1 and --island 0 set the same thing"),
+        (("--island", "0", "--wait", "-1"), "error: --wait -1: give a number of seconds"),
     ):
         one = Preflight(file, *arguments).end()
         assert (one.code, one.output.strip()) == (2, sentence)

@@ -122,5 +122,9 @@ def test_in_the_hubs_folder_the_runs_file_stands_for_the_hub(tmp_path, monkeypat
             f'transport = {{kind = "hub", urls = ["{hub.url}"]}}\n'
             f'hub = {{tokens = "tokens.toml", bind = "127.0.0.1:{hub.port}"}}\n'
         )
+        assert dispatch(["rollback", "run.toml", "--list"]) == dispatch(
+            ["rollback", hub.url, "--list", "--token-file", "operator.token"]
+        )
+        assert "holds no island" not in capsys.readouterr().err
         assert dispatch(["amend", "run.toml", "--lr-scale", "0.5"]) == 0
     assert "the hub keeps the change" in capsys.readouterr().out

@@ -98,6 +98,15 @@ def _default(field: dataclasses.Field[Any]) -> Any:
     return REQUIRED if field.default is dataclasses.MISSING else field.default
 
 
+def _spellings(field: dataclasses.Field[Any]) -> list[str]:
+    """Return the flags of a field, with "" for a positional argument."""
+    marks = getattr(field.type, "__metadata__", ())
+    name = next((mark.name for mark in marks if getattr(mark, "name", None)), field.name)
+    usual = "" if tyro.conf.Positional in marks else f"--{name.replace('_', '-')}"
+    others = [mark.spelling for mark in marks if hasattr(mark, "spelling")]
+    return [usual, *(other if other.startswith("-") else "" for other in others)]
+
+
 def flags(command: str) -> dict[str, dict[str, Any]]:
     """Return subcommand ("" for none) -> flag, or index of a positional argument -> default."""
     with mock.patch.object(tyro, "cli", side_effect=SystemExit) as parse:
@@ -112,9 +121,11 @@ def flags(command: str) -> dict[str, dict[str, Any]]:
         name = marks[0].name if marks else "" if choice is options else table.__name__.lower()
         own = found[name] = {}
         for field in dataclasses.fields(table):
-            positional = "Positional" in str(field.type)
-            flag = str(sum(map(str.isdigit, own))) if positional else f"--{field.name.replace('_', '-')}"
-            own[flag] = _default(field)
+            spellings, default = _spellings(field), _default(field)
+            for flag in spellings:
+                # Where there are several spellings, no single one is required.
+                is_optional = len(spellings) > 1 and default == REQUIRED
+                own[flag or str(sum(map(str.isdigit, own)))] = None if is_optional else default
     return plain(found)
 
 

@@ -49,7 +49,7 @@ def test_messages_name_the_flags_and_the_exit_code_is_2(
     assert dispatch(["data", "prepare", "--input", "bundled:kjv", "--tokenizer", str(tmp_path), *common]) == 2
     assert capsys.readouterr().err.startswith("error: --tokenizer: no tokenizer.json")
     assert dispatch(["data", "inspect", str(tmp_path)]) == 2
-    assert capsys.readouterr().err.startswith("error: DIR: no prepared corpus at")
+    assert capsys.readouterr().err.startswith("error: CORPUS: no prepared corpus at")
     with pytest.raises(SystemExit) as stop:
         dispatch(["data", "prepare", "--input", "x"])
     assert stop.value.code == 2

@@ -115,7 +115,7 @@ def test_commands_show_and_verify_a_megatron_corpus(
     path = write_megatron(tmp_path / "negative", [[[1, -2]]], "int32")
     capsys.readouterr()
     assert dispatch(["data", "verify", str(path)]) == 2
-    assert "DIR: " in (shown := capsys.readouterr().err) and "holds negative token ids" in shown
+    assert "CORPUS: " in (shown := capsys.readouterr().err) and "holds negative token ids" in shown
 
 
 # ---- prepared corpora ----------------------------------------------------------------------------------------------

@@ -338,9 +338,16 @@ def test_what_is_wrong_is_reported_in_a_sentence_and_nothing_is_left(
     assert [path.name for path in tmp_path.iterdir()] == ["run"]
 
 
+def test_the_runs_file_stands_for_its_folder(small: Run, tmp_path: Path) -> None:
+    file = tmp_path / "mine.toml"
+    file.write_text(f'job = {{dump_folder = "{small.folder.parent}", name = "{small.folder.name}"}}')
+    assert cli.dispatch(["export", str(file), "-o", str(tmp_path / "out"), "--format", "safetensors"]) == 0
+    assert any((tmp_path / "out").glob("*.safetensors"))
+
+
 def test_nothing_is_overwritten(small: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert small.export(tmp_path, "--format", "dcp") == 2
-    assert capsys.readouterr().err == f"error: --to: {tmp_path} exists; name a new folder\n"
+    assert capsys.readouterr().err == f"error: --output: {tmp_path} exists; name a new folder\n"
     assert not any(tmp_path.iterdir())
 
 
@@ -352,7 +359,9 @@ def test_a_disk_that_fills_up_leaves_nothing(
 
     monkeypatch.setattr(formats, "save_file", full)
     assert small.export(tmp_path / "out", "--format", "hf") == 2
-    assert capsys.readouterr().err.startswith(f"error: --to: cannot write {tmp_path}/out: the disk is full")
+    assert capsys.readouterr().err.startswith(
+        f"error: --output: cannot write {tmp_path}/out: the disk is full"
+    )
     assert not any(tmp_path.iterdir())
 
 

@@ -114,7 +114,7 @@ def test_both_files_of_a_megatron_corpus_are_copied(log: Path, tmp_path: Path) -
     "more, words",
     [
         (("--host", "closed"), "Permission denied .*`ssh -p 22 closed` logs in without a prompt"),
-        (("--to", "relative"), "--to relative: give an absolute path"),
+        (("--to", "relative"), "--output relative: give an absolute path"),
         (("--site", "clariden"), "clariden names no host for transfers"),
     ],
 )

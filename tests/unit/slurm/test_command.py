@@ -140,7 +140,7 @@ def test_what_the_profile_does_not_know_or_is_not_sure_of_is_a_warning(slurm: Ca
             "--island 3: semi_sync.num_islands has islands 0 to 0",
         ),
         (("run.toml", "--site", "lumi", "--chain", "0"), "--chain 0: give a number above 0"),
-        (("run.toml", "--site", "lumi", "--island.id", "0"), "takes --island N instead"),
+        (("run.toml", "--site", "lumi", "--island.id", "0", "--island", "1"), "give only one"),
         (("run.toml", "--site", "lumi", "--slurm.qoss", "x"), "did you mean slurm.qos?"),
         (("run.toml", "--site", "lumi", "--slurm.time", "soon"), "slurm.time: must be a walltime"),
         (
@@ -276,7 +276,7 @@ def test_without_slurm_the_error_gives_a_remedy(slurm: Call) -> None:
 def test_drain_and_cancel_end_what_waits_first(slurm: Call) -> None:
     Path("outputs/run/island-0").mkdir(parents=True)
     queue("8 run 0 PENDING", "7 run 0 RUNNING", "9 running 0 RUNNING")
-    code, said, _ = slurm("drain", "--run", "run")
+    code, said, _ = slurm("drain", "run.toml")
     assert code == 0 and said == "island 0: 1 running signalled to drain, 1 waiting cancelled\n"
     assert Path("outputs/run/island-0/stop").read_text() == "drained by its user\n"  # a signal may be lost
     calls = [line for line in Path("calls").read_text().splitlines() if line.startswith("scancel")]
@@ -288,7 +288,7 @@ def test_drain_and_cancel_end_what_waits_first(slurm: Call) -> None:
     code, _, said = slurm("cancel", "--run", "run", "--island", "4")
     assert code == 2 and "--island 4: this run has only islands 0 here" in said
     code, _, said = slurm("drain", "--run", "walk")
-    assert code == 2 and "--run walk: no job or folder of this run was found" in said
+    assert code == 2 and "RUN walk: no job or folder of this run was found" in said
 
 
 def test_status_reports_when_a_job_that_was_put_off_starts(slurm: Call) -> None:

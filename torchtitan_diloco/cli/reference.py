@@ -1,0 +1,191 @@
+"""Write the command reference, docs/cli.md, from the commands' parsers.
+
+``python -m torchtitan_diloco.cli.reference > docs/cli.md``; a test checks that the committed page is up to date.
+"""
+
+import argparse
+import inspect
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import MISSING, dataclass, field
+from typing import Any, Literal, get_args, get_origin
+
+from torchtitan_diloco.cli import GROUPS, PROGRAM, module_of
+from torchtitan_diloco.cli.arguments import POSITIONAL, Argument, Parser, arguments_of
+from torchtitan_diloco.config.reference import field_docs, markdown_table
+from torchtitan_diloco.standalone import build_env, forward, mirror
+
+_INTRODUCTION = f"""\
+# Commands
+
+<!-- Generated: python -m torchtitan_diloco.cli.reference > docs/cli.md -->
+
+Run a command as `{PROGRAM} COMMAND` or as `python -m torchtitan_diloco COMMAND`. Add `--help` to print its options.
+
+- `FILE` is a run's TOML file. `RUN` is a run's folder (`<job.dump_folder>/<job.name>`), its TOML file or its hub's URL, as
+  each command says.
+- `--section.key value` overrides a key of the [configuration](config.md).
+- The exit code is 0 on success, 2 for wrong usage or configuration, 75 if the command stopped early and can be resumed, 130
+  if Ctrl-C interrupted it, and 1 for any other failure.
+"""
+
+_SPELLINGS = """\
+## Other spellings
+
+These spellings are accepted too. It is an error to give two spellings of one argument with different values.
+"""
+
+_CODE = re.compile(r"(`[^`]*`)")
+_LITERAL = re.compile(
+    r"(?<!\S)(--[a-z][\w.-]*\w(?: value\b)?|[^\s(]*[\[<*][^\s,;]*[\]>*]|https?://HOST:PORT)"
+)
+"""Flags, and words that Markdown would read as links, HTML or emphasis."""
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """An argument. ``default`` is Markdown, and ``others`` are the spellings that --help does not show."""
+
+    syntax: str
+    default: str
+    meaning: str
+    others: Sequence[str] = ()
+
+    @property
+    def is_flag(self) -> bool:
+        return self.syntax.startswith("-")
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A command or subcommand. One that only holds subcommands has no usage."""
+
+    name: str
+    description: str
+    usage: str | None = None
+    rows: Sequence[Row] = field(default_factory=list)
+
+
+def parsers(command: str) -> list[Parser[Any]]:
+    """Return the tyro parsers of a command. The programs in standalone/ have none."""
+    found = [value for value in vars(module_of(command)).values() if isinstance(value, Parser)]
+    return sorted(found, key=lambda parser: parser.name)
+
+
+def entries(command: str) -> Iterator[Entry]:
+    """Yield a command, and then its subcommands."""
+    if command == "build-env":
+        yield Entry(command, inspect.getdoc(build_env) or "")
+        for action, (usage, description) in build_env.ACTIONS.items():
+            yield Entry(f"{command} {action}", description, usage)
+    elif command in ("forward", "mirror"):
+        yield _argparse_entry(command, (forward if command == "forward" else mirror).make_parser())
+    else:
+        found = parsers(command)
+        if found[0].subcommands or found[0].name != command:
+            yield Entry(command, found[0].summary)
+        for parser in found:
+            for name, options in (parser.subcommands or {"": parser.options}).items():
+                rows = [_row(argument) for argument in arguments_of(options)]
+                usage = _usage(rows) + " [--section.key value ...]" * (options is parser.with_settings)
+                yield Entry(f"{parser.name} {name}".strip(), inspect.getdoc(options) or "", usage, rows)
+
+
+def _row(argument: Argument) -> Row:
+    default, metavar = argument.default, argument.marked("metavar")
+    if get_origin(argument.kind) is Literal:
+        metavar = "{" + ",".join(get_args(argument.kind)) + "}"
+    if argument.kind is bool:
+        syntax = f"{argument.spelling}, --no-{argument.spelling[2:]}" if default else argument.spelling
+    elif argument.spelling == POSITIONAL:
+        syntax = metavar
+    else:
+        flags = ", ".join((argument.spelling, *(argument.marked("aliases") or ())))
+        syntax = f"{flags} {metavar or argument.kind.__name__.upper()}"
+    if hint := argument.marked("help_behavior_hint"):
+        text = _markdown(hint.removeprefix("(default: ").removesuffix(")"))
+    elif default is MISSING:
+        text = "required"
+    elif argument.kind is bool:
+        text = "on" if default else "off"
+    else:
+        to_words = argument.marked("str_from_instance")
+        words = to_words(default) if to_words else default if isinstance(default, tuple) else [default]
+        text = f"`{' '.join(f'{word:g}' if isinstance(word, float) else str(word) for word in words)}`"
+    meaning = field_docs(argument.owner)[argument.field.name]
+    return Row(syntax, text, meaning, [other.spelling for other in argument.others])
+
+
+def _argparse_entry(name: str, parser: argparse.ArgumentParser) -> Entry:
+    rows = []
+    for action in parser._actions:
+        if action.dest == "help":
+            continue
+        meaning, _, default = (str(action.help) % {"default": action.default}).partition(" (default: ")
+        metavar = (
+            "{" + ",".join(action.choices) + "}" if action.choices else action.metavar or action.dest.upper()
+        )
+        syntax = " ".join([*action.option_strings, *[str(metavar)] * (action.nargs != 0)])
+        default = re.sub(r"^(\d+|hub)$", r"`\1`", default.removesuffix(")"))
+        rows.append(Row(syntax, default or ("required" if action.required else "off"), meaning))
+    return Entry(name, inspect.cleandoc(parser.description or ""), _usage(rows), rows)
+
+
+def _usage(rows: Sequence[Row]) -> str:
+    positional = [
+        row.syntax if row.default == "required" else f"[{row.syntax}]" for row in rows if not row.is_flag
+    ]
+    flags = [row for row in rows if row.is_flag]
+    required = [re.sub(r", -\w", "", row.syntax) for row in flags if row.default == "required"]
+    return " ".join([*positional, *required, *["[options]"] * (len(flags) > len(required))])
+
+
+def _markdown(text: str) -> str:
+    """Put flags and bracketed names in code spans."""
+    parts = _CODE.split(text)
+    return "".join(part if part.startswith("`") else _LITERAL.sub(r"`\1`", part) for part in parts)
+
+
+def _section(entry: Entry) -> Iterator[str]:
+    yield f"{'#' * (2 + len(entry.name.split()))} `{entry.name}`"
+    if entry.usage is not None:
+        yield f"```text\n{f'{PROGRAM} {entry.name} {entry.usage}'.strip()}\n```"
+    for paragraph in entry.description.split("\n\n"):
+        is_example = paragraph.startswith("    ")
+        yield paragraph if is_example else _markdown(" ".join(paragraph.split()))
+    if entry.rows:
+        rows = sorted(entry.rows, key=lambda row: (row.is_flag, row.default != "required"))
+        cells = ((f"`{row.syntax}`", row.default, _markdown(row.meaning)) for row in rows)
+        yield markdown_table("Argument", "Default", "Meaning", rows=cells)
+
+
+def _other_spellings(all_entries: Sequence[Entry]) -> Iterator[tuple[str, ...]]:
+    commands: dict[tuple[str, str], list[str]] = {}
+    for entry in all_entries:
+        for row in entry.rows:
+            for other in row.others:
+                commands.setdefault((row.syntax, other), []).append(_link(entry.name))
+    for (syntax, other), links in commands.items():
+        spelling = "the value alone, after `RUN`" if other == POSITIONAL else f"`{other}`"
+        yield f"`{syntax}`", spelling + ", in milliseconds" * other.endswith("-ms"), ", ".join(links)
+
+
+def _link(name: str) -> str:
+    return f"[`{name}`](#{name.replace(' ', '-')})"
+
+
+def page() -> str:
+    """The whole page, in Markdown."""
+    overview = ((title, ", ".join(map(_link, commands))) for title, commands in GROUPS.items())
+    parts, all_entries = [_INTRODUCTION, markdown_table("Purpose", "Commands", rows=overview)], []
+    for title, commands in GROUPS.items():
+        found = [entry for command in commands for entry in entries(command)]
+        parts += [f"## {title}", *(part for entry in found for part in _section(entry))]
+        all_entries += found
+    parts += [_SPELLINGS, markdown_table("Usual", "Also", "Commands", rows=_other_spellings(all_entries))]
+    return "\n".join(part.rstrip() + "\n" for part in parts)
+
+
+if __name__ == "__main__":
+    sys.stdout.write(page())
