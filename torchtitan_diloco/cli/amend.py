@@ -25,6 +25,7 @@ from torchtitan_diloco.launcher.folder import CONFIG
 from torchtitan_diloco.net.amendments import CHOICES, Entry, RemoteAmendments, require_method, run_is_done
 from torchtitan_diloco.observe.reading import EventTail, read_state
 from torchtitan_diloco.observe.requests import ask, take_back
+from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.observe.views.tables import printable
 from torchtitan_diloco.outer.amendment_requests import describe, new_request_id
 from torchtitan_diloco.outer.amendments import (
@@ -123,7 +124,7 @@ def amend_at_site(options: AmendOptions, overrides: Sequence[str]) -> int:
             f"{folder} holds no island of a run; run amend where an island trains, with the run's folder or TOML file, "
             "or give the hub's URL"
         )
-    if all(_state(island) == "done" for island in islands):
+    if all(map(_has_finished, islands)):
         raise UserError(f"{folder}: {run_is_done(changes)}")
     tails = [EventTail(island / "events.jsonl") for island in islands]
     for tail in tails:
@@ -233,7 +234,7 @@ def await_agreement(name: str, islands: Sequence[Path], tails: Sequence[EventTai
             if event["event"] == "error" and event.get("kind") == "amend" and event.get("id") == name:
                 raise UserError(str(event.get("message")))
         if not at_work:
-            if all(_state(island) == "done" for island in islands):
+            if all(map(_has_finished, islands)):
                 with suppress(OSError):
                     take_back(islands[0].parent, name)  # or it would apply if the run were extended
                 print("the run ended before its islands could agree, so nothing was changed")
@@ -241,6 +242,11 @@ def await_agreement(name: str, islands: Sequence[Path], tails: Sequence[EventTai
             print("no island of the run is running here; the change stays pending until one resumes")
             return 0
         time.sleep(LOOK_S)
+
+
+def _has_finished(island: Path) -> bool:
+    """Return whether the island is done, and no rollback will make it train again."""
+    return _state(island) == "done" and not has_pending_request(island)
 
 
 def _state(island: Path) -> str:

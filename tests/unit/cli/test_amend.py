@@ -151,6 +151,14 @@ def test_a_stopped_or_finished_run_is_reported(run: Path, capsys: pytest.Capture
         main([str(run), *H])
 
 
+def test_a_finished_run_can_be_amended_after_a_rollback_is_requested(run: Path) -> None:
+    for island in (0, 2):
+        state(run / f"island-{island}", "done")
+    (run / "rollbacks" / "1").mkdir(parents=True)
+    assert main([str(run), *H]) == 0
+    assert list(asked(run / "island-0").values()) == [{"semi_sync.sync_every": 50}]
+
+
 def test_a_change_aborted_by_the_end_of_the_run_does_not_apply_on_resume(
     run: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
