@@ -27,7 +27,8 @@ def advertised(setting: str, lighthouse: str) -> str:
         return route_to(lighthouse)
     if setting[0] in "^=!" or "," in setting:
         raise UserError(
-            f"island.advertise = {setting}: that is NCCL's way to choose among interfaces; name one interface, or an address"
+            f"island.advertise = {setting}: NCCL's syntax for choosing among interfaces is not supported; name one "
+            "interface, or an address"
         )
     interfaces = psutil.net_if_addrs()
     host = _address_of(setting, interfaces[setting]) if setting in interfaces else setting

@@ -41,7 +41,9 @@ def test_loopback_is_not_advertised_where_the_lighthouse_is_on_another_machine(s
 
 @pytest.mark.parametrize("setting", ["^lo", "^lo,docker0", "eth0,eth1", "=ib0"])
 def test_nccls_syntax_is_refused_with_a_hint(setting: str) -> None:
-    with pytest.raises(UserError, match=r"NCCL's way to choose among interfaces; name one interface"):
+    with pytest.raises(
+        UserError, match="NCCL's syntax for choosing among interfaces is not supported; name one interface"
+    ):
         advertised(setting, HERE)
 
 

@@ -23,5 +23,5 @@ def resolve(path: str | Path) -> Path:
     name = text.removeprefix(PREFIX)
     if name not in _FILES:
         known = ", ".join(PREFIX + key for key in sorted(_FILES))
-        raise UserError(f"{text!r}: nothing of this name is bundled; there are {known}")
+        raise UserError(f"{text!r}: nothing of this name is bundled; choose from {known}")
     return Path(__file__).parent / _FILES[name]

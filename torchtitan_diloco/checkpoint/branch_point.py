@@ -154,7 +154,10 @@ class BranchPoint:
         """Yield the ways in which this state is not the run's global one."""
         description = self.stored.description
         if "outer" in description and not any(one["version"] for one in description["outer"]["fragments"]):
-            yield "it was saved before the first sync, so the global model has none of its training; give a later one"
+            yield (
+                "it was saved before the first sync, so the global model has none of its training; give a later "
+                "checkpoint"
+            )
         if "gossip" in description and (absent := self._gossip_islands - len(self._islands)) > 0:
             model = "" if self.record.get("complete") else "the model is not the mean of all anchors, and "
             yield (

@@ -25,11 +25,12 @@ def with_cooldown(config: RunConfig) -> RunConfig:
     if training.steps - start < FEWEST_STEPS:
         raise UserError(
             f"training.steps: the cooldown would span {training.steps - start} of the schedule's {training.steps} "
-            f"steps; raise it to at least {-(-FEWEST_STEPS * budget // length)}"
+            f"steps; raise training.steps to at least {-(-FEWEST_STEPS * budget // length)}"
         )
     if config.lr_scheduler.warmup_steps > start:
         raise UserError(
-            f"lr_scheduler.warmup_steps: the cooldown starts at step {start} of the schedule; set it to at most that"
+            f"lr_scheduler.warmup_steps: the cooldown starts at step {start} of the schedule; set warmup_steps to at "
+            f"most {start}"
         )
     training.tokens = Count(budget)
     config.lr_scheduler.decay_ratio = (training.steps - start) / training.steps

@@ -28,9 +28,9 @@ def space_shortage(folder: Path, nbytes: int, keep: int, free: int | None = None
     if count * nbytes <= free + held:
         return ""
     return (
-        f"checkpoint.folder: {count} checkpoints of about {size(nbytes)} (checkpoint.keep_latest_k = {keep}, and one that is "
-        f"written) take {size(count * nbytes)}, and there are {size(free)} free for {folder}, and {size(held)} in it "
-        "already; free some space, or keep fewer"
+        f"checkpoint.folder: {count} checkpoints of about {size(nbytes)} (checkpoint.keep_latest_k = {keep}, and one "
+        f"being written) take {size(count * nbytes)}, but there are {size(free)} free for {folder}, besides the "
+        f"{size(held)} in its checkpoints; free some space, or keep fewer checkpoints"
     )
 
 

@@ -241,8 +241,8 @@ class Saving:
         # Delete synchronously: the next save needs the space.
         self._delete = partial(shutil.rmtree, ignore_errors=True)
         self._report(
-            f"the oldest checkpoint in {folder} is deleted to fit the next one, and {self._keep} kept from now on; "
-            "free some space, or lower checkpoint.keep_latest_k"
+            f"the oldest checkpoint in {folder} is deleted to fit the next one, and the number kept is {self._keep} "
+            "from now on; free some space, or lower checkpoint.keep_latest_k"
         )
         self._prune(folder)
         return True

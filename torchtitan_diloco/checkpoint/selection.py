@@ -79,19 +79,20 @@ def choose(
         there = ", ".join(str(one.seal.step) for one in found if one.seal) or "none"
         what = f"cannot be used: {wrong[0]}" if wrong else "does not exist"
         raise Absent(
-            f"checkpoint.load_step: step {step} in {folder} {what}; complete ones are of steps: {there}. If "
+            f"checkpoint.load_step: step {step} in {folder} {what}; steps with a complete checkpoint: {there}. If "
             "another island has that step, start this one without the setting"
         )
     if any(not one.path.name.startswith(UNFINISHED) for one in found):
         raise Absent(
-            f"checkpoint.folder: {folder} holds no checkpoint to resume from: {', '.join(wrong)}; put a copy there, or move "
-            'them away and set checkpoint.load = "optional" to heal from other islands or, without any, start '
-            "from scratch; move a plain TorchTitan checkpoint elsewhere and set checkpoint.initial_load_path to it"
+            f"checkpoint.folder: {folder} holds no checkpoint to resume from: {', '.join(wrong)}; put a copy there, "
+            'or move them away and set checkpoint.load = "optional". The island then takes the state of the other '
+            "islands, or starts from scratch if there are none. To start from a plain TorchTitan checkpoint, move it "
+            "elsewhere and set checkpoint.initial_load_path to it"
         )
     if required:
         raise Absent(
-            f'checkpoint.load = "required": there is no checkpoint in {folder}; check that its file system is mounted, or '
-            'set it to "auto" to start from scratch'
+            f'checkpoint.load = "required": there is no checkpoint in {folder}; check that its file system is '
+            'mounted, or set checkpoint.load = "auto" to start from scratch'
         )
     return Choice(None, True)
 
@@ -110,9 +111,9 @@ def require_none_before(folder: Path, island: Path | None, ranks: Ranks) -> None
             step = 0
     if step := ranks.tell(step):
         raise Absent(
-            f"checkpoint.folder: {folder} holds no checkpoint, though this island has saved step {step}; check that its "
-            'file system is mounted, and put a copy there, or set checkpoint.load = "optional" to take the state of the '
-            "other islands or, without any, start from scratch"
+            f"checkpoint.folder: {folder} holds no checkpoint, though this island has saved step {step}; check that "
+            'its file system is mounted, and put a copy there, or set checkpoint.load = "optional" to take the state '
+            "of the other islands, or to start from scratch if there are none"
         )
 
 

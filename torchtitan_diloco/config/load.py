@@ -261,8 +261,8 @@ class _Loader:
             if paths != first:
                 self.written.put(_SHARED, False, island.layer.where.get(_SOURCES, island.where))
                 self.notes.append(
-                    f"{_SHARED} is false, since the [[islands]] name different {_SOURCES}: each reads its own; where these "
-                    f"are copies of the same corpora, {_SHARED} = true checks it"
+                    f"{_SHARED} is false, since the [[islands]] name different {_SOURCES}: each island reads its "
+                    f"own. If the paths hold copies of the same corpora, set {_SHARED} = true to have that checked"
                 )
                 return
 

@@ -39,8 +39,9 @@ class Resolved:
         if not self.config.job.base and not any(named):
             raise ConfigError(
                 [
-                    f"{self.path}: model.name, model.flavor: neither is given, and nor is job.base; choose which model to "
-                    f'train, for instance [model] name = "{self.config.model.name}", flavor = "{self.config.model.flavor}"'
+                    f"{self.path}: model.name, model.flavor: neither is given, and job.base is not set; choose which "
+                    f'model to train, for instance [model] name = "{self.config.model.name}", flavor = '
+                    f'"{self.config.model.flavor}"'
                 ]
             )
         return self

@@ -20,7 +20,7 @@ _HUB = {
 _ALL = {
     "lighthouse.patience_s": "the wait for peers at bootstrap and join",
     "comm.train_timeout_seconds": "a collective inside an island",
-    "comm.init_timeout_seconds": "the same, until the first step",
+    "comm.init_timeout_seconds": "a collective inside an island, until the first step",
     "island.offline_timeout_s": "an unreachable hub, until the island saves and exits",
     "island.stuck_after_s": "a stalled training loop, until the island ends",
 }
@@ -42,7 +42,7 @@ def _in_effect(config: RunConfig, setting: str) -> str:
     elif setting == "island.stuck_after_s":
         value = stuck_limit_s(value, config.comm.train_timeout_seconds)
     if value is None:
-        return "3600 s or two measured windows"
+        return "3600 s or two measured sync intervals"
     return "never" if value == 0 and setting.startswith("island.") else f"{value:g} s"
 
 

@@ -55,7 +55,8 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
     ):
         done.warnings.append(
             "this model was trained on conversations as releases before 0.4.0 encode them: after a BOS token, and "
-            "without the chat template's special tokens. apply_chat_template may give it other ids"
+            "without the chat template's special tokens. apply_chat_template may give other token ids than the model "
+            "was trained on"
         )
     if form == "hf":
         parameters, buffers = model.without_hf_name()

@@ -129,6 +129,6 @@ def copy_assets(source: Path, folder: Path, dim: int, layers: int, vocabulary: i
     other = {key: described.get(key) for key in here if described.get(key) != here[key]}
     if other:
         differences = ", ".join(f"{key} {here[key]}, not {value}" for key, value in other.items())
-        return f"transformers needs a config.json as well, and that in {source} is of another model ({differences})"
+        return f"transformers needs a config.json as well, and the one in {source} describes another model ({differences})"
     shutil.copyfile(source / "config.json", folder / "config.json")
     return ""

@@ -77,8 +77,8 @@ class BlankModel:
             fragments = partition(self._semi_sync, [spec for spec in self.specs if spec.name not in omitted])
             if checkpoint.outer["own"]["layout"] != fingerprint(fragments):
                 raise UserError(
-                    f"RUN: {checkpoint.folder} was written with another [model], or other [semi_sync] fragments, than the "
-                    "configuration specifies; give the one that the run was started with (--config)"
+                    f"RUN: {checkpoint.folder} was written with another [model], or other [semi_sync] fragments, "
+                    "than the configuration specifies; give the file that the run was started with (--config)"
                 )
             return self.filled(Anchors(checkpoint, fragments), self.loaded(whole) if partial else None)
         return self.loaded(checkpoint)

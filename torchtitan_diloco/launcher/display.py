@@ -246,7 +246,7 @@ def _agreement_scope(all_held: Mapping[int, Mapping[int, str]], agreement: Agree
         return ""
     whole = len(agreement.digests) == len(all_held)
     who = "all of them" if whole else f"islands {', '.join(map(str, sorted(agreement.digests)))}"
-    return f", the last that {who} hold"
+    return f", the last slot that {who} hold"
 
 
 def make_console() -> Console:

@@ -223,8 +223,9 @@ def _prepare_hub(config: RunConfig, run_id: str, decision: Decision) -> str:
         if decision.plan is not Plan.ASIDE:
             return ""
         return (
-            f"the hub at {meeting.address} (transport.urls) knows the run by its name, {config.job.name}: if it has state of "
-            "the earlier one, this run resumes from it; give another --job.name, or start the hub with an empty hub.dir"
+            f"the hub at {meeting.address} (transport.urls) knows the run by its name, {config.job.name}: if the hub "
+            "still has the earlier run's state, this run resumes from that state; give another --job.name, or start "
+            "the hub with an empty hub.dir"
         )
     known = {run_id, config.job.name} if decision.plan is Plan.CONTINUE else {run_id}
     return set_aside(folder_of(config), known, time.time())

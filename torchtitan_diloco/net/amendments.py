@@ -75,4 +75,6 @@ class RemoteAmendments(RemoteRun):
 
     def _decode(self, response: httpx.Response, kind: type[T]) -> T:
         unknown = "takes no amendments; give the address of a hub, upgrade that hub, or run amend at a site"
-        return self._reply(response, kind, unknown, "see with --list whether it has the request")
+        return self._reply(
+            response, kind, unknown, "use --list to check whether the hub has received the request"
+        )

@@ -16,8 +16,8 @@ from torchtitan_diloco.outer.schema import Natural
 
 ROUTE = "/rollback"
 CANNOT_SKIP = (
-    "--skip-data: the run has recorded no data positions, which needs [[data.sources]]; roll back without the option "
-    "while the islands train, and their loaders read on"
+    "--skip-data: the run has recorded no data positions, as it does only with [[data.sources]]; to skip the data "
+    "anyway, roll back without this option while the islands train, because their loaders then keep their positions"
 )
 
 
@@ -91,4 +91,4 @@ class RemoteRollback(RemoteRun):
 
     def _decode(self, response: httpx.Response) -> History:
         unknown = "cannot roll back; give the address of a hub, or upgrade that hub"
-        return self._reply(response, History, unknown, "see with --list whether the run is rolled back")
+        return self._reply(response, History, unknown, "use --list to check whether the run was rolled back")

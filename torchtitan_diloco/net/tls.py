@@ -35,7 +35,7 @@ def server_context(cert: str, key: str) -> ssl.SSLContext:
             message = f"{named} has a passphrase, which is not supported; remove it with `openssl pkey`"
         elif error.reason == "KEY_VALUES_MISMATCH":
             message = (
-                f"{named} holds the key of another certificate than {cert}; give the one that belongs to it"
+                f"{named} holds the key of another certificate than {cert}; give the key of that certificate"
             )
         elif not key and "PRIVATE KEY" not in Path(cert).read_text(errors="replace"):
             message = f"hub.key is empty, and {cert} (hub.cert) holds no key; give the file of its key"
@@ -67,8 +67,8 @@ def distrust(
             checked = ca_file or "the system's authorities"
             return UserError(
                 f"{setting}: the certificate of {url} failed verification against {checked} "
-                f"({error.verify_message}); give "
-                "the file of the authority that signed the hub's certificate, and an address that is named in it"
+                f"({error.verify_message}); give the file of the authority that signed the hub's certificate, and "
+                "use an address that the hub's certificate names"
             )
         error = error.__cause__ or error.__context__
     return None

@@ -17,7 +17,7 @@ CAUSES: dict[str, str] = {
     "overwrite": 'results replaced the steps made during their exchange; lower semi_sync.overlap, or use "decoupled" '
     'with apply = "rebase"',
     "non_finite": "the weights were not finite",
-    "rejected": "the guard rejected its progress for a risen loss or an abnormal norm",
+    "rejected": "the guard rejected its progress for a rise in the loss or an abnormal norm",
     "duplicate": "another island had read the same samples",
     "run_ended": "the run ended before they were merged",
     "rollback": "the run was rolled back",

@@ -64,7 +64,7 @@ def changes_of(
             pairs[key] = [at(agreed, key, initial, slot), value]
     check(pairs)
     if TOKENS in pairs and not (clock.budget and pairs[TOKENS][1]):
-        raise ValueError(f"{TOKENS}: only a run that has a token budget can be given another")
+        raise ValueError(f"{TOKENS}: only a run that has a token budget can be given another budget")
     require_exchange(pairs, slot, clock, overlap, steps)
     return pairs
 
@@ -83,8 +83,8 @@ def require_exchange(
     least = max(clock.fragments, -(-max(clock.fragments, overlap + 1) * clock.sync_every // own))
     if every < least:
         raise ValueError(
-            f"{SYNC_EVERY}: {every} is too little for {clock.fragments} fragments, each of which is sent once in it, and an "
-            f"overlap of {overlap} steps; give at least {least}"
+            f"{SYNC_EVERY}: {every} is too little for {clock.fragments} fragments, each of which is sent once per "
+            f"sync interval, and an overlap of {overlap} steps; give at least {least}"
         )
     left = min(steps, clock.steps - clock.progress(clock.due(slot)))
     if every > max(left, 1):

@@ -43,4 +43,4 @@ def awaited(rule: str, islands: int, patience_s: float) -> str:
     fewer = least(rule, islands)
     if fewer >= islands:
         return f"{islands} islands"
-    return f"{islands} islands, after {patience_s:g} s (lighthouse.patience_s) for {fewer} of them"
+    return f"{islands} islands, or {fewer} of them after {patience_s:g} s (lighthouse.patience_s)"

@@ -164,8 +164,7 @@ def by_layer(specs: Sequence[TensorSpec], count: int, strided: bool) -> tuple[Fr
         most = f"use at most {len(layers)}, or " if layers else "set "
         there = "is 1 layer" if len(layers) == 1 else f"are {len(layers)} layers"
         raise ValueError(
-            f'there {there} for {count} fragments; {most}semi_sync.fragment_by = "tensor", which cuts any '
-            "model"
+            f'there {there} for {count} fragments; {most}semi_sync.fragment_by = "tensor", which works for any model'
         )
     place = {layer: (i % count if strided else i * count // len(layers)) for i, layer in enumerate(layers)}
     bins: list[list[Rows]] = [[] for _ in range(count)]
@@ -187,7 +186,8 @@ def by_modules(specs: Sequence[TensorSpec], modules: Sequence[Sequence[str]]) ->
     if unknown := [m for m in named if not any(f"{spec.name}.".startswith(f"{m}.") for spec in specs)]:
         there = ", ".join(dict.fromkeys(spec.name.partition(".")[0] for spec in specs))
         raise ValueError(
-            f"the model has no module {', '.join(unknown)}; its modules are {there} and what is in them, such as layers.0"
+            f"the model has no module {', '.join(unknown)}; its modules are {there} and their submodules, such as "
+            "layers.0"
         )
     for spec, start, stop in _whole(specs):
         owners = [

@@ -87,9 +87,9 @@ def require_one_beginning(mine: State, theirs: State) -> None:
 def begins_with_others(mine: str, theirs: str) -> str:
     """Format the error for mismatched initial weights, given both digests."""
     return (
-        f"checkpoint.initial_load_path: the weights that this island has loaded (digest {mine[:12]}) are not those that the "
-        f"run begins with ({theirs[:12]}); give all islands the same checkpoint, or leave the setting out here, and the "
-        "island takes theirs"
+        f"checkpoint.initial_load_path: the weights that this island has loaded (digest {mine[:12]}) are not those "
+        f"that the run begins with ({theirs[:12]}); give all islands the same checkpoint, or remove the setting on "
+        "this island, which then gets the run's weights from the others"
     )
 
 
@@ -128,8 +128,8 @@ def several_ends(island: int, mine: State, others: Mapping[int, State]) -> str:
         f"island {one}: {tokens_of(state)}" for one, state in {island: mine, **diverged}.items()
     )
     return (
-        f"island {island} has ended the run with another history than islands {list(diverged)}, which it could not see; "
-        f"of the run's several final models, take the one with most committed tokens ({tokens})"
+        f"island {island} has ended the run with another history than islands {list(diverged)}, which it could not "
+        f"reach, so the run has several final models; use the one with the most committed tokens ({tokens})"
     )
 
 

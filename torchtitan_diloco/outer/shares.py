@@ -48,7 +48,8 @@ def low_weight_warning(
         "use gradient accumulation to raise its training.global_batch_size to the largest island's batch "
         "(`torchtitan-diloco plan` recommends the numbers)"
         if has_smaller_batch
-        else "its batch is not the cause, so check whether its deltas arrive late, and semi_sync.merge.weight if you set it"
+        else "its batch is not the cause, so check whether its deltas arrive late, and check semi_sync.merge.weight "
+        "if you set it"
     )
     return (
         f"island {island} has {token_share:.0%} of the merged tokens but only {weight_share:.0%} of the merge weight, "

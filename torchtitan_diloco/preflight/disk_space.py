@@ -33,7 +33,7 @@ def disk_space_probe(config: RunConfig) -> Probe:
     """Check space for ``checkpoint.keep_latest_k`` checkpoints plus the one being written."""
     folder = island_folder(config) / config.checkpoint.folder
     one = int(sum(checkpoint_size(config, parameter_count(config)).values()))
-    remedy = "ask for a larger quota, keep fewer, or set job.dump_folder to a folder elsewhere"
+    remedy = "ask for a larger quota, keep fewer checkpoints, or set job.dump_folder to a folder elsewhere"
 
     def look(until: float) -> list[Row]:
         if not config.checkpoint.enable:

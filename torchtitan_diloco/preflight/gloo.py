@@ -130,9 +130,11 @@ def _unknown(config: RunConfig, host: str, count: int) -> Row:
         "in",
         f"{host}:{config.island.port or ''}{',' if config.island.port else ''}{ephemeral()}",
         "warn",
-        f"not tried: no addresses are configured. They connect to {messages} for messages, and{ranks} {ephemeral()} for "
-        "store and gloo pairs; these ports must be open inbound from their addresses and outbound to them",
-        "give every [[islands]] table island.advertise and island.port, and run preflight on all of them at the same time",
+        f"not tried: no addresses are configured. The other islands connect to {messages} for messages, and{ranks} "
+        f"to ports {ephemeral()} for the TCPStore and gloo; these ports must be open inbound from their addresses "
+        "and outbound to them",
+        "set island.advertise and island.port in every [[islands]] table, and run preflight on all islands at the "
+        "same time",
     )
 
 

@@ -212,7 +212,7 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: str) -> tuple[
         remedy = f"give transport.token_file with the token that hub.tokens has for island-{config.island.id}"
         return "fail", reason, remedy
     if kind == "refused":
-        return "fail", f"{reason}, and job.name is {config.job.name}", "give the hub's job.name"
+        return "fail", f"{reason}, and job.name is {config.job.name}", "use the hub's job.name"
     return (
         "fail",
         reason,

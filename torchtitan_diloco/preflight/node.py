@@ -107,7 +107,7 @@ def _gpus(ranks: int, folder: Path) -> Probe:
         rows = [
             probe.row(
                 "warn",
-                f"{seen}: this island's last job, which Slurm has lost",
+                f"{seen}: left over from this island's last job, which Slurm has lost track of",
                 "wait: the trainer will stop that job",
             )
             if outlived

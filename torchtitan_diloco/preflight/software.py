@@ -70,7 +70,10 @@ def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Prof
     if missing:
         remedy = BUILD
         if missing == ["torchft"]:
-            remedy = 'use transport.kind = "hub" or "spool", which do without it, or build it there (docs/offline.md)'
+            remedy = (
+                'use transport.kind = "hub" or "spool", which do not need TorchFT, or build TorchFT there '
+                "(docs/offline.md)"
+            )
         elif missing == ["triton"]:
             remedy = INSTALL_TRITON
         rows.append(probe.row("fail", f"it lacks {', '.join(missing)}", remedy))

@@ -90,9 +90,9 @@ def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
         )
         return
     message = (
-        f"island {trace.island} holds a history (slot {mine['slot']}, {tokens_of(mine)} committed tokens) that has diverged "
-        f"from the run's (slot {now['slot']}, {tokens_of(now)} committed tokens), or is too old to compare; it continues "
-        f"from the run's state, and its own is kept in {kept}"
+        f"island {trace.island} holds a history (slot {mine['slot']}, {tokens_of(mine)} committed tokens) that has "
+        f"diverged from the run's (slot {now['slot']}, {tokens_of(now)} committed tokens), or is too old to compare; "
+        f"the island continues from the run's state, and its own state is kept in {kept}"
     )
     logger.warning("%s", message)
     trace.event("error", kind="fork", message=message)

@@ -158,10 +158,10 @@ class OuterLoop(SemiSync):
             self.rewarm.start()
         if self.data.idle and not self.data.reassigns:
             raise UserError(
-                f"data.sources: island {self.setup.island} has nothing to read: with semi_sync.fragments above 1 or an "
-                f"overlap, shard k of a source stays with island k modulo semi_sync.num_islands ({self.data.founders}); stop "
-                "all islands and start them with the actual island count, let this one read more shards, or set "
-                'data.assignment = "elastic" on all of them'
+                f"data.sources: island {self.setup.island} has nothing to read: with semi_sync.fragments above 1 or "
+                "an overlap, shard k of a source stays with island k modulo semi_sync.num_islands "
+                f"({self.data.founders}); stop all islands and start them with the actual island count, add shards "
+                'to this island\'s data.sources.present, or set data.assignment = "elastic" on all of them'
             )
         self.setup.trace.step = step
         self.setup.trace.event("join", slot=self.next_slot)
@@ -545,8 +545,8 @@ class OuterLoop(SemiSync):
         (every, run), (was, run_was) = self._sync_intervals(), own["sync_every"]
         if every * run_was != was * run:
             raise ValueError(
-                f"the island made {was} steps for {run_was} of the run, and would make {every} for {run}, so its steps "
-                "would be renumbered; set [[islands]] semi_sync.sync_every back"
+                f"the island's sync_every was {was} with the run's at {run_was}, and is now {every} with the run's "
+                f"at {run}, so its steps would be renumbered; set [[islands]] semi_sync.sync_every back"
             )
         if "leases" in own and not self.data.is_leased:
             raise ValueError(f'its run has elastic data, and cannot switch back; set {SETTING} = "{ELASTIC}"')

@@ -63,4 +63,4 @@ def wait_for(
 def report(trace: Trace, waiting: Waiting) -> None:
     """Trace and log what the island is waiting for."""
     trace.event("waiting", **{"for": waiting.target, "since": waiting.since, "why": waiting.why})
-    logger.info("waiting since %.0f s for %s", time.time() - waiting.since, waiting)
+    logger.info("waiting (%.0f s so far) for %s", time.time() - waiting.since, waiting)

@@ -52,14 +52,15 @@ def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterato
         )
         instead = '"diloco" with transport.kind = "hub"' if method_traits(method).per_step else '"hub"'
         yield (
-            f"{what} needs nodes that reach one another, and nothing from outside reaches those of {_named(apart)}; use "
-            f"{instead}, which needs only outbound connections"
+            f"{what} needs nodes that reach one another, but the nodes of {_named(apart)} accept no connections from "
+            f"outside; use {instead}, which needs only outbound connections"
         )
     files = {i: site.name for i, site in sites.items() if kind_at(config, site) != kind}
     if files and not config.transport.dir:
         yield (
             f"transport.dir is empty, and {_named(files)} reaches no hub, since the site has no outbound network; "
-            "set a folder there to exchange files with the hub (docs/spool.md)"
+            "set transport.dir to a folder at that site, through which the island exchanges files with the hub "
+            "(docs/spool.md)"
         )
 
 

@@ -195,7 +195,10 @@ def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
     document.pop("alerts", None)
     document["syncer"] = document.get("syncer", {}) | document.pop("hub", {})
     document["syncer"].pop("mirrors", None)
-    header = f"Written for island {island} by `{PROGRAM} hub init`. Edit {run.path.name} at the hub, and repeat that."
+    header = (
+        f"Written for island {island} by `{PROGRAM} hub init`. Edit {run.path.name} at the hub, and run that command "
+        "again."
+    )
     return f"{_comment(header)}\n\n{tomli_w.dumps(document)}"
 
 

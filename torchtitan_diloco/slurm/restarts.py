@@ -67,7 +67,7 @@ def min_nodes_problem(config: RunConfig, nodes: int, ranks: int) -> str:
         return f"slurm.min_nodes ({least}) is more than the island's {nodes} nodes; lower it or leave it out"
     if least == nodes or len(node_counts(config, nodes, ranks)) > 1:
         return ""
-    why = _why_fixed(config) or f"on {nodes - 1}, {_why_unfit(config, (nodes - 1) * ranks)}"
+    why = _why_fixed(config) or f"on {nodes - 1} node(s), {_why_unfit(config, (nodes - 1) * ranks)}"
     return (
         f"slurm.min_nodes ({least}): the island cannot continue on fewer than its {nodes} nodes: {why}; change that, "
         "or leave slurm.min_nodes out"

@@ -222,7 +222,9 @@ class Supervisor:
         elif not hub_is_down:
             self._requeue(EXIT_RESUMABLE, 10 if facts.elapsed_s < MIN_WAIT_S else 0)
         elif progress.hub_waits > MAX_HUB_WAITS:
-            self._do("log", f"the hub was down at {progress.hub_waits} starts; check transport.urls")
+            self._do(
+                "log", f"the hub was down at {progress.hub_waits} starts of this island; check transport.urls"
+            )
         else:
             self._requeue(EXIT_RESUMABLE, 10 << min(progress.hub_waits - 1, 4))
             self._set(launched="")

@@ -42,8 +42,8 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
             if setup.tokens and (tokens := point.merged_tokens()):
                 if tokens >= setup.tokens:
                     raise UserError(
-                        f"training.tokens: {point.stored.folder} has merged {tokens:,} tokens already, and they count "
-                        "towards the budget; raise it"
+                        f"training.tokens: {point.stored.folder} has merged {tokens:,} tokens already, and they "
+                        "count towards the budget; raise training.tokens"
                     )
                 method.inherit_tokens(tokens)
         if DATALOADER not in checkpoints.exclude_from_loading:

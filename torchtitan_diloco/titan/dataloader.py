@@ -165,14 +165,15 @@ class CorpusDataLoader(BaseDataLoader):
         for key in ("seed", "shards"):
             if state_dict[key] != (here := getattr(config, key)):
                 raise UserError(
-                    f"data.{key}: was {state_dict[key]} in the checkpoint and is {here} now, so its samples "
-                    "cannot be distinguished from new ones; set it back"
+                    f"data.{key}: was {state_dict[key]} in the checkpoint and is {here} now, so samples that were "
+                    "read cannot be distinguished from new ones; set it back"
                 )
         positions: dict[str, int] = json.loads(state_dict["positions"])
         if unknown := check_streams(positions, self.sources):
             raise UserError(
                 f"data.sources.path: the checkpoint was made with another corpus (digest {unknown[0].split('/')[0]}; "
-                f"here {', '.join(source.name for source in self.sources)}); use that one, with the same data.held_out"
+                f"here {', '.join(source.name for source in self.sources)}); use the checkpoint's corpus, with the "
+                "same data.held_out"
             )
         self.walk.assign(positions)
         self.placed = True

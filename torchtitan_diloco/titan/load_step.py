@@ -38,6 +38,7 @@ class LoadStepCheck:
         what = "applies once, and was applied before" if self._has_notice else "did not take effect"
         self._trace.alert(
             ALERT,
-            f"checkpoint.load_step = {asked} {what}: the island continues from step {step}; to return the whole run to step "
-            f"{asked} now, use `torchtitan-diloco rollback`, or with sync and gossip give the setting to all islands",
+            f"checkpoint.load_step = {asked} {what}: the island continues from step {step}; to return the whole run "
+            f'to step {asked} now, use `torchtitan-diloco rollback`, or with method "sync" or "gossip", set '
+            "checkpoint.load_step on all islands",
         )

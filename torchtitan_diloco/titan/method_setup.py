@@ -102,8 +102,8 @@ def restore_method(
         own = method.begin(step)
         if own >= (method.last_step() or last):
             raise UserError(
-                f"training.steps: {checkpoints.began_with} is at step {step} already; raise it, or begin at step 0 with "
-                "its weights only (checkpoint.initial_load_model_only = true)"
+                f"training.steps: {checkpoints.began_with} is at step {step} already; raise training.steps, or begin "
+                "at step 0 with its weights only (checkpoint.initial_load_model_only = true)"
             )
         # The loaded optimizer state may carry the learning rate of a different schedule.
         move_schedule(checkpoints.states[LR_SCHEDULER], step)

@@ -63,7 +63,8 @@ def check_branch(now: Identity, point: BranchPoint, chosen: Collection[str], all
     """
     if unknown := [name for name in allowed if name not in now]:
         raise UserError(
-            f'checkpoint.allow_changes: "{unknown[0]}" is no part of this model\'s identity; there are {", ".join(now)}'
+            f'checkpoint.allow_changes: "{unknown[0]}" is not part of this model\'s identity; choose from '
+            f"{', '.join(now)}"
         )
     folder = point.stored.folder
     record = ModelRecord.read(folder, point.stored.files, SETTING, tokenizer=False)

@@ -107,8 +107,8 @@ class WarmStart(CheckpointManager):
         held = set() if self.initial_load_in_hf else names_in(checkpoint_id)
         if TRAIN_STATE in state_dict and f"{TRAIN_STATE}.step" not in held:
             raise UserError(
-                f"{PATH}: {checkpoint_id} holds the model only, as a last checkpoint may; take that with "
-                "checkpoint.initial_load_model_only = true, or give an earlier one"
+                f"{PATH}: {checkpoint_id} holds the model only, as with checkpoint.last_save_model_only; set "
+                "checkpoint.initial_load_model_only = true to load it, or give an earlier checkpoint"
             )
         loader = state_dict.pop(DATALOADER, None)
         try:
@@ -129,8 +129,8 @@ class WarmStart(CheckpointManager):
         buffers = {canonical_fqn(n) for part in self.states[MODEL].model for n, _ in part.named_buffers()}
         if lost := [name for name in unknown_to_hf(self.sd_adapter, state_dict) if name not in buffers]:
             raise UserError(
-                f"checkpoint.initial_load_in_hf: TorchTitan does not know what Hugging Face calls {some(lost)} of this "
-                "model; give a checkpoint of TorchTitan"
+                f"checkpoint.initial_load_in_hf: TorchTitan has no Hugging Face name for {some(lost)} of this model; "
+                "give a checkpoint in TorchTitan's format"
             )
 
 
@@ -143,8 +143,8 @@ def require_checkpoint(folder: Path, in_hf: bool) -> None:
     """Raise UserError, with a remedy, if ``folder`` is not a checkpoint of the expected kind."""
     if not folder.is_dir():
         raise Absent(
-            f"{PATH}: {folder} does not exist on this island; copy it there, or set it for an island that has it only (in "
-            "its [[islands]] table), and the others take its weights"
+            f"{PATH}: {folder} does not exist on this island; copy it there, or set the path only in the [[islands]] "
+            "table of an island that has the checkpoint, from which the others then get the weights"
         )
     if in_hf:
         if not any(folder.glob("*.safetensors")):

@@ -123,7 +123,7 @@ def test_after_the_timeout_a_minority_ends_and_reports_how_many_it_takes(
     lighthouse: LighthouseConfig,
 ) -> None:
     gateway = Gateway(replace(lighthouse, patience_s=1.0), 0)
-    words = r"waited 1 s \(lighthouse.patience_s\) for 3 islands, after 1 s \(lighthouse.patience_s\) for 2 of them; "
+    words = r"waited 1 s \(lighthouse.patience_s\) for 3 islands, or 2 of them after 1 s \(lighthouse.patience_s\); "
     with pytest.raises(Resumable, match=words + "islands present: 0"):
         gateway.join(3, found="majority")
     gateway.transport.leave("patience")

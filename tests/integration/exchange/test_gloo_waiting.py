@@ -52,7 +52,8 @@ def test_an_island_five_times_slower_meets_no_time_out_and_the_wait_is_counted_a
                     )
                     assert 3.0 < event["t"] - event["since"] < wait_s + 3.0
             assert re.search(
-                r"waiting since \d+ s for island 1: headers of slot \d+; island 1 is", fast.log.read_text()
+                r"waiting \(\d+ s so far\) for island 1: headers of slot \d+; island 1 is",
+                fast.log.read_text(),
             )
 
 

@@ -67,4 +67,4 @@ def test_digests_are_equal_after_a_kill_and_rejoin(kind, tmp_path, request, capl
     rounds = events(tmp_path / "island-1", "round")
     assert [each["participants"] for each in rounds[:4]] == [[0, 1]] * 4
     assert events(tmp_path / "island-1", "heal")
-    assert "bits differ" not in caplog.text + capfd.readouterr().err, "healing has hidden a mismatch"
+    assert "result differs" not in caplog.text + capfd.readouterr().err, "healing has hidden a mismatch"

@@ -18,7 +18,7 @@ from torchtitan_diloco.net.auth_tokens import digest
 TOKENS = {f"island-{i}": f"the-token-of-island-{i}" for i in range(2)}
 MISTAKES = {
     "a typing mistake in a token": "hub.tokens has for island-1",
-    "another run's hub": "this hub serves run another-run; islands of one run and their hub have the same job.name",
+    "another run's hub": "this hub serves run another-run; give the islands and their hub the same job.name",
     "another certificate": "transport.ca_file: the certificate of https://127.0.0.1:",
 }
 

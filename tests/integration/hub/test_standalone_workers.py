@@ -306,7 +306,7 @@ def test_an_island_does_not_send_its_token_where_it_could_be_read(certificates) 
     ca, _, _ = certificates("127.0.0.1")
     config = TransportConfig(kind="hub", urls=["https://127.0.0.1:1"], ca_file=ca)
     link = HubLink(config, RUN, Member(0, "a"), 1, TokenBucket(0.0))
-    with pytest.raises(RequestError, match="token could be read on the way"):
+    with pytest.raises(RequestError, match="token unencrypted"):
         link.put("http://127.0.0.1:2/parts/x", torch.zeros(8, dtype=torch.uint8), [(0, 8)], lambda size: None)
     link.close()
 

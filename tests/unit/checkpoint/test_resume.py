@@ -178,7 +178,7 @@ def test_a_step_to_go_back_to_is_gone_back_to_once(tmp_path: Path) -> None:
     assert steps_trained(tmp_path)[19:] == [12]
     with pytest.raises(
         UserError,
-        match=r"^checkpoint\.load_step: step 7 in .* does not exist; complete ones are of steps: 12, 11",
+        match=r"^checkpoint\.load_step: step 7 in .* does not exist; steps with a complete checkpoint: 12, 11",
     ):
         train(tmp_path, 12, load_step=7)
 

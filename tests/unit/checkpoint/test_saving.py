@@ -124,7 +124,10 @@ def test_a_disk_that_has_no_space_for_one_more_gives_up_its_oldest(
         assert [one.seal.step for one in checkpoints(folder) if one.seal] == saved[:-2:-1]
         refused, given_up = (event["message"] for event in events(tmp_path, "error"))
         assert "the disk is full" in refused
-        assert "is deleted to fit the next one, and 1 kept from now on; free some space" in given_up
+        assert (
+            "is deleted to fit the next one, and the number kept is 1 from now on; free some space"
+            in given_up
+        )
 
 
 @pytest.mark.parametrize(
@@ -178,8 +181,9 @@ def test_a_full_run_folder_costs_no_checkpoint_elsewhere(
 def test_disk_space_is_checked_at_startup(tmp_path: Path) -> None:
     assert space_shortage(tmp_path, 10**9, keep=3, free=4 * 10**9) == ""
     assert space_shortage(tmp_path, 10**9, keep=3, free=4 * 10**9 - 1) == (
-        "checkpoint.folder: 4 checkpoints of about 1 GB (checkpoint.keep_latest_k = 3, and one that is written) take 4 GB, "
-        f"and there are 4 GB free for {tmp_path}, and 0 bytes in it already; free some space, or keep fewer"
+        "checkpoint.folder: 4 checkpoints of about 1 GB (checkpoint.keep_latest_k = 3, and one being written) take 4 "
+        f"GB, but there are 4 GB free for {tmp_path}, besides the 0 bytes in its checkpoints; free some space, or "
+        "keep fewer checkpoints"
     )
     (tmp_path / "step-1").mkdir()
     write_marker(tmp_path / "step-1", CommitMarker(step=1, number=1, files={"a": (2 * 10**9, "")}, states=()))

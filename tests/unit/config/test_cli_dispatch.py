@@ -114,7 +114,7 @@ def test_a_file_that_names_no_model_is_not_trained_with_the_default_one(
     file = tmp_path / "a.toml"
     file.write_text("[training]\nsteps = 3\n")
     sentence = (
-        f"error: {file}: model.name, model.flavor: neither is given, and nor is job.base; choose which model to train, "
+        f"error: {file}: model.name, model.flavor: neither is given, and job.base is not set; choose which model to train, "
         'for instance [model] name = "llama3", flavor = "debugmodel"\n'
     )
     for command in ("validate", "run"):

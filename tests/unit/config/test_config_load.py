@@ -284,7 +284,7 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
     ("text", "expected"),
     [
         ("", 'activation_checkpoint.mode = "selective"'),
-        ("[training]\nsteps = 50", "lr_scheduler.warmup_steps (200) leaves none of 50 steps"),
+        ("[training]\nsteps = 50", "lr_scheduler.warmup_steps (200) covers all 50 steps"),
         (
             "[semi_sync]\nsync_every = 99999",
             "semi_sync.sync_every (99999) is more than training.steps (10000): the islands exchange only once, at the last",
@@ -303,7 +303,7 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
         ('[semi_sync]\nmethod = "none"\nnum_islands = 2', "the 2 islands train on their own"),
         (
             "[semi_sync]\nnum_islands = 2\noverlap = 1\n[data]\nshared = false\n[[data.sources]]\npath = 'x'",
-            "an island reads one in 2 (semi_sync.num_islands) also of a source that only it has",
+            "an island reads only one shard in 2 (semi_sync.num_islands), even of a source that no other island has",
         ),
     ],
 )

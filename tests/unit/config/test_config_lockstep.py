@@ -58,7 +58,9 @@ def test_a_silence_that_outlasts_an_exchange_is_refused_and_the_time_outs_are_re
     )
     assert not any(line.startswith("hub.") for line in told)
     config.transport.kind = "hub"
-    assert "hub.wait_s = 3600 s or two measured windows: a slot's wait for live islands" in timeouts(config)
+    assert "hub.wait_s = 3600 s or two measured sync intervals: a slot's wait for live islands" in timeouts(
+        config
+    )
     config.semi_sync.method = "none"
     assert list(timeouts(config)) == []
 

@@ -22,7 +22,8 @@ ONE_MISTAKE = {
     ),
     "more fragments than steps": (
         "[semi_sync]\nfragments = 9\nsync_every = 8",
-        "FILE:2: semi_sync.fragments: (9 fragments) must be at most semi_sync.sync_every (8), in which each is sent once",
+        "FILE:2: semi_sync.fragments: (9 fragments) must be at most semi_sync.sync_every (8), because each fragment "
+        "is sent once",
     ),
     "more fragments than steps beside an empty list of lists": (
         "[semi_sync]\nmodule_fqns_per_fragment = []\nfragments = 200\nsync_every = 4",
@@ -200,7 +201,7 @@ ONE_MISTAKE = {
     ),
     "fewer shards than islands": (
         "[data]\nshards = 1\nsources = [{path = 'a'}]\n[semi_sync]\nnum_islands = 2",
-        "FILE:2: data.shards: (1) must be at least semi_sync.num_islands (2), which share them out",
+        "FILE:2: data.shards: (1) must be at least semi_sync.num_islands (2), so that every island gets a shard",
     ),
     "a corpus twice": (
         "[[data.sources]]\npath = 'a'\n[[data.sources]]\npath = 'a'",
@@ -269,7 +270,7 @@ ONE_MISTAKE = {
     ),
     "rate too low for a message": (
         "[transport]\nmax_rate = 0.001",
-        "FILE:2: transport.max_rate: (0.001 Mbit/s) is too low: 1 MiB, which is sent at once, takes longer at that rate than "
+        "FILE:2: transport.max_rate: (0.001 Mbit/s) is too low: at that rate, one message of 1 MiB takes longer than "
         "transport.exchange_timeout_s (90.0 s); raise one of them",
     ),
     "retired key": (

@@ -309,7 +309,7 @@ def test_a_source_edited_at_its_size_is_another_and_is_hashed_once(
             ["bundled:iliad"],
             "plain",
             16,
-            r"bundled:iliad.*there are bundled:bpe2048, bundled:chat, bundled:kjv",
+            r"bundled:iliad.*choose from bundled:bpe2048, bundled:chat, bundled:kjv",
         ),
         (
             ["empty.txt"],

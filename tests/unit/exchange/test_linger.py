@@ -12,7 +12,7 @@ from torchtitan_diloco.exchange.gloo.state_transfer import StateTransfer
 from torchtitan_diloco.semi_sync.methods.sync import quorum
 from torchtitan_diloco.semi_sync.methods.sync.quorum import Quorum
 
-SAID = "this island has finished; it waits, at most 0.3 s, for islands [1], which have not"
+SAID = "this island has finished; waiting at most 0.3 s for the unfinished islands [1]"
 
 
 @pytest.fixture(autouse=True)

@@ -321,7 +321,7 @@ def damage(run: Path) -> None:
         (
             [],
             lambda run: (run / "config.toml").write_text('[model]\nname = "qwen3"\nflavor = "debugmodel"\n'),
-            "RUN: .*step-24 was written with another .model., .* give the one that the run was started with",
+            "RUN: .*step-24 was written with another .model., .* give the file that the run was started with",
         ),
     ],
 )  # fmt: skip
@@ -397,7 +397,7 @@ def test_experts_that_torchtitan_does_not_know_at_hugging_face_are_not_lost_in_s
     assert lost["qwen3"] == ([], [f"layers.{layer}.moe.expert_bias_E" for layer in range(2)])
     assert small.export(tmp_path / "hf", "--format", "hf") == 0
     monkeypatch.setattr(warm_start, "unknown_to_hf", lambda adapter, state_dict: ["norm.weight"])
-    with pytest.raises(UserError, match=r"does not know what Hugging Face calls norm\.weight of this model"):
+    with pytest.raises(UserError, match=r"has no Hugging Face name for norm\.weight of this model"):
         loaded(small, tmp_path / "hf", IslandCheckpointManager, initial_load_in_hf=True)
     capsys.readouterr()
     monkeypatch.setattr(BlankModel, "without_hf_name", lambda self: ([experts], []))

@@ -20,10 +20,10 @@ from torchtitan_diloco.observe.views.status import run_status
     ("slots", "said"),
     [
         ([range(6), range(6)], "global parameters match at slot 5\n"),
-        ([range(6), range(8)], "global parameters match at slot 5, the last that all of them hold\n"),
+        ([range(6), range(8)], "global parameters match at slot 5, the last slot that all of them hold\n"),
         (
             [range(6), range(6), range(0)],
-            "global parameters match at slot 5, the last that islands 0, 1 hold\n",
+            "global parameters match at slot 5, the last slot that islands 0, 1 hold\n",
         ),
     ],
 )

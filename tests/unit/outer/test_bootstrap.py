@@ -21,4 +21,4 @@ def test_all_bootstrap_at_once_and_fewer_only_where_the_rule_lets_them_when_the_
 def test_who_is_waited_for_is_said_with_when_fewer_will_do():
     assert awaited("wait_all", 3, 5.0) == "3 islands"
     assert awaited("majority", 2, 5.0) == "2 islands"
-    assert awaited("any", 3, 5.0) == "3 islands, after 5 s (lighthouse.patience_s) for 1 of them"
+    assert awaited("any", 3, 5.0) == "3 islands, or 1 of them after 5 s (lighthouse.patience_s)"

@@ -192,7 +192,7 @@ LLAMA = specs_of(tok_embeddings__weight=(40, 4), layers__0__w=(4, 4), layers__1_
         ),
         (
             [["tok_embeddings", "norm"], ["layers"], ["lm_head"]],
-            "the model has no module lm_head; its modules are tok_embeddings, layers, norm and what is in them",
+            "the model has no module lm_head; its modules are tok_embeddings, layers, norm and their submodules",
         ),
         ([["nosuch"]], "the model has no module nosuch; its modules are tok_embeddings"),
         ([["tok_embeddings", "norm", "layers"], []], "fragment 1 of 2 would be empty; use fewer fragments"),

@@ -203,8 +203,8 @@ def test_islands_that_have_ended_a_run_apart_say_so_when_they_meet(
     (event,) = a.events("error")
     assert event["kind"] == "fork" and event_schema.problems([event]) == []
     assert event["message"] in caplog.text and event["message"].endswith(
-        f"island 0 has ended the run with another history than islands [1], which it could not see; of the run's several "
-        f"final models, take the one with most committed tokens (island 0: {ends[0]}, island 1: {ends[1]})"
+        "island 0 has ended the run with another history than islands [1], which it could not reach, so the run has "
+        f"several final models; use the one with the most committed tokens (island 0: {ends[0]}, island 1: {ends[1]})"
     )
     b.method.leave("done")
     assert b.events("error") == a.forks() == b.forks() == []

@@ -143,6 +143,7 @@ def test_an_island_continues_from_its_checkpoint_with_the_sync_interval_it_had(t
     alone(40, steps_of_run=20).restore(description, tensors)  # steps mean the same
     for own in (None, 10, 40):
         with pytest.raises(
-            ValueError, match=r"made 20 steps for 10 of the run, .*\[\[islands\]\] semi_sync.sync_every"
+            ValueError,
+            match=r"sync_every was 20 with the run's at 10, .*\[\[islands\]\] semi_sync.sync_every",
         ):
             alone(own).restore(description, tensors)

@@ -29,7 +29,9 @@ def test_gloo_between_two_centres_is_refused_and_a_hub_proposed(validate) -> Non
     assert "leonardo (island 0) and lumi (island 1)" in said and 'use "hub"' in said
     code, _, said = validate(["cloud", "lumi"], "--semi_sync.method", "sync")
     assert (
-        code == 2 and 'semi_sync.method = "sync" needs nodes' in said and "those of lumi (island 1)" in said
+        code == 2
+        and 'semi_sync.method = "sync" needs nodes' in said
+        and "the nodes of lumi (island 1)" in said
     )
 
 

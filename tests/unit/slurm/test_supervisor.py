@@ -204,7 +204,11 @@ def test_only_sizes_that_can_resume_are_used(settings: str, counts: tuple[int, .
     [
         ("--slurm.min_nodes 3", 0, "on 3 of 4 nodes, the island's batch is 25% smaller"),
         ("--slurm.min_nodes 2 --training.global_batch_size 128", 0, "keeps training.global_batch_size"),
-        ("--slurm.min_nodes 3 --training.global_batch_size 128", 2, "on 3, training.global_batch_size (128)"),
+        (
+            "--slurm.min_nodes 3 --training.global_batch_size 128",
+            2,
+            "on 3 node(s), training.global_batch_size (128)",
+        ),
         ("--slurm.min_nodes 5", 2, "more than the island's 4 nodes"),
         ("--slurm.min_nodes 3 --data.sources []", 2, "unlike [[data.sources]]"),
     ],

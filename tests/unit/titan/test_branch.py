@@ -196,7 +196,10 @@ def test_a_cooldown_in_tokens_decays_from_the_branch_point(semi_sync, trunk, tmp
     for wrong, message in (
         ([], "every island needs the checkpoint"),
         ([f"--checkpoint.initial_load_path={trunk / CHECKPOINT}"], "of a run with a token budget"),
-        ([f"--checkpoint.initial_load_path={start}", "--training.steps=4"], "raise it to at least 20"),
+        (
+            [f"--checkpoint.initial_load_path={start}", "--training.steps=4"],
+            "raise training.steps to at least 20",
+        ),
         (["--training.tokens=1M"], "follows from training.cooldown_tokens"),
     ):
         with pytest.raises(UserError, match=message):

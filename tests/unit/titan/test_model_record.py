@@ -189,7 +189,7 @@ def test_a_branch_changes_the_model_only_on_request(start, trunk, tmp_path):
     flags = *SHAPE[:2], f"--checkpoint.initial_load_path={origin}", f"--model.hf_assets_path={tokenizer}"
     with pytest.raises(UserError, match=r'allow_changes = \["model.rope_theta", "tokenizer.eos_token"\]'):
         train(run, *flags)
-    with pytest.raises(UserError, match='"eos_token" is no part'):
+    with pytest.raises(UserError, match='"eos_token" is not part'):
         train(run, *flags, "--checkpoint.allow_changes=eos_token")
     train(run, *flags, "--model.rope_theta=4000", "--checkpoint.allow_changes=tokenizer.eos_token")
     ((warning,),) = (event["warnings"] for event in events(run / "island-0", "branch"))

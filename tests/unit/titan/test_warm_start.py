@@ -125,13 +125,13 @@ def test_weights_alone_begin_a_run_at_step_0(
             "holds no safetensors",
         ),
         (f"step-{LOADED}", {}, {"layers": 2}, r"or not of the model that \[model\] names \(Missing key .*layers.1"),
-        (f"step-{LOADED}", {}, {"steps": LOADED}, "^training.steps: .* is at step 6 already; raise it"),
+        (f"step-{LOADED}", {}, {"steps": LOADED}, "^training.steps: .* is at step 6 already; raise training.steps"),
         # A warm-up that takes all steps: TorchTitan's schedule knows no rate after them.
         (
             f"step-{LOADED}",
             {},
             {"steps": 4, "lr_scheduler.warmup_steps": 200},
-            "^training.steps: .* is at step 6 already; raise it",
+            "^training.steps: .* is at step 6 already; raise training.steps",
         ),
     ],
 )  # fmt: skip

@@ -23,7 +23,7 @@ def read_fault_tolerance(reader: Reader, written: Any) -> None:
         what = "is missing" if enable is None else f"must be true or false, got {describe(enable)}"
         reader.problem(
             (*here, "enable"),
-            f"{what}; true takes the table over as [semi_sync], false leaves it without effect",
+            f"{what}; true converts the table to [semi_sync], and false ignores it",
         )
     known = [f"{SECTION}.enable", *FAULT_TOLERANCE_MOVED, *FAULT_TOLERANCE_RETIRED]
     for name, value in written.items():
@@ -65,5 +65,5 @@ def _complete(reader: Reader, written: dict[str, Any]) -> None:
         reader.layer.put("training.global_batch_size", total // islands, reader.at((*reader.root, *key)))
         reader.note(
             (*reader.root, *key),
-            f"({total}) counted all islands with [{SECTION}]; it is {total // islands} now, of each island",
+            f"({total}) counted all islands with [{SECTION}]; it is read as {total // islands} per island",
         )

@@ -240,7 +240,7 @@ class Reader:
             self.problem(here, str(e))
             return
         if to.new in self.layer.values:
-            self.problem(here, f"is {to.new} now, which is written as well; remove this one")
+            self.problem(here, f"is {to.new} now, which is also set; remove the old key")
             return
         self.value(to.new, here, value / to.divisor if to.divisor != 1 else value)
         self.renamed[to.new] = old

@@ -25,7 +25,8 @@ def broken_codec(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
         yield (
             ("semi_sync.codec.result",),
             '("exact") supports only the plain mean, without semi_sync.merge.rules, consensus or moment averaging; '
-            'remove those, or use "int4", "int8" or "fp32", with which islands download the whole model in that codec',
+            'remove those, or use "int4", "int8" or "fp32", with which islands download a dense merged delta in that '
+            "codec",
         )
 
 
@@ -63,6 +64,6 @@ def codec_notes(config: RunConfig) -> Iterator[str]:
     if result in SPARSE and sync.num_islands > 1:
         remedy = "int8" if merges_by_tensor(sync) else "exact"
         yield (
-            f"{wire} cuts the merged delta to the density of one island's; "
-            f'semi_sync.codec.result = "{remedy}" keeps the entries of all'
+            f"{wire} cuts the merged delta to the density of one island's delta; semi_sync.codec.result = "
+            f'"{remedy}" keeps the entries of all islands'
         )

@@ -11,7 +11,7 @@ from torchtitan_diloco.config.schema.shape import SHAPE_KEYS
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
 
 _PARAMETERS = "islands exchange the parameters of one model"
-_OF_THE_RUN = "it is the run's, not an island's"
+_OF_THE_RUN = "it applies to the whole run"
 _OF_THE_TABLE = "the [[islands]] table itself sets it"
 _ONE_LIGHTHOUSE = "the islands of a run share one Lighthouse"
 
@@ -27,12 +27,12 @@ AGREED: dict[str, str] = {
     "training.steps": "all islands end at the same last slot",
     "training.tokens": "the islands spend one token budget",
     "training.dtype": _PARAMETERS,
-    "data.seed": "the sample order is the run's",
+    "data.seed": "all islands follow one sample order",
     "data.shards": "islands share out the shards of the run",
     "data.assignment": "islands share out the samples by one rule",
     "data.held_out": "no island may train on the held-out data",
     "debug.seed": "islands begin with the same weights",
-    "transport.kind": 'islands talk to one another through it ("hub" and "spool" meet at one hub)',
+    "transport.kind": 'islands must use the same transport (but "hub" and "spool" can share one hub)',
     "transport.all_reduce": "the islands form one process group",
     "transport.streams": "both ends of a link must split payloads identically",
     "semi_sync": "islands must agree on what is sent when and on how it is merged (all but `guard`)",
@@ -67,8 +67,8 @@ LOCKSTEP: dict[str, str] = {
     "training.enable_cpu_offload": _SHARDS,
     "training.mixed_precision_param": "gradients travel in one precision",
     "training.mixed_precision_reduce": "gradients travel in one precision",
-    "training.local_batch_size": "each island counts for as much as any other",
-    "training.global_batch_size": "each island counts for as much as any other",
+    "training.local_batch_size": "the gradients of all islands have equal weight",
+    "training.global_batch_size": "the gradients of all islands have equal weight",
     "training.max_norm": _UPDATE,
     "optimizer": _UPDATE,
     "lr_scheduler": _UPDATE,

@@ -132,12 +132,12 @@ RULES: tuple[Rule, ...] = (
     _rule(
         "semi_sync.fragments semi_sync.sync_every semi_sync.module_fqns_per_fragment",
         lambda fragments, every, lists: bool(lists) or fragments <= every,
-        "({0} fragments) must be at most semi_sync.sync_every ({1}), in which each is sent once",
+        "({0} fragments) must be at most semi_sync.sync_every ({1}), because each fragment is sent once per sync interval",
     ),
     _rule(
         "semi_sync.module_fqns_per_fragment semi_sync.sync_every",
         lambda lists, every: len(lists or ()) <= every,
-        "has more lists than semi_sync.sync_every ({1}), in which each fragment is sent once",
+        "has more lists than semi_sync.sync_every ({1}) has steps, but each fragment is sent once per sync interval",
     ),
     _rule(
         "semi_sync.module_fqns_per_fragment",
@@ -168,13 +168,13 @@ RULES: tuple[Rule, ...] = (
         lambda kind, islands, method: (
             not transport_traits(kind).in_process or islands == 1 or not method_traits(method).has_slots
         ),
-        '("memory") joins islands that live in one process, and each of these {1} is started in its own; use "gloo"',
+        '("memory") connects only islands in one process, but each of these {1} islands has its own process; use "gloo"',
     ),
     _rule(
         "transport.max_rate transport.exchange_timeout_s",
         lambda rate, timeout: rate == 0 or MESSAGE_MBIT / rate < timeout,
-        "({0} Mbit/s) is too low: 1 MiB, which is sent at once, takes longer at that rate than "
-        "transport.exchange_timeout_s ({1} s); raise one of them",
+        "({0} Mbit/s) is too low: at that rate, one message of 1 MiB takes longer than transport.exchange_timeout_s "
+        "({1} s); raise one of them",
     ),
     _rule(
         "semi_sync.overlap semi_sync.sync_every",
@@ -184,8 +184,8 @@ RULES: tuple[Rule, ...] = (
     _rule(
         "island.own_sync_every semi_sync.fragments semi_sync.module_fqns_per_fragment",
         lambda own, fragments, lists: own is None or own >= (len(lists) if lists else fragments),
-        "({0}) must be at least the number of fragments, each of which is sent once in it: raise it or lower "
-        "semi_sync.fragments",
+        "({0}) must be at least the number of fragments, because each fragment is sent once per sync interval; raise "
+        "it or lower semi_sync.fragments",
     ),
     _rule(
         "island.own_sync_every semi_sync.overlap",
@@ -220,7 +220,7 @@ RULES: tuple[Rule, ...] = (
     _rule(
         "data.shards semi_sync.num_islands data.sources",
         lambda count, islands, sources: not sources or count >= islands,
-        "({0}) must be at least semi_sync.num_islands ({1}), which share them out",
+        "({0}) must be at least semi_sync.num_islands ({1}), so that every island gets a shard",
     ),
     *(
         _rule(
@@ -246,9 +246,9 @@ RULES: tuple[Rule, ...] = (
         _rule(
             f"{key} semi_sync.num_islands island.id",
             _has_one_writer,
-            '("{0}") leads out of the island\'s folder, to where islands that see one file system would write over one '
-            "another; give a relative path and move the run with job.dump_folder, or give each island a path with a folder "
-            "island-{2} in it (in its [[islands]] table)",
+            '("{0}") leads out of the island\'s folder, so islands that share a file system would overwrite each '
+            "other's files; give a relative path and move the run with job.dump_folder, or give each island a path "
+            "with a folder island-{2} in it (in its [[islands]] table)",
         )
         for key in ISLAND_OUTPUTS
     ),
@@ -261,8 +261,8 @@ RULES: tuple[Rule, ...] = (
     _rule(
         _DEGREES,
         _fills,
-        "({0}) x replicate ({1}) x context ({2}) x tensor ({3}) x pipeline ({4}) is not the island's {5} ranks; "
-        "-1 takes what the others leave",
+        "({0}) x replicate ({1}) x context ({2}) x tensor ({3}) x pipeline ({4}) is not the island's {5} ranks; set "
+        "the shard degree to -1 to use all remaining ranks",
     ),
     _rule(
         f"training.global_batch_size training.local_batch_size {_DEGREES}",
@@ -361,8 +361,8 @@ RULES: tuple[Rule, ...] = (
             # Other methods never wait for islands inside a model collective.
             f"transport.exchange_timeout_s {inside} semi_sync.method",
             lambda exchange, collective, method: not method_traits(method).per_step or exchange < collective,
-            f'({{0:g}} s) must be less than {inside} ({{1}} s) with semi_sync.method = "sync": ranks that wait for one '
-            "whose peer is lost would be ended before it gives that peer up",
+            f'({{0:g}} s) must be less than {inside} ({{1}} s) with semi_sync.method = "sync": otherwise, when '
+            "another island is lost, this island's own collectives time out before the exchange does",
         )
         for inside in ("comm.train_timeout_seconds", "comm.init_timeout_seconds")
     ),

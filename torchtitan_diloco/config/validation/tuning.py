@@ -28,8 +28,9 @@ def tuning_notes(config: SemiSyncConfig) -> list[str]:
         ]
     if outer.adaptive and outer.momentum > ADAPTIVE_MOMENTUM:
         return [
-            f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.outer.adaptive, which raises it further "
-            "for several islands; remove it and semi_sync.outer.lr to get that step's defaults (see docs/added_sites.md)"
+            f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.outer.adaptive, which raises it "
+            "further for several islands; remove it and semi_sync.outer.lr to get the adaptive outer step's defaults "
+            "(see docs/added_sites.md)"
         ]
     if not traits.outer_loop or traits.plain_average or config.num_islands == 1:
         return []

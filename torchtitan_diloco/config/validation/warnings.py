@@ -18,7 +18,7 @@ _WITHOUT_EXCHANGE = ("semi_sync.guard.skip_bad_steps", "semi_sync.method", "semi
 
 _OUTER_IS_NOT_USED = {
     "sync": "there is no outer optimizer",
-    "local_sgd": "the mean of the parameters replaces them",
+    "local_sgd": "the islands' parameters are replaced by their mean",
 }
 
 _USELESS: tuple[tuple[str, tuple[str, ...], Callable[..., bool], str], ...] = (
@@ -74,8 +74,9 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
         )
     if c.training.dtype == "bfloat16":
         found.append(
-            'training.dtype = "bfloat16": inner steps that are small beside a weight are rounded away, and norms may '
-            'never move; "float32" with training.mixed_precision_param = "bfloat16" computes as fast and keeps them'
+            'training.dtype = "bfloat16": updates that are small relative to a weight are rounded away, and the '
+            'weights of norm layers may never change; "float32" with training.mixed_precision_param = "bfloat16" '
+            "computes as fast and keeps those updates"
         )
     if c.training.tokens and origins["training.steps"] == COMMAND_LINE != origins["training.tokens"]:
         found.append(
@@ -85,8 +86,8 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
     total = c.lr_scheduler.total_steps or c.training.steps
     if c.lr_scheduler.warmup_steps >= total:
         found.append(
-            f"lr_scheduler.warmup_steps ({c.lr_scheduler.warmup_steps}) leaves none of {total} steps: "
-            f"TorchTitan shortens the warm-up to {total} and the learning rate never decays"
+            f"lr_scheduler.warmup_steps ({c.lr_scheduler.warmup_steps}) covers all {total} steps: TorchTitan "
+            f"shortens the warm-up to {total} and the learning rate never decays"
         )
     written = [key for key in _OF_ITS_LOADER if not origins[key].startswith((DEFAULT, "base "))]
     if c.data.sources and written:
@@ -101,8 +102,8 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
         )
     if not c.data.sources:
         found.append(
-            f'training.dataset = "{c.training.dataset}" is read by TorchTitan\'s own loader, which keeps no ledger of what '
-            "was trained on; [[data.sources]] does"
+            f'training.dataset = "{c.training.dataset}" is read by TorchTitan\'s own loader, which keeps no ledger '
+            "of the samples that were trained on; use [[data.sources]] to get one"
         )
     if c.job.base:
         base = base_values(c.job.base)
@@ -110,14 +111,15 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
         changed += [f"model.{key}" for key in custom_keys(c.model)]
         if changed or c.model.converters:
             found.append(
-                f'job.base = "{c.job.base}" is of another model (see {", ".join(changed or ["model.converters"])}): its '
-                "attention, conversions and loss are not used, its other settings are"
+                f'job.base = "{c.job.base}" is of another model (see '
+                f"{', '.join(changed or ['model.converters'])}): its attention, conversions and loss are not used, "
+                "but its other settings apply"
             )
     if c.semi_sync.method in _OUTER_IS_NOT_USED and any(
         not origin.startswith(DEFAULT) for k, origin in origins.items() if k.startswith("semi_sync.outer.")
     ):
         found.append(
-            f'semi_sync.method = "{c.semi_sync.method}": [semi_sync.outer] is not used, '
+            f'semi_sync.method = "{c.semi_sync.method}": [semi_sync.outer] is not used, because '
             + _OUTER_IS_NOT_USED[c.semi_sync.method]
         )
     if c.semi_sync.traits.per_step:
@@ -127,7 +129,8 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             )
         if c.semi_sync.merge.weight != "equal" and not origins["semi_sync.merge.weight"].startswith(DEFAULT):
             found.append(
-                'semi_sync.merge.weight: has no effect with semi_sync.method = "sync": islands count alike'
+                'semi_sync.merge.weight: has no effect with semi_sync.method = "sync", where all islands have equal '
+                "weight"
             )
         found += [
             f'{key}: has no effect with semi_sync.method = "sync", which exchanges no deltas'
@@ -169,14 +172,16 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
     fixed_shards = c.semi_sync.fragments > 1 or c.semi_sync.overlap or c.semi_sync.traits.hub_clock
     if c.data.sources and not c.data.shared and fixed_shards and c.data.assignment != "elastic":
         found.append(
-            "data.shared = false: with semi_sync.fragments above 1 or an overlap shards stay where they are, and an island "
-            f"reads one in {c.semi_sync.num_islands} (semi_sync.num_islands) also of a source that only it has; "
-            'data.assignment = "elastic" reads all of it'
+            'data.shared = false: with semi_sync.fragments above 1, an overlap or method "decoupled", shards are '
+            f"never reassigned, so an island reads only one shard in {c.semi_sync.num_islands} "
+            '(semi_sync.num_islands), even of a source that no other island has; set data.assignment = "elastic" to '
+            "read all shards"
         )
     if c.semi_sync.found == "any" and c.semi_sync.num_islands > 1:
         found.append(
-            'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone, unless '
-            "an absent island is known to be ahead; if islands train apart nonetheless, only the longer history is kept"
+            'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone, '
+            "unless an absent island is known to be ahead; if islands still end up training separately, only the "
+            "longer history is kept"
         )
     if c.island.offline_timeout_s and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
         found.append("island.offline_timeout_s: has no effect, because this run uses no hub")

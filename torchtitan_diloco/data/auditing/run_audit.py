@@ -33,8 +33,8 @@ def audit_run(runs: Sequence[Path], *, setting: str = "RUN", events: Run | None 
         if not (paths := _ledgers(run)):
             problem = "has no island-*/" + LEDGER if run.is_dir() else "is not a folder"
             raise UserError(
-                f"{setting}: {run} {problem}; give the folder of a run that read [[data.sources]] (training.dataset keeps "
-                "no ledger, nor do several islands that train on their own)"
+                f"{setting}: {run} {problem}; give the folder of a run that read [[data.sources]] (no ledger is kept "
+                'with training.dataset, or by several islands with semi_sync.method = "none")'
             )
         for path in paths:
             try:
@@ -107,7 +107,8 @@ def describe(report: Report, tokens: Sequence[str] = ()) -> str:
     if report.partial:
         lines = [
             f"partial audit: these ledgers end at slot {report.slot} and lack what {_named(report.missing_islands)} "
-            "consumed without them, so the counts are not the run's; also give the folders of the other sites"
+            "consumed without them, so the counts do not cover the whole run; also give the folders of the other "
+            "sites"
         ]
     columns = ("samples", "consumed", "lost", "repeated", "in flight", "deferred", "unread")
     lines.append(f"{'source':<34} {'epoch':>5} " + " ".join(f"{c:>10}" for c in columns))

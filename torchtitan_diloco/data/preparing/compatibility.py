@@ -27,8 +27,8 @@ def check_seq_len(manifest: Manifest, path: str | Path, seq_len: int) -> None:
     """Raise UserError unless the corpus was made for this sequence length."""
     if manifest.seq_len != seq_len:
         raise UserError(
-            f"{Settings().seq_len}: is {seq_len}, but the corpus {path} was prepared for {manifest.seq_len}; "
-            "set it to that or prepare the corpus again elsewhere"
+            f"{Settings().seq_len}: is {seq_len}, but the corpus {path} was prepared for {manifest.seq_len}; set it "
+            f"to {manifest.seq_len}, or prepare the corpus again in another folder"
         )
 
 
@@ -37,8 +37,9 @@ def check_fits(manifest: Manifest, path: str | Path, tokenizer_dir: str | Path, 
     check_seq_len(manifest, path, seq_len)
     if manifest.tokenizer.sha256 != tokenizer_sha256(assets.resolve(tokenizer_dir)):
         raise UserError(
-            f"{Settings().tokenizer}: the tokenizer {tokenizer_dir} is not the one that the corpus {path} was prepared "
-            f"with ({manifest.tokenizer.path}); use that one or prepare the corpus again elsewhere"
+            f"{Settings().tokenizer}: the tokenizer {tokenizer_dir} is not the one that the corpus {path} was "
+            f"prepared with ({manifest.tokenizer.path}); use that tokenizer, or prepare the corpus again in another "
+            "folder"
         )
 
 

@@ -19,14 +19,16 @@ def branch_positions(point: BranchPoint, order: SampleOrder, keep: bool) -> tupl
     """Return the positions from which a branch with ``order`` reads, and warnings. Without ``keep`` it starts at 0."""
     stored = point.positions()
     if stored is None:
-        return {}, ["it has no position in [[data.sources]], so they are read from the beginning"] * keep
+        return {}, [
+            "the checkpoint has no position in [[data.sources]], so they are read from the beginning"
+        ] * keep
     positions, warnings = carry_over(stored[0], SampleOrder(**stored[1]), order)
     if keep:
         return positions, warnings
     repeated = [s["path"] for name, s in order.sources.items() if any(n.startswith(name) for n in positions)]
     return {}, [
-        f"the run has read from {', '.join(repeated)}, and this one starts at the beginning; set "
-        "checkpoint.initial_load_model_only = false to continue where it was"
+        f"the earlier run has read from {', '.join(repeated)}, and this run starts at the beginning; set "
+        "checkpoint.initial_load_model_only = false to continue from the earlier run's data position"
     ] * bool(repeated)
 
 

@@ -59,7 +59,7 @@ def carry_over(
     if old.seed != new.seed and read:
         return {}, [
             f"data.seed was {old.seed} and is {new.seed}, so all sources are read from the beginning; set it back to "
-            "continue where the run was"
+            "continue from the stored data position"
         ]
     carried = {name: at for name, at in positions.items() if at and old.shards == new.shards}
     gone = read.keys() - new.sources.keys()
@@ -80,8 +80,8 @@ def carry_over(
             )
         elif gone - old.sources.keys() and name not in old.sources:
             warnings.append(
-                f"{source['path']} has no stored position and is read from the beginning; if the run has read it with "
-                "another training.seq_len or data.held_out, text repeats"
+                f"{source['path']} has no stored position and is read from the beginning; if the run has read it "
+                "with another training.seq_len or data.held_out, that text is trained on again"
             )
     return carried, warnings
 

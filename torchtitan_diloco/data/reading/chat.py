@@ -300,7 +300,7 @@ class Conversations:
     def _none_fits(self, lengths: list[int]) -> UserError:
         return UserError(
             f"training.seq_len: the conversations in {self.file.path} need {min(lengths)} to {max(lengths)} tokens, "
-            f"so none fits in {self._seq_len}; raise it"
+            f"so none fits in {self._seq_len}; raise training.seq_len"
         )
 
 
@@ -353,7 +353,7 @@ def _conversation(line: bytes, is_single_turn: bool = False) -> Conversation:
     if is_single_turn:
         return {"messages": messages}
     if any(message.get("weight") not in (None, 1) for message in messages):
-        raise ValueError('has a message with a "weight", but all answers count equally; remove it')
+        raise ValueError('has a message with a "weight", but all answers count equally; remove that field')
     given = {name: row[name] for name in ("tools", "documents") if row.get(name) is not None}
     for name, value in given.items():
         if not (isinstance(value, list) and all(isinstance(item, dict) for item in value)):

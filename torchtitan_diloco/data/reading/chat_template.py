@@ -149,8 +149,8 @@ class ChatTemplate:
         before = self._render(conversation, messages=history)
         if shared <= len(before) or not text.startswith(before):
             raise ValueError(
-                f"the chat template renders the messages before message {turn + 1} differently once it is "
-                f"there; {_ADD_TAGS}"
+                f"the chat template renders the messages before message {turn + 1} differently once that message is "
+                f"added; {_ADD_TAGS}"
             )
         return shared
 

@@ -68,8 +68,8 @@ def _identify(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> tu
     entries = _entries(folder)
     if entries is not None and vocab_size > entries:
         raise UserError(
-            f"model.hf_assets_path: {source.path} holds the id {vocab_size - 1}, but the tokenizer {tokenizer_dir} has "
-            f"only {entries} entries; it was made with another one"
+            f"model.hf_assets_path: {source.path} holds the id {vocab_size - 1}, but the tokenizer {tokenizer_dir} "
+            f"has only {entries} entries; the corpus was made with another tokenizer"
         )
     return digest, vocab_size
 

@@ -137,7 +137,7 @@ class Connection:
         self._gave_up_at = time.monotonic()
         raise Resumable(
             f"lighthouse.address = {self.config.address}: no Lighthouse has answered there for {timeout_s:g} s "
-            "(lighthouse.patience_s); start one there, then this island again"
+            "(lighthouse.patience_s); start one there, then restart this island"
         )
 
     def has_given_up(self) -> bool:

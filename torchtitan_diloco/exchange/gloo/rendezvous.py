@@ -188,8 +188,8 @@ class Rendezvous:
             elif time.monotonic() > until:
                 begun = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(holder.started))
                 raise UserError(
-                    f"island.id: island {me.island} is in this run already, at {holder.url} since {begun}, and alive; "
-                    "give this one an island.id of its own, or stop that one first"
+                    f"island.id: island {me.island} is in this run already, at {holder.url} since {begun}, and "
+                    "alive; give this process an island.id of its own, or stop the other process first"
                 )
             self._pause(
                 Waiting(
@@ -274,7 +274,8 @@ class Rendezvous:
         """Serve the final state until no island is ``behind``."""
         self._deadline.restart()
         logger.info(
-            "this island has finished; it waits, at most %g s (lighthouse.patience_s), for islands that have not",
+            "this island has finished; waiting at most %g s (lighthouse.patience_s) for unfinished islands to fetch "
+            "the final state",
             self._patience_s,
         )
         self._wait("islands that have not finished", lambda peers: not behind(), lambda peers: behind())
@@ -318,7 +319,9 @@ class Rendezvous:
                 if not self._is_outvoted(first.member, founders(peers), state):
                     raise
                 logger.warning(
-                    "most islands agree against island %d, which ends: %s", first.island, disagreement
+                    "the settings of island %d differ from those of most islands, so that island will exit: %s",
+                    first.island,
+                    disagreement,
                 )
         # Or until the initial member leaves and another must be chosen.
         self._wait(
@@ -385,7 +388,7 @@ class Rendezvous:
         if disagreements and (outvoted or len(disagreements) == len(others)):
             raise disagreements[0]
         for disagreement in disagreements:
-            logger.warning("the run is bootstrapped when all islands agree: %s", disagreement)
+            logger.warning("the run cannot start until all islands have the same settings: %s", disagreement)
         self._membership.update(phase="founder")
         self._wait(
             "the other founders", self._all_are_in, lambda peers: self._missing(in_phase(peers, "ready"))

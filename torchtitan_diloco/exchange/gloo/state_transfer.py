@@ -103,8 +103,8 @@ class StateTransfer:
             if not logged:
                 logged = True
                 logger.info(
-                    "this island has finished; it waits, at most %g s, for islands %s, which have not and can take the "
-                    "final state only from one that has",
+                    "this island has finished; waiting at most %g s for the unfinished islands %s, which can get the "
+                    "final state only from a finished island",
                     LINGER_S,
                     behind,
                 )

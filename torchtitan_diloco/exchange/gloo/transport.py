@@ -101,7 +101,9 @@ class GlooTransport(Transport):
             return Outcome(slot, "behind", reason="the run continues from another history")
         if self._connection.has_given_up() and not self._slots.has_result(slot):
             # Peers treat this as a crash; the island learns the outcome when it rejoins.
-            return Outcome(slot, "withdrawn", reason="without a Lighthouse its outcome cannot be known")
+            return Outcome(
+                slot, "withdrawn", reason="without a Lighthouse the slot's outcome cannot be known"
+            )
         return self._slots.result(slot, timeout_s)
 
     def withdraw(self) -> None:

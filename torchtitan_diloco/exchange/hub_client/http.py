@@ -199,7 +199,7 @@ class HubLink:
             place = urlsplit(path)
             if url.startswith("https:") and place.scheme != "https":
                 raise RequestError(
-                    "refused", f"it names {path}, where the island's token could be read on the way"
+                    "refused", f"the hub refers to {path}, which would send the island's token unencrypted"
                 )
             url, path, at = f"{place.scheme}://{place.netloc}", place.path, -1  # not a configured hub address
         try:

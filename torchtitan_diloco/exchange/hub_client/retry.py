@@ -84,6 +84,6 @@ class RetryPolicy:
         if not str(refusal).startswith(OTHER_RUN):
             return sentence
         return (
-            f"{sentence}; islands of one run and their hub have the same job.name, and a hub that `run` has started is for "
-            "that run's own islands"
+            f"{sentence}; give the islands and their hub the same job.name. A hub that `run` has started accepts "
+            "only the islands of that `run`"
         )

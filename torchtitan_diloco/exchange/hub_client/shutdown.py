@@ -37,8 +37,8 @@ class WithdrawalTimeout:
             return None
         whom = f"{waiting.target} ({waiting.why})" if waiting is not None else "the hub"
         logger.warning(
-            "slot %d is given up: waited %g s for %s to let this island leave it; should the hub have counted it, the "
-            "island takes the hub's state when it comes back",
+            "slot %d is given up: waited %g s for %s to confirm this island's withdrawal; if the hub has merged the "
+            "island's delta, the island loads the hub's state when it rejoins",
             slot, self._seconds, whom,
         )  # fmt: skip
         return Outcome(slot, "withdrawn", reason=f"asked to stop, and no response from {whom}")

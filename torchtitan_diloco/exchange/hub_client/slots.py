@@ -273,7 +273,7 @@ class SlotExchange:
         merged = self._merge.decode(offer.header.fragment, offer.merged.data)
         advance = offer.outer_step(merged.weighted(record.weights, record.discounts))
         if f"{advance.digest} {advance.merged}" != record.digest:
-            return Outcome(slot, "behind", reason="our bits differ from the hub's")
+            return Outcome(slot, "behind", reason="this island's result differs from the hub's")
         common = {f.name: getattr(record, f.name) for f in fields(SlotResult)}
         return Outcome(**common, advance=advance)
 

@@ -149,7 +149,9 @@ class SlotProtocol:
         """Skip all slots below ``slot``, which this island's state already includes."""
         effects: list[Effect] = []
         for offer in [o for o in self.offers.values() if o.slot < slot and o.phase is Phase.HEADERS]:
-            effects += self._finish(Outcome(offer.slot, "behind", reason="this island's state is past it"))
+            effects += self._finish(
+                Outcome(offer.slot, "behind", reason="this island's state already includes the slot")
+            )
         self.behind = {s for s in self.behind if s >= slot}
         self.floor = max(self.floor, self._oldest(slot))
         return effects
@@ -260,7 +262,7 @@ class SlotProtocol:
         if offer is None or self.epoch is None or sender not in self.epoch.members:
             return []  # ignore answers from departed members
         if message.status == "behind":
-            reason = f"committed without us by island {sender.island}"
+            reason = f"island {sender.island} committed the slot without this island"
             left = self._leave(offer, "island is behind") if offer.phase is Phase.BULK else []
             return [*left, *self._finish(Outcome(offer.slot, "behind", reason=reason))]
         if message.status == "failed":
@@ -274,7 +276,11 @@ class SlotProtocol:
             return []
         if offer.phase is Phase.HEADERS and message.status in ("void", "committed"):
             # Only members past the slot get this query; it was committed by a participant set without this island.
-            how = "past it and does not remember it" if message.status == "void" else "past it without us"
+            how = (
+                "past the slot and has no record of it"
+                if message.status == "void"
+                else "past the slot, which was committed without this island"
+            )
             return self._finish(Outcome(offer.slot, "behind", reason=f"island {sender.island} is {how}"))
         if offer.phase not in (Phase.CONFIRM, Phase.RESOLVE):
             return []
@@ -367,7 +373,7 @@ class SlotProtocol:
         assert offer.participants is not None and offer.epoch is not None
         self.committed[offer.slot] = (offer.epoch.id, value)
         if value != offer.digest:
-            reason = "our merged bits differ from the reference's"
+            reason = "this island's result differs from the committed one"
             return self._finish(Outcome(offer.slot, "behind", reason=reason))
         heard = {m.island: a.header for m, a in self.headers[(offer.slot, offer.epoch.id)].items()}
         known = settled(offer.participants, heard)

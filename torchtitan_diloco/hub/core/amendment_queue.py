@@ -116,7 +116,8 @@ def fitted(
     orders = {tuple(each) for each in holds if each is not None}
     if WEIGHTS in request and len(orders) > 1:
         raise ValueError(
-            "--weights: the islands list different [[data.sources]]; run amend at the site whose list you mean"
+            "--weights: the islands list different [[data.sources]]; run `amend` at the site whose sources the "
+            "weights refer to"
         )
     sources = orders.pop() if orders else [str(i) for i in range(len(request.get(WEIGHTS, ())))]
     return changes_of(

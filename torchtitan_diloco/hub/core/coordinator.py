@@ -118,7 +118,10 @@ class Hub:
             missing := [feature for feature in run.spec.features if feature not in spec.features]
         ):
             # This also holds with island.amend: an older island would turn the feature off without knowing it.
-            where = "on this island if it is older, and give it the run's settings, since a run cannot drop a feature"
+            where = (
+                "on this island if its version is older, and give the island the run's settings, since a run cannot "
+                "drop a feature"
+            )
             raise RequestError("refused", upgrade_message(missing, where))
         elif why := run.spec.disagreement(spec, amended(run.amendments)):
             if run.state is None or not alone:

@@ -194,7 +194,7 @@ class Membership:
                 continue
             if silent > (entry.lease_s or self._lease_s):
                 setting = "spool_timeout_s" if entry.lease_s else "heartbeat_timeout_s"
-                entry.why = f"not heard for {silent:.1f} s (hub.{setting})"
+                entry.why = f"no heartbeat for {silent:.1f} s (hub.{setting})"
             elif entry.idle_s > self._hang_s:
                 entry.why = f"its training loop has not moved for {entry.idle_s:.0f} s (hub.hang_timeout_s)"
             else:

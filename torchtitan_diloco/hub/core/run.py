@@ -147,7 +147,9 @@ class HubRun:
             self.records, self.receipts = {}, ReceiptLog()
         if rolled_back:  # the next slot would adopt them again
             undone = {each.id for each in self.amendments} - {each.id for each in state.amendments}
-            self.requests.drop(undone, "a rollback has undone it; repeat it if you still want it")
+            self.requests.drop(
+                undone, "a rollback has undone it; run `amend` again if you still want the change"
+            )
         self.state, self._paused_until = state, float("-inf")
         self.open.clear()
         if rolled_back:

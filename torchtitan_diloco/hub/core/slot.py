@@ -89,7 +89,7 @@ class OpenSlot:
         reason = ""
         if not can_be_weighed([current[i] for i in contributors], weight):
             if contributors:
-                reason = "the contributors have no tokens to be weighed by"
+                reason = "the contributors have no tokens from which to compute merge weights"
             elif self.participants and self.participants.outliers:
                 reason = describe_outliers(self.participants.outliers)
             elif (

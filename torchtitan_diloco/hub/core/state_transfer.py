@@ -110,7 +110,7 @@ class StateUploads:
         """
         stuck = open_[min(open_)].stuck(now, wait_s) if open_ else []
         self._owing.update(stuck)
-        why = f"nothing of its payload has come for {wait_s:g} s (hub.wait_s)"
+        why = f"none of its payload has arrived for {wait_s:g} s (hub.wait_s)"
         return [membership.give_up(island, why) for island in stuck]
 
     def owed(self, member: Member, sizes: Sequence[int]) -> dict[str, list[tuple[int, int]]]:

@@ -71,7 +71,7 @@ class Access:
                 if not who
                 else f"use routes reserved for {' and '.join(sorted(who))}"
             )
-            raise RequestError("forbidden", f"this is the token of {name}, who may not {asked}")
+            raise RequestError("forbidden", f"this is the token of {name}, which may not {asked}")
 
     def proves(self, island: int, data: bytes, proof: str) -> bool:
         """Verify that a spool message's sender knows the island's token, which is never written to the spool."""

@@ -207,7 +207,7 @@ class HubFolder:
                 self.path.mkdir(parents=True, exist_ok=True)
             elif not (self.path / self._table).exists():
                 raise UserError(
-                    f"{self.path} has no {self._table}; give the file or folder that `hub init` got"
+                    f"{self.path} has no {self._table}; give the file or folder that was passed to `hub init`"
                 )
             with open(self.path / ".lock", "w") as lock:
                 with suppress(OSError):  # some network file systems have no locks

@@ -69,7 +69,8 @@ def claim(folder: Path, run_id: str, name: str) -> None:
         if owner and owner.run_id not in (run_id, name) and not (run_id == name == owner.name):
             raise UserError(
                 f"hub.dir: {folder} holds the hub's state of run {owner.name} ({owner.run_id}), not of {name} "
-                f"({run_id}); set hub.dir to another folder, or move that one away: islands upload the state on joining"
+                f"({run_id}); set hub.dir to another folder, or move {folder} away; the islands then upload the "
+                "state on joining"
             )
         folder.mkdir(parents=True, exist_ok=True)
         write_whole(folder / OWNER, [json.dumps(asdict(Owner(run_id, name))).encode() + b"\n"])

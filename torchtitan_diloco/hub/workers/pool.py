@@ -250,7 +250,7 @@ class Worker:
     def _lost(self, why: str) -> "WorkerLost | Fenced":
         first = "" if self._process else "make sure that it is running, then "
         self._fault = self._fault or WorkerLost(
-            f"worker {self.url} is lost ({why}); {first}start the hub again, its state is kept"
+            f"worker {self.url} is lost ({why}); {first}start the hub again; its state is kept"
         )
         return self._fault
 

@@ -32,6 +32,7 @@ def classify_failure(error: BaseException, folder: Path) -> RecoverableFailure |
             return RecoverableFailure(
                 "loss",
                 f"the loss of step {found[1]} is not finite; this island resumes from the others' state or its last "
-                "checkpoint; if this recurs, lower optimizer.lr or semi_sync.outer.lr, and have its node tested",
+                "checkpoint; if this recurs, lower optimizer.lr or semi_sync.outer.lr, and have the island's nodes "
+                "tested",
             )
     return None

@@ -143,8 +143,8 @@ class Lease:
             self._evict(holder, say)
             return
         raise LeaseHeld(
-            f"island.id: island {self._island} in {self._path.parent} is held by {holder}; stop that process, wait for it to "
-            "exit, or give this one an island.id of its own"
+            f"island.id: island {self._island} in {self._path.parent} is held by {holder}; stop that process, wait "
+            "for it to exit, or give this process an island.id of its own"
         )
 
     def _evict(self, holder: Holder, say: Callable[[str], None]) -> None:

@@ -44,7 +44,9 @@ def diverged_held_out(reports: Sequence[IslandReport]) -> str:
         and not any(each.merged for each in accounts)
         and any("rejected" in each.lost for each in accounts)
     ):
-        return "the training has diverged: the guard has rejected all of it"
+        return (
+            "the training has diverged: the guard has rejected the islands' progress, and nothing was merged"
+        )
     samples = _held_out(reports)
     if not samples:
         return ""
@@ -67,7 +69,10 @@ def diverged_held_out(reports: Sequence[IslandReport]) -> str:
     ):
         peak = max(*values, min(max(_levels(one), default=0.0) for one in summaries))
         if peak > DIVERGED_FACTOR * first + DIVERGED_NATS:
-            return f"the held-out loss has diverged: after an explosion, it ends at an untrained {last.value:.3f}"
+            return (
+                f"the held-out loss has diverged: after a spike, it ends at {last.value:.3f}, about the loss of the "
+                "untrained model"
+            )
     return ""
 
 

@@ -106,7 +106,8 @@ def token_lines(accounts: Mapping[int, TokenCounts], islands: Iterable[int] = ()
         lines.append(f"{'these' if missing else 'all'} islands: {total(accounts.values()).describe()}")
     if lines and missing:
         lines.append(
-            f"the tokens of island {missing} are not counted here; `status` with the hub's URL has the run's"
+            f"the tokens of island {missing} are not counted here; `status` with the hub's URL shows the totals of "
+            "the whole run"
         )
     return lines
 

@@ -59,7 +59,7 @@ def _make(name: str) -> Loop | None:
     except Exception as error:  # torch computes the same result
         known = any(future.done() and future.result() is None for future in list(_wanted.values()))
         level = logging.DEBUG if known else logging.INFO
-        logger.log(level, "torch encodes and merges, as numba cannot be used: %r", error)
+        logger.log(level, "encoding and merging with torch, because numba cannot be used: %r", error)
         logger.debug("%s", name, exc_info=True)
         return None
 

@@ -105,8 +105,8 @@ def select_groups(patterns: Sequence[str], names: Iterable[str]) -> dict[str, in
         if not matched:
             examples = {re.sub(r"\.\d+\.", ".", name): name for name in reversed(remaining)}
             raise ValueError(
-                f"{setting} matches no parameter{' that earlier rules leave' if i else ''}; remove it, or match names "
-                f"such as: {', '.join(sorted(examples.values())) or '(none left)'}"
+                f"{setting} matches no parameter{' that is not covered by an earlier rule' if i else ''}; remove it, "
+                f"or match names such as: {', '.join(sorted(examples.values())) or '(none left)'}"
             )
         selected |= dict.fromkeys(matched, i)
         remaining = [name for name in remaining if name not in selected]

@@ -120,4 +120,4 @@ def _unavailable(config: Trainer.Config, user_set: Collection[str]) -> Iterator[
     if comm_backend(config.model_spec) != "standard":
         yield 'parallelism.expert_parallel_comm_backend needs CUDA devices: use "standard" on a CPU'
     if (name := config.model_spec.name) in _BFLOAT16_ONLY and not _keeps_bfloat16(config.training, user_set):
-        yield f'training.mixed_precision_param: {name} trains on a CPU in "bfloat16" only: set it so'
+        yield f'training.mixed_precision_param: {name} trains on a CPU in "bfloat16" only: set it to "bfloat16"'

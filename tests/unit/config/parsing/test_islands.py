@@ -190,8 +190,8 @@ WRONG = {
     "a value among the tables": ("islands = [3]", "FILE:1: islands[0]: must be a table, written [[islands]]"),
     "fewer steps than fragments": (
         "[semi_sync]\nfragments = 4\n[[islands]]\nid = 0\nsemi_sync.sync_every = 3",
-        "FILE:5: islands[0].semi_sync.sync_every: (3) must be at least the number of fragments, each of which is sent once "
-        "in it: raise it or lower semi_sync.fragments",
+        "FILE:5: islands[0].semi_sync.sync_every: (3) must be at least the number of fragments, because each "
+        "fragment is sent once per sync interval; raise it or lower semi_sync.fragments",
     ),
     "an overlap as long as its steps": (
         "[semi_sync]\noverlap = 3\n[[islands]]\nid = 0\nsemi_sync.sync_every = 3",

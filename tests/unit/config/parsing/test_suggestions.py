@@ -103,7 +103,7 @@ def test_a_number_of_fragments_beside_lists_that_imply_another_is_refused(tmp_pa
 def test_islands_in_processes_of_their_own_cannot_meet_in_memory(tmp_path: Path, method: str) -> None:
     text = f'[transport]\nkind = "memory"\n[semi_sync]\nmethod = "{method}"\nnum_islands = 2\n'
     (found,) = problems(tmp_path, text)
-    assert found.startswith('FILE:2: transport.kind: ("memory") joins islands that live in one process')
+    assert found.startswith('FILE:2: transport.kind: ("memory") connects only islands in one process')
     assert found.endswith('use "gloo"')
     assert load_config(tmp_path / "run.toml", ["--semi_sync.num_islands", "1"])
 

@@ -87,8 +87,6 @@ def test_parameters_in_bfloat16_are_remarked_upon(tmp_path: Path) -> None:
     """Small inner steps round away before any exchange sees them."""
     file = tmp_path / "run.toml"
     file.write_text('[training]\ndtype = "bfloat16"')
-    assert any(
-        note.startswith('training.dtype = "bfloat16": inner steps') for note in load_config(file).notes
-    )
+    assert any(note.startswith('training.dtype = "bfloat16": updates') for note in load_config(file).notes)
     file.write_text('[training]\ndtype = "float32"')
-    assert not any("inner steps" in note for note in load_config(file).notes)
+    assert not any("rounded away" in note for note in load_config(file).notes)

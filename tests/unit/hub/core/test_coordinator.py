@@ -189,7 +189,7 @@ def test_stalled_uploader_delays_one_slot_and_rejoins_after_a_sample() -> None:
     assert merge(hub) and a.outcome(0)["participants"] == (0,)
     a.take()
     with pytest.raises(
-        RequestError, match=r"nothing of its payload has come for 60 s \(hub.wait_s\)"
+        RequestError, match=r"none of its payload has arrived for 60 s \(hub.wait_s\)"
     ) as refusal:
         b.beat()
     assert refusal.value.kind == "stranger"
@@ -245,7 +245,7 @@ def test_slots_are_settled_in_their_order() -> None:
     [
         ({"steps": 0, "tokens": 0}, "no island has made a step"),
         ({"finite": False}, "no delta is finite"),
-        ({"tokens": 0}, "no tokens to be weighed by"),
+        ({"tokens": 0}, "no tokens from which to compute merge weights"),
     ],
 )
 def test_a_slot_with_nothing_to_merge_fails_and_changes_nothing(

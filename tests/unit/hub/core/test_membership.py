@@ -35,7 +35,7 @@ def test_silence_beyond_the_lease_ends_membership(membership: Membership, clock:
     (lost,) = membership.expired()
     assert lost.phase is Phase.LOST and "hub.heartbeat_timeout_s" in lost.why
     assert membership.expired() == []
-    with pytest.raises(RequestError, match="dropped from the run: not heard") as refusal:
+    with pytest.raises(RequestError, match="dropped from the run: no heartbeat") as refusal:
         membership.heartbeat(OLD, 0.0)
     assert refusal.value.kind == "stranger"
 

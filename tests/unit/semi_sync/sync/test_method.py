@@ -276,11 +276,11 @@ def test_with_several_backward_passes_the_gradients_travel_once(address, tmp_pat
         ),
         (
             {"run_id": "another"},
-            r"lighthouse.address: the islands of another run \(run\) ask this Lighthouse",
+            r"lighthouse.address: the islands of another run \(run\) use this Lighthouse",
         ),
         (
             {"number": 0, "started": 1.0, "incarnation": "x"},
-            "island.id: another process says that it is island 0",
+            "island.id: another process is also running as island 0",
         ),
     ],
     ids=["layout", "settings", "run", "twin"],
@@ -367,7 +367,7 @@ def test_an_island_that_has_finished_does_not_wait_for_ever(address, ended_by_on
     island.method.setup.make_lockstep = partial(_with_patience, island.method.setup.make_lockstep, 1.0)
     run_all(island)
     assert island.raised is None and island.made == []
-    assert "islands [1] have not come within 1 s" in caplog.text
+    assert "islands [1] have not rejoined within 1 s" in caplog.text
 
 
 def _with_patience(make, patience_s, group):

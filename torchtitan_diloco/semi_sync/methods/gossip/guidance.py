@@ -42,7 +42,10 @@ def initial_plan(config: GossipConfig, blocks: dict[str, Fragment]) -> Mix2Plan:
         shares = _shares(blocks)
         if names := select(shares, shares, config.mix2_fraction):
             return Mix2Plan(-1, True, names)
-        raise UserError("semi_sync.gossip.mix2_fraction: no block of this model is that small; raise it")
+        raise UserError(
+            "semi_sync.gossip.mix2_fraction: every block of this model is larger than this share of the parameters; "
+            "raise it"
+        )
     try:
         return Mix2Plan(
             -1, True, matching(list(blocks), ["*"] if config.mix2_subset == "all" else config.mix2_subset)

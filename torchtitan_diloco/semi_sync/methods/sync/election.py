@@ -87,11 +87,11 @@ def elect(records: Sequence[Record], num_islands: int) -> Election:
 def _misfit(record: Record, reference: Record, records: Sequence[Record]) -> str | None:
     if record.run_id != reference.run_id:
         return (
-            f"lighthouse.address: the islands of another run ({reference.run_id}) ask this Lighthouse; with semi_sync.method "
-            '= "sync" a run needs one of its own'
+            f"lighthouse.address: the islands of another run ({reference.run_id}) use this Lighthouse; with "
+            'semi_sync.method = "sync", each run needs its own Lighthouse'
         )
     if any(r.island == record.island and r.rank() > record.rank() for r in records):
-        return f"island.id: another process says that it is island {record.island} as well; give each island its own id"
+        return f"island.id: another process is also running as island {record.island}; give each island its own id"
     if record.account.began_apart(reference.account):
         return begins_with_others(record.account.origin, reference.account.origin)
     mine, theirs = with_identities(record.settings, reference.settings)

@@ -130,9 +130,7 @@ class GradientSync(SemiSync):
             return
         share = self._share(island, feed.holds())
         if not share:
-            raise UserError(
-                f"data.shards: none is left for island {island} to read; cut the sources into more of them"
-            )
+            raise UserError(f"data.shards: no shard is left for island {island} to read; raise data.shards")
         feed.assign({name: self.account.positions.get(name, 0) for name in share})
 
     # ---- inner steps -----------------------------------------------------------------------------------------------

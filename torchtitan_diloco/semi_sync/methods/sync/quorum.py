@@ -88,8 +88,8 @@ class Quorum:
         """At the end of the run, wait for lost islands, which need the final state."""
         if lost := self._known - self.members.keys():
             logger.info(
-                "this island has finished; it waits, at most %g s, for islands %s, which have not and can take the final "
-                "state only from one that has",
+                "this island has finished; waiting at most %g s for the unfinished islands %s, which can get the "
+                "final state only from a finished island",
                 LINGER_S,
                 sorted(lost),
             )
@@ -98,7 +98,8 @@ class Quorum:
     def help_others_finish(self) -> None:
         """Rejoin after finishing, to serve the final state to unfinished islands."""
         logger.info(
-            "this island has finished; it waits, at most %g s (lighthouse.patience_s), for islands that have not",
+            "this island has finished; waiting at most %g s (lighthouse.patience_s) for unfinished islands to fetch "
+            "the final state",
             self.link.patience_s,
         )
         self._member = True  # serving the final state needs no bootstrap quorum
@@ -109,7 +110,7 @@ class Quorum:
         try:
             while self._group.any(bool(lost := expected - self.members.keys())):
                 if self._group.any(self._setup.drain.is_set() or time.monotonic() > deadline):
-                    raise Resumable(f"islands {sorted(lost)} have not come within {limit_s:g} s")
+                    raise Resumable(f"islands {sorted(lost)} have not rejoined within {limit_s:g} s")
                 if time.monotonic() - reported >= REPORT_S:
                     reported = time.monotonic()
                     self._report(tuple(sorted(lost)), since)
@@ -137,7 +138,7 @@ class Quorum:
         if me in verdict.refused:
             raise UserError(verdict.refused[me])
         if verdict.refused:
-            return f"island {verdict.records[min(verdict.refused)].island}, which does not fit, to leave"
+            return f"island {verdict.records[min(verdict.refused)].island}, which was refused, to leave"
         if not verdict.complete:
             return f"{self._setup.config.num_islands} islands"
         problem = ""
