@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,6 +10,7 @@ from benchmarks.harness.real_run import QUICKSTART
 from torchtitan_diloco.cli.run import main
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.semi_sync.methods.decoupled.replay import ReplayGateway
 
 DECOUPLED = "--semi_sync.method decoupled --transport.kind hub"
 
@@ -47,3 +49,18 @@ def test_an_unusable_tape_is_refused_before_the_launch(
         (folder / "tape.jsonl").write_text("\n".join(lines))
     with pytest.raises(UserError, match=message):
         main([str(QUICKSTART), *DECOUPLED.split(), "--replay", str(tmp_path)])
+
+
+@pytest.mark.parametrize(("recorded", "step"), [(0, 24), (24, 0)], ids=["resumed replay", "late joiner"])
+def test_only_a_resumed_replay_is_told_to_start_fresh(tmp_path: Path, recorded: int, step: int) -> None:
+    (folder := tmp_path / "island-1").mkdir()
+    lines = [json.dumps({"kind": kind, "turn": 0, "step": recorded}) for kind in ("start", "end")]
+    (folder / "tape.jsonl").write_text("\n".join(lines))
+    config = load_config(
+        QUICKSTART, [*DECOUPLED.split(), "--semi_sync.decoupled.replay", str(tmp_path)]
+    ).config
+    loop = SimpleNamespace(setup=SimpleNamespace(config=config.semi_sync, island=1))
+    with pytest.raises(UserError, match=f"island 1 begins at step {recorded}, .* at step {step};") as caught:
+        ReplayGateway(loop, None, step)
+    message = str(caught.value)
+    assert ("--fresh" in message, "joined late" in message) == (step > 0, step == 0)

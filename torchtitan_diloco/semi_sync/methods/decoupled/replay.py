@@ -14,6 +14,21 @@ from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.session import POLL_S
 
 
+def _require_same_start(island: int, recorded: int, step: int) -> None:
+    """Raise UserError unless the island starts at the step at which its tape does."""
+    if step == recorded:
+        return
+    remedy = (
+        "a replay cannot be resumed, so add --fresh"
+        if step > recorded
+        else "a run that an island joined late cannot be replayed. If the recorded run began from a checkpoint, give the "
+        "replay the same checkpoint.initial_load_path"
+    )
+    raise UserError(
+        f"--replay: the tape of island {island} begins at step {recorded}, but the island is at step {step}; {remedy}"
+    )
+
+
 class ReplayGateway(Gateway):
     """Waits for each result at its recorded step and checks its digest."""
 
@@ -21,11 +36,7 @@ class ReplayGateway(Gateway):
 
     def __init__(self, loop: OuterLoop, transport: HubTransport, step: int) -> None:
         lines = read_tape(loop.setup.config.decoupled.replay, loop.setup.island)
-        if lines[0]["step"] != step:
-            raise UserError(
-                f"--replay: the tape begins at step {lines[0]['step']}, but this island at {step}; a replay cannot be "
-                "resumed, so add --fresh"
-            )
+        _require_same_start(loop.setup.island, lines[0]["step"], step)
         self._lines: dict[tuple[int, str], list[dict[str, Any]]] = defaultdict(list)
         for line in lines:
             self._lines[line["turn"], line["kind"]].append(line)
