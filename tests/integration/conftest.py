@@ -12,9 +12,10 @@ from torchtitan_diloco.exchange import drain_delay
 
 
 @pytest.fixture(scope="session", autouse=True)
-def nobody_beats_any_more() -> Iterator[None]:
-    """Islands that go on slow the tests after theirs down, and a thread that is inside torchft when the interpreter ends
-    aborts the whole process, whatever the tests said.
+def no_heartbeat_threads_remain() -> Iterator[None]:
+    """Fail the session if a test has left an island's heartbeat threads running.
+
+    They slow down later tests, and a thread that is inside torchft when the interpreter exits aborts the process.
     """
     yield
     for thread in threading.enumerate():

@@ -176,7 +176,7 @@ class DataAssignment:
         return True
 
     def follow(self, outer: OuterState | None) -> bool:
-        """Read on under the state's leases. Return False, and change nothing, unless ``is_valid``."""
+        """Continue reading under the outer state's leases. Return False, and change nothing, unless ``is_valid``."""
         return True
 
     def restart(self, outer: OuterState | None, in_flight: Mapping[str, int], cause: str) -> None:

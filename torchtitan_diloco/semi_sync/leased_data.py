@@ -42,7 +42,8 @@ class Demand:
         else:  # the delta covers only the slots so far
             previous = estimate = min(interval, steps * self._fragments / (len(self._latest) + 1))
         self._latest[fragment] = turn, estimate
-        return min(estimate, 2 * max(1, previous))  # the first delta after an outage is no measure
+        # Limit the growth, because the first delta after an outage includes all the steps made during the outage.
+        return min(estimate, 2 * max(1, previous))
 
 
 class LeasedData(DataAssignment):

@@ -315,7 +315,10 @@ class OuterLoop(SemiSync):
             self._follow_leases(keep=not change.diverged)
 
     def _follow_leases(self, keep: bool = True) -> None:
-        """Read on under a new table. If samples in the progress are no longer this island's, discard all progress."""
+        """Continue reading under the outer state's new lease table.
+
+        Discard all unmerged progress without ``keep``, or if it includes samples that are no longer leased to this island.
+        """
         if not (keep and self.data.follow(self.outer)):
             self._discard_progress("duplicate")
             self._restart_leases(DUPLICATE.format(self.setup.island))

@@ -50,7 +50,10 @@ class SlotProtocol:
     # ---- events ----------------------------------------------------------------------------------------------------
 
     def offer(self, header: Header, payload: torch.Tensor, outer_step: OuterStep) -> list[Effect]:
-        """Start on a slot. payload: 1-D, this island's encoded delta. A slot it was behind in may be offered again."""
+        """Begin a slot's exchange with ``payload``, this island's encoded delta as a 1-D tensor.
+
+        A slot whose outcome was "behind" may be offered again.
+        """
         assert header.slot not in self.offers
         self.offers[header.slot] = offer = Offer(header, payload, outer_step)
         self.behind.discard(header.slot)
