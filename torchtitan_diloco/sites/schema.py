@@ -87,7 +87,8 @@ class Site:
     sbatch_from_compute: bool | None = None
     """Whether Slurm's commands work on compute nodes; absent = not known."""
     signal_margin_s: int = 300
-    """Seconds before the limit at which a job is warned: the longest save, a step, and the minute that Slurm may be late."""
+    """Seconds before the time limit at which Slurm signals a job. They must cover the longest save, one step, and the minute
+    by which Slurm may be late."""
 
     setup: list[str] = field(default_factory=list)
     """Shell lines before the launch, such as `module load ...`."""

@@ -23,7 +23,7 @@ class DataSource:
     """Text, JSONL or Parquet file, Hugging Face datasets folder or "bundled:kjv", prepared into `path` on first use; "" =
     `path` must exist."""
     present: str = ""
-    """Shards this island may read, for instance "0-31,40"; "" = all. Shards that no island may read are deferred."""
+    """Shards this island may read, for instance "0-31,40"; "" = all. A shard is deferred until an island has it."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -38,14 +38,14 @@ class DataConfig:
     """With "shards", islands read equal numbers of shards. With "elastic", they lease samples as fast as they train, and
     sites can be added and retired while the run trains (docs/elastic.md)."""
     shared: bool = True
-    """Whether all islands must hold the same corpora, which is checked when they join; false = each reads what it names.
+    """Whether all islands must hold the same corpora, which is checked when they join; false = each may have its own.
 
-    Absent, it is false where the `path`s in the [[islands]] tables differ.
+    If the key is absent and the [[islands]] tables name different source paths, it is false.
     """
     held_out: float = 0.0
     """Share of each source, taken from its end, that is never trained on. [validation] and `eval` measure the loss on it."""
     sources: list[DataSource] = field(default_factory=list)
-    """Corpora; none = TorchTitan's own loader with training.dataset."""
+    """Corpora to train on; none = TorchTitan's own loader with training.dataset."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -63,21 +63,23 @@ class IslandConfig:
     amend: bool = False
     """With a hub, resume a stopped run with this island's changed settings; otherwise a mismatch is rejected."""
     own_sync_every: int | None = None
-    """Inner steps this island takes per `semi_sync.sync_every` steps of the run (its own H); absent = the same."""
+    """This island's own sync interval (H): the inner steps that it takes while the run advances by `semi_sync.sync_every`
+    steps; absent = `semi_sync.sync_every`."""
     gateways: Literal["per_node"] | int = 1
-    """Ranks that share the outer loop's memory, encoding, transfers and checkpoint files (docs/scaling.md)."""
+    """Number of ranks that divide the outer loop's memory, encoding, transfers and checkpoint files among them; "per_node" =
+    one on each node (docs/scaling.md)."""
     rewarm_steps: int | None = None
     """Steps of linear learning-rate warm-up when the island continues a run without optimizer state, as after joining
     without a checkpoint; 0 = none; absent = 20 with a hub, after a rollback or from a milestone, otherwise 0."""
     exchange_frozen: bool = False
-    """Exchange frozen parameters too, for islands that start with different weights. Must be equal on all islands; implied
-    by a checkpoint that was written this way."""
+    """Exchange frozen parameters too, for islands that start with different weights. Must be equal on all islands. It is
+    turned on automatically for a checkpoint whose run exchanged frozen parameters."""
     stuck_after_s: float = 300.0
     """Seconds without an inner step before the island records where it is stuck and exits for a restart. Extended for slow
     steps; suspended while waiting for peers, saving or validating. 0 = never."""
     offline_timeout_s: float | None = None
-    """Seconds without a response from the hub before the island saves and exits resumable; 0 = never; absent = 7200, and
-    never over a spool."""
+    """Seconds without a response from the hub before the island saves a checkpoint and exits, to be resumed later; 0 =
+    never; absent = 7200 over HTTP, and never over a spool."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -85,17 +87,17 @@ class IslandTable:
     """One [[islands]] table: an island, and the settings it has for itself"""
 
     id: int
-    """Number of the island, from 0; each has its own."""
+    """Unique number of the island, from 0."""
     name: str = ""
     """Name for display; "" = none."""
     site: str = ""
     """Site profile name (`slurm submit --site`); "" = unspecified."""
     nodes: int = 1
-    """Machines; absent = `slurm.nodes`, or 1."""
+    """Number of machines; absent = `slurm.nodes`, or 1."""
     ranks: int | None = None
     """Processes per machine; absent = `slurm.ranks`."""
     settings: dict[str, Any] = field(default_factory=dict, metadata={"free": True})
-    """Dotted key -> value in place of the run's. In TOML these are sub-tables, [islands.training] and so on."""
+    """Settings that replace the run's on this island. In TOML these are sub-tables, [islands.training] and so on."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -109,13 +111,13 @@ class LighthouseConfig:
     heartbeat_timeout_s: float = 5.0
     """Time without a heartbeat before the Lighthouse evicts an island; to tolerate pauses, also raise `join_timeout_s`."""
     join_timeout_s: float = 1.0
-    """How long a quorum waits for live islands that have not requested it; with method "sync", `run` uses at least
-    transport.exchange_timeout_s."""
+    """How long the Lighthouse delays a quorum for live islands that have not asked to join it; with method "sync", `run`
+    uses at least transport.exchange_timeout_s."""
     quorum_interval_s: float = 0.2
     """Time between two quorum requests of an island."""
     patience_s: float = 600.0
     """Timeout for reaching peers or the hub at bootstrap and join. With gloo, also how long an island keeps training without
-    the Lighthouse before it saves and exits resumable."""
+    the Lighthouse before it saves a checkpoint and exits, to be resumed later."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -123,9 +125,10 @@ class TransportConfig:
     """[transport]: how deltas are exchanged"""
 
     kind: str = "gloo"
-    """Registered transport."""
+    """The transport: "gloo" (directly between islands), "hub" (HTTP to a hub), "spool" (files that are mirrored to a hub),
+    "memory" (within one process), or one that a package registers."""
     exchange_timeout_s: float = 90.0
-    """Seconds without incoming data before an exchange fails; with method "sync", less than the [comm] timeouts."""
+    """Seconds without incoming data before an exchange fails; with method "sync", it must be below the [comm] timeouts."""
     all_reduce: Literal["gloo", "nccl"] = "gloo"
     """How method "sync" averages gradients: through host memory and TCP, or with NCCL for islands on one fabric."""
     max_rate: float = 0.0
@@ -153,11 +156,11 @@ class MirrorConfig:
     remote: str
     """The site's `transport.dir` as "HOST:FOLDER" for rsync, or the site's bucket as "rclone:NAME:BUCKET/FOLDER"."""
     island: int | None = None
-    """The island that uses this spool, for which `hub init` sets up the site's end; absent = it sets up none."""
+    """The island that uses this spool, for which `hub init` sets up the site's end; absent = `hub init` sets up no site."""
     dir: str = ""
     """The hub's copy of the spool; "" = a folder below `spools` in the hub's folder."""
     every_s: float = 10.0
-    """Seconds between rounds."""
+    """Seconds between two passes of the mirror."""
     bwlimit: str = ""
     """Bandwidth limit, for instance "20m" for 20 MiB/s; "" = none."""
     rsh: str = ""
@@ -170,11 +173,11 @@ class SyncerConfig:
     seconds"""
 
     bind: str = "127.0.0.1:29520"
-    """HOST:PORT to listen on; port 0 takes a free one. Beyond loopback, `tokens` is needed."""
+    """HOST:PORT to listen on; port 0 takes a free one. Any address but loopback requires `tokens`."""
     cert: str = ""
     """PEM file with the hub's certificate chain; enables HTTPS."""
     key: str = ""
-    """PEM file of the certificate's private key, without a passphrase; "" = it is in `cert`."""
+    """PEM file of the certificate's private key, without a passphrase; "" = the key is in the file `cert`."""
     tokens: str = ""
     """TOML file of access tokens, readable by its owner only: `island-0 = "TOKEN"` and so on, `operator`, `reader`.
 
@@ -189,19 +192,21 @@ class SyncerConfig:
     save_interval_s: float = 0.0
     """Save by elapsed time instead of `save_every`, and earlier if unsaved results fill half the result log; 0 = off."""
     write_backlog_mb: int = 4096
-    """MiB of replaced state and results that may wait in memory for the disk or a joiner. Above it, merges wait."""
+    """MiB of earlier outer state and results that the hub may hold in memory until they are written to disk or sent to a
+    joining island. Above this limit, merges wait."""
     heartbeat_timeout_s: float = 5.0
     """Time without a heartbeat before an island is evicted and slots continue without it."""
     hang_timeout_s: float = 600.0
     """Time without training loop activity before an island is evicted, even if it sends heartbeats."""
     wait_s: float | None = None
-    """How long a slot waits for stragglers after the first island is ready; absent = an hour or two windows of the slowest
-    straggler (H x its measured step time), whichever is longer. Also the timeout for a stalled payload (absent = an hour)."""
+    """How long a slot waits for stragglers after the first island is ready; absent = the longer of one hour and two sync
+    intervals of the slowest straggler (H x its measured step time). Also the timeout for a stalled upload (absent = one
+    hour)."""
     result_log_size: float = 1.0
     """Size limit of the log of results that islands replay to catch up, as a multiple of 8 bytes per parameter."""
     spools: list[str] = field(default_factory=list)
-    """Folders, mirrored from and to the `transport.dir` of islands with `transport.kind = "spool"`. "FOLDER/*" stands for all
-    subfolders, including those made while the hub runs."""
+    """Folders, mirrored from and to the `transport.dir` of islands with `transport.kind = "spool"`. "FOLDER/*" stands for
+    all subfolders, including those made while the hub runs."""
     mirrors: list[MirrorConfig] = field(default_factory=list)
     """Spools whose mirrors the hub runs and restarts. They need no entry in `spools`."""
     spool_timeout_s: float = 86400.0
@@ -228,11 +233,13 @@ class SemiSyncConfig:
     """Registered method, for instance "none" (plain TorchTitan), "sync" (gradients are averaged in every step), "local_sgd",
     "diloco"."""
     sync_every: int = 100
-    """Inner steps between two sends of one fragment (H); with method "sync" the steps that one `round` event sums up."""
+    """Sync interval (H): inner steps between two sends of one fragment. With method "sync", the steps that one `round` event
+    summarizes."""
     fragments: int = 1
-    """Parts of the model that are exchanged one after the other (P)."""
+    """Number of parts of the model that are exchanged one after the other (P)."""
     fragment_by: Literal["tensor", "layer", "sequential"] = "tensor"
-    """Fragments of nearly equal size; or of whole layers, strided over the depth or in consecutive runs."""
+    """How the model is divided: "tensor" = into fragments of nearly equal size; "layer" = by whole layers, with every P-th
+    layer in one fragment; "sequential" = into runs of consecutive layers."""
     module_fqns_per_fragment: list[list[str]] | None = None
     """Explicit fragments: a list of module names for each (TorchTitan's `module_fqns_per_model_fragment`)."""
     overlap: int = 0
@@ -240,12 +247,15 @@ class SemiSyncConfig:
     mix_alpha: float = 0.0
     """Share of the local parameters that stays when a result is applied; 0 = the new anchor replaces them."""
     max_failed_slots: int = 32
-    """Consecutive failed slots with steps to merge ("sync": attempts at a step) before the island exits; 0 = no limit."""
+    """Consecutive failed slots before the island exits, not counting slots with nothing to merge. With method "sync", failed
+    attempts at one step. 0 = no limit."""
     num_islands: int = 1
-    """Number of islands that bootstrap the run; with more than four, each merges a slice of every fragment for all."""
+    """Number of islands that start the run. With more than four and no hub, each island merges one slice of every fragment
+    and sends the result to the others."""
     found: Literal["wait_all", "majority", "any"] = "wait_all"
-    """Bootstrap policy if fewer than `num_islands` arrive within lighthouse.patience_s: exit resumable, start with a
-    majority, or start with any number."""
+    """How a new run starts (is founded) if fewer than `num_islands` islands arrive within lighthouse.patience_s:
+    "wait_all" = they exit, to be started again; "majority" = they start if they are a majority; "any" = they start in any
+    number."""
     outer: OuterConfig = field(default_factory=OuterConfig)
     """Outer optimizer."""
     merge: MergeConfig = field(default_factory=MergeConfig)
@@ -268,15 +278,16 @@ class SemiSyncConfig:
 
 @dataclass(kw_only=True, slots=True)
 class WalltimeConfig:
-    """[walltime]: when the job of this island ends. In a Slurm job neither `end` nor `minutes` is needed: Slurm is asked"""
+    """[walltime]: when the job of this island ends. In a Slurm job, the island asks Slurm, so neither `end` nor `minutes` is
+    needed"""
 
     end: str = ""
-    """Date and time of its end, "2026-03-01T18:00:00" (the machine's own time unless a zone follows), or epoch seconds."""
+    """End of the job, as "2026-03-01T18:00:00" (local time unless a time zone follows) or in epoch seconds."""
     minutes: float | None = None
-    """Minutes from its start to its end."""
+    """Length of the job in minutes."""
     margin_s: float | None = None
     """Seconds before the job ends at which the island saves and exits; absent = twice the measured save time (a save may be
-    in progress), plus an inner step, a comparison of the guard and `slack_s`.
+    in progress), plus an inner step, one of the guard's loss comparisons, and `slack_s`.
     The first save's time is estimated from its size."""
     slack_s: float = 60.0
     """Seconds added to the measured margin."""
@@ -293,20 +304,20 @@ class SlurmConfig:
     qos: str = ""
     """Quality of service; "" = the site's."""
     time: str = ""
-    """Walltime of each job, D-HH:MM:SS or HH:MM:SS; "" = the longest that the site gives."""
+    """Walltime of each job, D-HH:MM:SS or HH:MM:SS; "" = the longest that the site allows."""
     nodes: int | None = None
     """Machines of an island whose [[islands]] table does not set it; absent = 1."""
     ranks: int | None = None
     """Processes per machine of an island whose [[islands]] table does not set it; absent = one for each GPU."""
     directives: list[str] = field(default_factory=list)
-    """More options of sbatch, which win over all others (on the command line `--slurm.directives=--name=value`, once for
-    each)."""
+    """Extra sbatch options, which override all others. On the command line, give `--slurm.directives=--name=value` once for
+    each option."""
     setup: list[str] = field(default_factory=list)
     """Shell lines that each job runs before the launch, for instance `module load ...`."""
     image: str = ""
-    """Container image that holds Python and this package, as the site runs it; "" = none."""
+    """Container image that holds Python and this package, in the format of the site's container runtime; "" = none."""
     python: str = ""
-    """Interpreter on compute nodes; "" = the one of the image, or without an image the one that submits."""
+    """Interpreter on compute nodes; "" = the image's, or without an image, the one that runs `slurm submit`."""
     tries: int = 3
     """Consecutive jobs that may end without a new checkpoint before the pending jobs are cancelled."""
     restarts: int = 3
@@ -316,4 +327,4 @@ class SlurmConfig:
     keep_compile_cache: bool = True
     """Carry compiled kernels from each job to the next, in the island's folder."""
     requeue: bool = False
-    """Instead of a chain of jobs, one that requeues itself, where the site lets it."""
+    """Submit one job that requeues itself, instead of a chain of jobs. The site must allow requeueing."""

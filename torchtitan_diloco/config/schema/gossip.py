@@ -9,17 +9,19 @@ class GossipConfig:
     """[semi_sync.gossip]: Factored Gossip DiLoCo"""
 
     mix1: Literal["global", "pair", "none"] = "global"
-    """Islands that average their parameters, overlapped with the inner steps."""
+    """Which islands average their parameters (Mix1) while the inner steps continue: all, random pairs or none."""
     mix2: Literal["global", "pair", "none", "adaptive"] = "pair"
-    """Islands that average their deltas, blocking; "adaptive" = pairs, while the JS distance exceeds `js_threshold`."""
+    """Which islands average their deltas (Mix2) while training waits: all, random pairs or none; "adaptive" = pairs, but
+    only while the Jensen-Shannon (JS) distance exceeds `js_threshold`."""
     mix2_subset: Literal["all", "auto"] | list[str] = "all"
-    """Blocks in Mix2: "all", "auto" (ranked by JS distance), or patterns such as ["tok_embeddings", "layers.[01]"]."""
+    """Blocks of the model that Mix2 averages: "all", "auto" (ranked by JS distance), or patterns such as
+    ["tok_embeddings", "layers.[01]"]."""
     mix2_fraction: float = 0.43
-    """Largest share of the parameters that "auto" selects."""
+    """Largest share of the parameters that `mix2_subset = "auto"` selects."""
     js_probe_every: int = 10
     """Rounds between measurements of the Jensen-Shannon (JS) distance between the islands; 0 = off."""
     js_threshold: float = 0.1
-    """JS distance above which "adaptive" runs Mix2."""
+    """JS distance above which `mix2 = "adaptive"` runs Mix2."""
     wait_s: float = 3600.0
     """Seconds to wait for a live partner to reach a mix before continuing without it."""
 

@@ -8,7 +8,7 @@ class MilestonesConfig:
     """[milestones]: snapshots of the global state that outlive the checkpoints (docs/milestones.md)"""
 
     interval: int = 0
-    """Steps of the run between two milestones; 0 = none. The hub keeps the first state at or after each multiple, and an
-    island the global state in its first checkpoint from there on."""
+    """Steps of the run between two milestones; 0 = none. The hub keeps its first state at or after each multiple of the
+    interval. An island keeps the global state from its first checkpoint at or after that step."""
     keep: int = 6
-    """Milestones kept, with gaps that grow with their age; 0 = all."""
+    """Number of milestones kept; older ones are spaced further apart. 0 = all."""

@@ -30,25 +30,25 @@ class ProfilingConfig:
     enable_profiling: bool = False
     """Whether torch's profiler runs."""
     save_traces_folder: str = "profile_traces"
-    """Folder of its traces."""
+    """Folder of the profiler's traces."""
     profile_freq: int = 10
     """Inner steps of one profiling cycle."""
     profiler_active: int = 1
     """Steps recorded in each cycle."""
     profiler_warmup: int = 3
-    """Warm-up steps before them."""
+    """Warm-up steps before the recorded ones."""
     profiler_repeat: int | None = None
-    """Cycles recorded in all; absent = to the end. New in 0.3.0."""
+    """Cycles recorded in all; absent = to the end. New in TorchTitan 0.3."""
     profiler_skip_first: int | None = None
-    """Steps before the first cycle. New in 0.3.0."""
+    """Steps before the first cycle. New in TorchTitan 0.3."""
     profiler_skip_first_wait: int | None = None
-    """Above 0: the first cycle begins with no idle steps. New in 0.3.0."""
+    """Above 0: the first cycle begins with no idle steps. New in TorchTitan 0.3."""
     enable_memory_snapshot: bool = False
     """Record device memory."""
     memory_snapshot_freq: int | None = None
-    """Inner steps between two snapshots; absent = profile_freq. New in 0.3.0."""
+    """Inner steps between two snapshots; absent = profile_freq. New in TorchTitan 0.3."""
     memory_snapshot_max_entries: int = 1_000_000
-    """Allocations that a snapshot can hold. New in 0.3.0."""
+    """Allocations that a snapshot can hold. New in TorchTitan 0.3."""
     save_memory_snapshot_folder: str = "memory_snapshot"
     """Folder of the snapshots."""
 
@@ -60,16 +60,18 @@ class ValidationConfig:
     enable: bool = False
     """Whether to validate."""
     dataset: str = "c4_validation"
-    """Dataset of TorchTitan's loader. If it and dataset_path keep their defaults, a data.held_out share replaces it."""
+    """Dataset of TorchTitan's loader. If `dataset` and `dataset_path` are not changed, data.held_out is used instead, if
+    set."""
     dataset_path: str | None = None
     """Prepared or Megatron corpus, or the local path of `dataset`."""
     freq: int = 10
-    """Inner steps between two validations, also if an island jumps over a multiple. The first and the last step are
-    validated too."""
+    """Inner steps between two validations. An island that skips past a multiple validates at its next step. The first and
+    the last step are validated too."""
     steps: int = -1
     """Batches of one validation on each data-parallel rank; -1 = the whole set, or `sequences`."""
     sequences: int = 0
-    """Sequences of one validation: the same for any batch size and number of ranks, and in `eval`; 0 = use `steps`."""
+    """Sequences of one validation; 0 = use `steps`. The same sequences are used with any batch size and number of ranks, and
+    by `eval`."""
     dataloader: LoaderConfig = field(default_factory=LoaderConfig)
     """Settings of TorchTitan's loader."""
 
@@ -87,18 +89,19 @@ class DebugConfig:
     moe_force_load_balance: bool = False
     """Spread tokens over experts evenly."""
     detect_anomaly: bool = False
-    """torch's anomaly detection, which is slow; new in 0.3.0."""
+    """torch's anomaly detection, which is slow; new in TorchTitan 0.3."""
     spmd_typechecking: bool = False
-    """Check sharding types at run time; new in 0.3.0."""
+    """Check sharding types at run time; new in TorchTitan 0.3."""
     enable_structured_logging: bool = True
-    """TorchTitan's own trace files; new in 0.3.0."""
+    """TorchTitan's own trace files; new in TorchTitan 0.3."""
     structured_logs_mb: int = 16
-    """MiB of those files that each rank keeps, deleting the oldest; 0 = all. Not a v0.2.2 key."""
+    """MiB of TorchTitan's trace files that each rank keeps, deleting the oldest; 0 = all. Not in TorchTitan 0.2.2."""
     pace_step_seconds: float = 0.0
-    """Stretch every inner step to this many seconds of wall time by sleeping; 0 = off. Not a v0.2.2 key."""
+    """Stretch every inner step to this many seconds of wall time by sleeping; 0 = off. Not in TorchTitan 0.2.2."""
     emulate_bfloat16: bool = False
-    """Speed up Muon on a CPU without bfloat16 instructions, by multiplying in float32 and rounding. Not a v0.2.2 key."""
+    """Speed up Muon on a CPU without bfloat16 instructions, by multiplying in float32 and rounding. Not in TorchTitan
+    0.2.2."""
     dump_sends: bool = False
-    """Write the parameters at every send to `island-<id>/sends/`. Not a v0.2.2 key."""
+    """Write the parameters at every send to `island-<id>/sends/`. Not in TorchTitan 0.2.2."""
     inject_faults: bool = False
-    """Make a weight NaN when the file `island-<id>/inject` appears, as `chaos` makes it. Not a v0.2.2 key."""
+    """Make a weight NaN when the file `island-<id>/inject` appears, which `chaos` creates. Not in TorchTitan 0.2.2."""

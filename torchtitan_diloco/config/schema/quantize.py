@@ -9,7 +9,7 @@ class Float8LinearConfig:
     """[quantize.linear.float8]"""
 
     recipe_name: Literal["rowwise", "rowwise_with_gw_hp"] = "rowwise"
-    """Scaling recipe; v0.2.2's default, tensorwise, is gone in 0.3.0."""
+    """Scaling recipe; TorchTitan 0.2.2's default, tensorwise, is gone in TorchTitan 0.3."""
     filter_fqns: list[str] = field(default_factory=list)
     """Modules left as they are; the output layer is called "lm_head"."""
     emulate: bool = False
@@ -21,7 +21,7 @@ class MXLinearConfig:
     """[quantize.linear.mx]"""
 
     fqns: list[str] = field(default_factory=list)
-    """Modules converted; none = all. Not a v0.2.2 key, which listed those left out."""
+    """Modules converted; none = all. TorchTitan 0.2.2 listed the excluded modules instead."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -31,7 +31,7 @@ class MXGroupedConfig:
     recipe_name: Literal["mxfp8_rceil"] = "mxfp8_rceil"
     """Scaling recipe."""
     pad_multiple: int = 32
-    """Rows of one expert are padded to a multiple of this. Not a v0.2.2 key."""
+    """Rows of one expert are padded to a multiple of this. Not in TorchTitan 0.2.2."""
 
 
 @dataclass(kw_only=True, slots=True)

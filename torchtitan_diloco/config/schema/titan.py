@@ -13,12 +13,12 @@ class JobConfig:
     """[job]"""
 
     base: str = ""
-    """TorchTitan config function to start from, for instance "llama3.llama3_8b": what the file does not write comes
-    from it; "my_module:my_function" = your own; "" = none. Not a v0.2.2 key."""
+    """TorchTitan config function to start from, for instance "llama3.llama3_8b", or "my_module:my_function" for your own. It
+    supplies the settings that the file leaves out; "" = none. Not in TorchTitan 0.2.2."""
     dump_folder: str = "./outputs"
     """Folder that holds the run folders; the run's own is `<dump_folder>/<name>`."""
     name: str = ""
-    """Name of the run and of its folder; "" = the config file's name without `.toml`. Not a v0.2.2 key."""
+    """Name of the run and of its folder; "" = the config file's name without `.toml`. Not in TorchTitan 0.2.2."""
     description: str = "default job"
     """Free text, kept in the run folder's config.toml."""
     print_config: bool = False
@@ -34,15 +34,16 @@ class ModelConfig:
     name: str = "llama3"
     """TorchTitan model, a module of `torchtitan.models`. A run must set this, the flavor or `job.base`."""
     flavor: str = "debugmodel"
-    """Flavor in that model's registry. v0.2's suffixes `_flex_attn`, `_flex`, `_varlen_attn`, `_varlen` still work."""
+    """Flavor in that model's registry. TorchTitan 0.2's suffixes `_flex_attn`, `_flex`, `_varlen_attn`, `_varlen` still
+    work."""
     hf_assets_path: str = "bundled:bpe2048"
     """Folder with tokenizer.json (and weights, for an initial load). "bundled:bpe2048" = the shipped
-    2,048-entry BPE, which fits `debugmodel`; v0.2.2's default pointed into its own test assets."""
+    2,048-entry BPE, which fits `debugmodel`; TorchTitan 0.2.2's default pointed into its own test assets."""
     vocab_size: int = 0
-    """Rows of the embedding and of the output layer; 0 = the flavor's own. Not a v0.2.2 key."""
+    """Rows of the embedding and of the output layer; 0 = the flavor's own. Not in TorchTitan 0.2.2."""
     n_layers: int = 0
-    """Only the first layers of the flavor, to try a large model's run on a small machine; 0 = all. With a custom shape
-    (any key from `hf_config` to `tie_embeddings`), any number of layers. Not a v0.2.2 key, nor are those."""
+    """Number of layers; 0 = the flavor's. Use fewer to try a large model's run on a small machine. More than the flavor has
+    need a custom shape, which is any key from `hf_config` to `tie_embeddings`. None of these keys is in TorchTitan 0.2.2."""
     hf_config: str = ""
     """Hugging Face config.json of a Llama or Qwen3 model, or its folder. Supplies `name` and all sizes that are not set."""
     dim: int = 0
@@ -66,9 +67,9 @@ class ModelConfig:
     tie_embeddings: bool | None = None
     """Share the embedding with the output layer; absent = as the flavor."""
     expert_bias: bool = True
-    """Keep the routing bias that balances the load of experts. Hugging Face's Qwen3 and gpt-oss cannot hold it."""
+    """Keep the routing bias that balances the load of experts. Hugging Face's Qwen3 and gpt-oss have no such bias."""
     freeze: list[str] = field(default_factory=list)
-    """Modules that are neither trained nor exchanged, such as "tok_embeddings" or "layers.0". Not a v0.2.2 key."""
+    """Modules that are neither trained nor exchanged, such as "tok_embeddings" or "layers.0". Not in TorchTitan 0.2.2."""
     converters: list[
         Literal[
             "quantize.linear.float8",
@@ -77,7 +78,7 @@ class ModelConfig:
             "quantize.grouped_mm.mx",
         ]
     ] = field(default_factory=list)
-    """Low-precision formats, each set by the table of its name; they need torchao and a recent accelerator."""
+    """Low-precision formats, each configured by the table of the same name; they need torchao and a recent accelerator."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -110,8 +111,8 @@ class TrainingConfig:
     dataset_path: str | None = None
     """Local path of the data set."""
     chat_encoding: Literal["auto", "transformers", "torchtitan"] = "auto"
-    """How conversations become tokens: as in `apply_chat_template`, or as releases before 0.4.0 did. "auto" = as in the
-    island's checkpoint, and "transformers" without one."""
+    """How conversations become tokens: "transformers" = as in `apply_chat_template`; "torchtitan" = as before
+    torchtitan-diloco 0.4.0; "auto" = as in the island's checkpoint, and "transformers" without a checkpoint."""
     local_batch_size: int = 8
     """Sequences per data-parallel rank and micro-step."""
     global_batch_size: int = -1
@@ -121,17 +122,18 @@ class TrainingConfig:
     max_norm: float = 1.0
     """Gradient clipping norm."""
     steps: int = 10000
-    """Inner steps of the run (run progress). With tokens, only the length of the learning-rate schedule."""
+    """Inner steps of the run. If `tokens` is set, this is only the length of the learning-rate schedule."""
     tokens: Count | None = None
-    """End the run when this many tokens are merged, such as 2.5e12 or "2.5T"; the learning rates follow them.
-    Absent = use steps."""
+    """End the run when this many tokens are merged, such as 2.5e12 or "2.5T"; the learning-rate schedules then follow the
+    merged tokens. Absent = use `steps`."""
     cooldown_tokens: Count | None = None
-    """Length of a branch that decays the learning rate, such as "20B". Sets `tokens` and `lr_scheduler.decay_ratio` from
+    """Tokens of a branch that decays the learning rate, such as "20B". Sets `tokens` and `lr_scheduler.decay_ratio` from
     the tokens that `checkpoint.initial_load_path` has merged."""
     enable_cpu_offload: bool = False
     """Keep FSDP's parameters, gradients and optimizer state in host memory."""
     disable_cuda_graphs: bool = True
-    """TorchTitan 0.3.0 captures the step as a CUDA graph by default; v0.2.2 did not, and pipelines cannot."""
+    """Do not capture the step as a CUDA graph, which TorchTitan 0.3 does by default. Must be true with pipeline
+    parallelism."""
     dtype: Literal["bfloat16", "float32"] = "float32"
     """dtype of parameters and optimizer state."""
     mixed_precision_param: Literal["bfloat16", "float32"] = "bfloat16"
@@ -148,12 +150,13 @@ class TrainingConfig:
 
 @dataclass(kw_only=True, slots=True)
 class LossConfig:
-    """[loss]: not a v0.2.2 section"""
+    """[loss]: not a section of TorchTitan 0.2.2"""
 
     z_loss: float = 0.0
     """Weight of the penalty logsumexp(logits)^2 per token, typically 1e-4; 0 = off. Reported losses exclude it."""
     num_chunks: int | None = None
-    """Parts of a sequence whose logits are computed in turn; more save memory. Absent = up to 8, or as in job.base."""
+    """Chunks of a sequence whose logits are computed in turn; more chunks save memory. Absent = up to 8, or as in
+    job.base."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -173,7 +176,7 @@ class OptimizerConfig:
     weight_decay: float = 0.1
     """Weight decay."""
     implementation: Literal["for-loop", "foreach", "fused", "fused_opt_states_bf16"] = "fused"
-    """Kernel choice; the last one is new in 0.3.0 and keeps both moments in bfloat16."""
+    """Kernel choice; "fused_opt_states_bf16" is new in TorchTitan 0.3 and keeps both moments in bfloat16."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -203,11 +206,11 @@ class ParallelismConfig:
     fsdp_reshard_after_forward: Literal["default", "always", "never"] = "default"
     """FSDP's resharding policy."""
     enable_fsdp_symm_mem: bool = False
-    """FSDP collectives through symmetric memory; new in 0.3.0."""
+    """FSDP collectives through symmetric memory; new in TorchTitan 0.3."""
     tensor_parallel_degree: int = 1
     """Tensor-parallel ranks."""
     enable_sequence_parallel: bool = True
-    """Split the sequence between tensor-parallel ranks where they would hold it twice; new in 0.3.0."""
+    """Shard activations along the sequence where tensor parallelism would replicate them; new in TorchTitan 0.3."""
     enable_async_tensor_parallel: bool = False
     """Overlap TP collectives with matrix products; needs compile."""
     pipeline_parallel_degree: int = 1
@@ -215,9 +218,9 @@ class ParallelismConfig:
     module_fqns_per_model_part: list[list[str]] | None = None
     """Module names of each pipeline part; absent = computed."""
     pipeline_parallel_first_stage_less_layers: int = 1
-    """Layers fewer in the first stage."""
+    """How many layers fewer the first stage gets."""
     pipeline_parallel_last_stage_less_layers: int = 1
-    """Layers fewer in the last stage."""
+    """How many layers fewer the last stage gets."""
     pipeline_parallel_layers_per_stage: int | None = None
     """Layers per (virtual) stage; absent = computed."""
     pipeline_parallel_schedule: str = "1F1B"
@@ -229,15 +232,15 @@ class ParallelismConfig:
     context_parallel_degree: int = 1
     """Context-parallel ranks."""
     context_parallel_load_balancer: Literal["headtail", "ptrr", "none"] = "headtail"
-    """How the sequence is cut; "none" is what v0.2.2 wrote as None, which TOML cannot express."""
+    """How the sequence is cut; "none" stands for TorchTitan's None, which TOML cannot express."""
     context_parallel_ptrr_mask_key: str | None = None
-    """Which of several attention masks "ptrr" balances by; new in 0.3.0."""
+    """Which of several attention masks "ptrr" balances by; new in TorchTitan 0.3."""
     expert_parallel_degree: int = 1
     """Expert-parallel ranks (mixture of experts)."""
     expert_parallel_comm_backend: Literal["standard", "deepep", "hybridep", "minimal_async_ep"] = "standard"
-    """Token dispatch between expert-parallel ranks; the last two are new in 0.3.0."""
+    """Token dispatch between expert-parallel ranks; the last two are new in TorchTitan 0.3."""
     spmd_backend: Literal["partial_dtensor", "full_dtensor", "spmd_types"] = "spmd_types"
-    """How TorchTitan expresses sharding; new in 0.3.0."""
+    """How TorchTitan expresses sharding; new in TorchTitan 0.3."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -247,16 +250,16 @@ class CheckpointConfig:
     enable: bool = False
     """Whether to save and load checkpoints."""
     folder: str = "checkpoint"
-    """Folder below the island's."""
+    """Folder of the checkpoints, relative to the island's folder."""
     interval: int = 500
     """Inner steps between two checkpoints."""
     load: Literal["auto", "required", "optional"] = "auto"
-    """An island resumes from its newest complete checkpoint. Without one, it starts from scratch with "optional", and with
-    "auto" if it has never saved."""
+    """An island resumes from its newest complete checkpoint. If it has none, "required" stops with an error, "optional"
+    continues without one, and "auto" continues only if the island has never saved a checkpoint."""
     allow_missing: list[str] = field(default_factory=list)
     """States that a checkpoint may lack, which are reinitialized: "dataloader", "optimizer", "lr_scheduler", "outer"."""
     slow_save_s: float = 300.0
-    """Seconds after which a save that is not on the disk is reported, with the ranks that still write."""
+    """Seconds after which an unfinished save is reported, with the ranks that are still writing."""
     initial_load_path: str | None = None
     """Checkpoint or milestone to begin from when the island has none of its own."""
     initial_load_model_only: bool = True
@@ -268,9 +271,10 @@ class CheckpointConfig:
     initial_load_in_hf_quantized: bool = False
     """The initial Hugging Face checkpoint is quantized."""
     last_save_model_only: bool = False
-    """Save only the model at the last step. v0.2.2's default is true, from which a run cannot be continued."""
+    """Save only the model at the last step. A run cannot be continued from such a save. TorchTitan 0.2.2's default is
+    true."""
     last_save_in_hf: bool = False
-    """Write that model in Hugging Face safetensors."""
+    """Write a model-only last save in Hugging Face safetensors."""
     export_dtype: Literal["float16", "bfloat16", "float32"] = "float32"
     """dtype of a model-only last save."""
     async_mode: Literal["disabled", "async", "async_with_pinned_mem"] = "disabled"
@@ -278,10 +282,12 @@ class CheckpointConfig:
     keep_latest_k: int = 10
     """Complete checkpoints kept; 0 = all; 1 is refused because the newest may be incomplete."""
     load_step: int = -1
-    """Step to return to, once: restarts with the same value resume from the newest checkpoint. -1 = the newest. If the island
-    has a later checkpoint, the whole run is rolled back (docs/rollback.md); with sync and gossip, set it on all islands."""
+    """Step to return to, once: restarts with the same value resume from the newest checkpoint. -1 = the newest. If the
+    island has a later checkpoint, the whole run is rolled back (docs/rollback.md); with methods "sync" and "gossip", set
+    it on all islands."""
     exclude_from_loading: list[str] = field(default_factory=list)
-    """States not loaded, for instance "optimizer"; once, as with load_step."""
+    """States that are not loaded, for instance "optimizer". Like `load_step`, this applies once, and not to later
+    restarts."""
     enable_first_step_checkpoint: bool = False
     """Save after the first step as well."""
     create_seed_checkpoint: bool = False
@@ -295,7 +301,7 @@ class ActivationCheckpointConfig:
     """[activation_checkpoint]"""
 
     mode: Literal["selective", "full", "memory_budget", "none"] = "selective"
-    """What is recomputed in the backward pass; "selective" is per operation in 0.3.0."""
+    """What is recomputed in the backward pass; "selective" is per operation in TorchTitan 0.3."""
     per_op_sac_force_recompute_mm_shapes_by_fqns: list[str] = field(
         default_factory=lambda: ["moe.router.gate"]
     )
@@ -303,11 +309,11 @@ class ActivationCheckpointConfig:
     memory_budget: float = 0.5
     """0 = recompute everything, 1 = nothing (mode "memory_budget")."""
     visualize_memory_budget_pareto: bool = False
-    """Draw the trade-off (mode "memory_budget")."""
+    """Plot the trade-off between memory and run time (mode "memory_budget")."""
     preserve_rng_state: bool = True
     """Restore the random state when recomputing."""
     determinism_check: str = "default"
-    """torch.utils.checkpoint's check."""
+    """The `determinism_check` of torch.utils.checkpoint."""
     debug: bool = False
     """Slow checks of the recomputation."""
 
@@ -331,12 +337,12 @@ class CommConfig:
     init_timeout_seconds: int = 300
     """Time-out until the end of the first step, in seconds."""
     train_timeout_seconds: int = 100
-    """Time-out after it, in seconds."""
+    """Time-out after the first step, in seconds."""
     trace_buf_size: int = 20000
     """Entries of NCCL's flight recorder; 0 = off."""
     save_traces_folder: str = "comm_traces"
     """Folder of the flight recorder's traces."""
     save_traces_file_prefix: str = "rank_"
-    """Prefix of its files."""
+    """Prefix of the flight recorder's files."""
     mode: Literal["default", "fake_backend", "local_tensor", "torchcomms"] = "default"
-    """"fake_backend" and "local_tensor" are for dry runs; "torchcomms" is new in 0.3.0."""
+    """"fake_backend" and "local_tensor" are for dry runs; "torchcomms" is new in TorchTitan 0.3."""
