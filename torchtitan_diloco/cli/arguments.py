@@ -97,7 +97,8 @@ def arguments_of(options: type) -> Iterator[Argument]:
     for field in fields(options):
         owner = next(base for base in options.__mro__ if field.name in inspect.get_annotations(base))
         argument = Argument(owner, field)
-        yield from arguments_of(argument.kind) if is_dataclass(argument.kind) else [argument]
+        is_nested = is_dataclass(argument.kind)
+        yield from arguments_of(argument.kind) if is_nested else [argument]
 
 
 @dataclass(frozen=True)
