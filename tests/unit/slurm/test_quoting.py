@@ -140,5 +140,5 @@ def test_only_node_names_are_excluded(capsys: Capture) -> None:
 
 @pytest.mark.parametrize("to, host", [("/a;b", "h"), ("/a\nb", "h"), ("/$(b)", "h"), ("/a", "--rsh=b")])
 def test_a_transfer_target_is_no_command(to: str, host: str) -> None:
-    with pytest.raises(UserError, match=r"^--(to|host) "):
+    with pytest.raises(UserError, match=r"^--(output|host) "):
         Place.at(load_site("leonardo"), to, [host])
