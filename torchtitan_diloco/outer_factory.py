@@ -22,28 +22,21 @@ from torchtitan_diloco.outer.merge.rules import MergeContext
 from torchtitan_diloco.outer.merge.slices import count_for
 from torchtitan_diloco.outer.merge.tensor_merger import MergePolicy, TensorMerger
 from torchtitan_diloco.outer.moments import MomentSchedule
-from torchtitan_diloco.outer.optim.adamw import OuterAdamW
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
-from torchtitan_diloco.outer.optim.sgd import OuterSGD
+from torchtitan_diloco.outer.optim.registry import outer_optimizer
 from torchtitan_diloco.outer.slots import SlotClock
 
 
 def build_optimizer(config: OuterConfig, clock: SlotClock) -> OuterOptimizer:
-    """Raises ValueError for an unknown optimizer."""
-    schedule = Schedule(config.schedule, config.min_lr_factor, clock)
-    if config.name == "sgd":
-        return OuterSGD(config.lr, config.momentum, config.nesterov, schedule, adaptive=config.adaptive)
-    if config.name == "adamw":
-        return OuterAdamW(
-            config.lr,
-            config.momentum,
-            schedule=schedule,
-            beta2=config.beta2,
-            eps=config.eps,
-            weight_decay=config.weight_decay,
-        )
-    raise ValueError(f'semi_sync.outer.name: "{config.name}" is not an outer optimizer; use "sgd" or "adamw"')
+    """Raises ValueError for an unknown optimizer or invalid settings."""
+    entry = outer_optimizer(config.name)
+    if config.adaptive and "adaptive" not in entry.keys:
+        raise ValueError(f'semi_sync.outer.adaptive is not supported with "{config.name}"; remove it')
+    if config.options and entry.options is None:
+        raise ValueError(f'semi_sync.outer.options: "{config.name}" has no options; remove them')
+    optimizer: OuterOptimizer = entry.build(config, Schedule(config.schedule, config.min_lr_factor, clock))
+    return optimizer
 
 
 def with_lr_factors(

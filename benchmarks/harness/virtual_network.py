@@ -298,7 +298,7 @@ class VirtualClient(HubTransport):
 
     # ---- what HubTransport does with sockets, threads and real time --------------------------------------------------
 
-    def _connect(self, hello: Any) -> VirtualLink:
+    def connect(self, hello: Any) -> VirtualLink:
         self.network.clients.append(self)
         return VirtualLink(self, hello.member)
 

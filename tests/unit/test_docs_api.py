@@ -1,46 +1,42 @@
-"""Check the supported names and run the plug-in example of docs/api.md."""
+"""Check the supported names and run the small plug-ins of the guide. tests/integration/test_plugins.py trains the others."""
 
 import importlib
 import re
-import sys
-import tomllib
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import torch
 
+from tests.helpers.plugins import FILES, PAGE, REPO, scratch_packages
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.outer import registry as names
 from torchtitan_diloco.outer.codec import registry as codecs
+from torchtitan_diloco.outer.merge.registry import merge_rule, merge_tensor
+from torchtitan_diloco.outer.merge.rules import MergeContext
+from torchtitan_diloco.outer.registry import EXTENSIBLE, MERGE, WIRE
 
-REPO = Path(__file__).parents[2]
-PAGE = (REPO / "docs" / "api.md").read_text(encoding="utf-8")
-FILES = dict(re.findall(r"^```\w+\n# (\S+)\n(.*?)^```$", PAGE, re.M | re.S))
+QUICKSTART = REPO / "train_configs" / "quickstart.toml"
 
 
 @pytest.fixture
-def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Lay out the example as an installed package, and unregister it afterwards."""
-    (tmp_path / "fp16_codec.py").write_text(FILES["fp16_codec.py"])
-    project = tomllib.loads(FILES["pyproject.toml"])["project"]
-    [(group, entries)] = project["entry-points"].items()
-    [(name, module)] = entries.items()
-    info = tmp_path / "fp16_codec-0.1.dist-info"
-    info.mkdir()
-    (info / "METADATA").write_text(f"Name: {project['name']}\nVersion: {project['version']}\n")
-    (info / "entry_points.txt").write_text(f"[{group}]\n{name} = {module}\n")
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(codecs._CODECS, "entries", dict(codecs._CODECS.entries))
-    monkeypatch.setitem(names._added, names.WIRE, set(names._added[names.WIRE]))
-    yield
-    sys.modules.pop(module, None)
+def install(tmp_path: Path):
+    with scratch_packages(tmp_path) as install:
+        yield install
 
 
-@pytest.mark.usefixtures("plugin")
-def test_example_codec_loads_by_entry_point_and_merges() -> None:
-    overrides = PAGE.partition("run quickstart.toml")[2].splitlines()[0].split()
-    config = load_config(REPO / "train_configs" / "quickstart.toml", overrides).config
+def test_the_guide_names_every_extension_point() -> None:
+    assert [setting for setting in EXTENSIBLE if setting not in PAGE] == []
+
+
+def test_example_rule_loads_by_entry_point_and_merges(install) -> None:
+    install(MERGE, "median", FILES["median_rule.py"])
+    rule = merge_rule(load_config(QUICKSTART, [f"--{MERGE}", "median"]).config.semi_sync.merge.method)
+    deltas = [torch.tensor([value]) for value in (1.0, 9.0, 2.0)]
+    assert merge_tensor(rule, deltas, [1 / 3] * 3, MergeContext()).item() == 2
+
+
+def test_example_codec_loads_by_entry_point_and_merges(install) -> None:
+    install(WIRE, "fp16", FILES["fp16_codec.py"])
+    config = load_config(QUICKSTART, [f"--{WIRE}", "fp16"]).config
     plan = codecs.make_codec(config.semi_sync.codec.wire).prepare(101, cached_values=32)
     assert plan.nbytes == 202
     values, merged = torch.linspace(-1, 1, 101), torch.empty(101)

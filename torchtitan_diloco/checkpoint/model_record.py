@@ -9,7 +9,7 @@ import re
 import zlib
 from collections.abc import Iterable
 from copy import deepcopy
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ import xxhash
 from torchtitan_diloco.checkpoint.commit_marker import Files, checkpoints
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import UserError
@@ -129,7 +130,7 @@ def recorded_settings(config: RunConfig) -> dict[str, Any]:
         "pretokenized": only_megatron(config),
         "job": {"base": config.job.base},
         "parallelism": {"expert_parallel_comm_backend": config.parallelism.expert_parallel_comm_backend},
-        **{name: asdict(getattr(config, name)) for name in sections},
+        **{name: as_data(getattr(config, name)) for name in sections},
     }
 
 

@@ -59,7 +59,7 @@ PARSER = Parser[Export]("export", Export)
 
 def run_config(run: Path, file: Path | None) -> RunConfig:
     """Load a run's configuration from ``file``, by default the one in its folder. Raises UserError."""
-    return load_config(_config_file(run, file, required=True)).with_model().config
+    return load_config(_config_file(run, file, required=True), needs_plugins=False).with_model().config
 
 
 def _config_file(run: Path, file: Path | None, required: bool) -> Path:

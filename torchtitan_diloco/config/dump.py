@@ -9,6 +9,7 @@ import tomli_w
 from torchtitan_diloco.config.parsing.expansion import escape_paths
 from torchtitan_diloco.config.schema.fields import keys, kinds
 from torchtitan_diloco.config.schema.run import IslandTable, RunConfig
+from torchtitan_diloco.outer.plugin_options import is_option
 
 ABSENT = "none"
 """Stands for an absent value where leaving the key out would mean something else."""
@@ -40,8 +41,10 @@ def _plain(value: Any, *, keep_absent: bool) -> Any:
         return {
             name: ABSENT if v is None else _plain(v, keep_absent=keep_absent)
             for name, v in named
-            if v is not None or (keep_absent and name in optional)
+            if (v is not None and v != {}) or (keep_absent and name in optional)
         }
+    if isinstance(value, dict):  # a plug-in's options, whose defaults need not be None
+        return {name: ABSENT if v is None else v for name, v in value.items()}
     if isinstance(value, list):
         return [_plain(v, keep_absent=keep_absent) for v in value]
     return value
@@ -50,7 +53,7 @@ def _plain(value: Any, *, keep_absent: bool) -> Any:
 def _island(table: IslandTable) -> dict[str, Any]:
     own = {name: getattr(table, name) for name in kinds(IslandTable)}
     document = {name: value for name, value in own.items() if value is not None}
-    for key in (k for k in keys() if k in table.settings):
+    for key in (*(k for k in keys() if k in table.settings), *filter(is_option, table.settings)):
         *parents, leaf = key.split(".")
         node = document
         for part in parents:

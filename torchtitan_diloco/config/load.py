@@ -16,6 +16,13 @@ from torchtitan_diloco.config.parsing.fault_tolerance import SECTION, read_fault
 from torchtitan_diloco.config.parsing.islands import KEY, Island, read_islands
 from torchtitan_diloco.config.parsing.layers import Layer, Where, combine, origin, place
 from torchtitan_diloco.config.parsing.limits import MAX_DEPTH, MAX_FILE_BYTES, too_deep
+from torchtitan_diloco.config.parsing.options import (
+    Text,
+    broken_options,
+    convert_options,
+    declared_options,
+    default_options,
+)
 from torchtitan_diloco.config.parsing.overrides import parse_overrides, take_config_file
 from torchtitan_diloco.config.parsing.reader import Reader
 from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
@@ -23,7 +30,7 @@ from torchtitan_diloco.config.parsing.toml_lines import key_lines
 from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.catalog import base_values, unknown_base, unknown_model
-from torchtitan_diloco.config.schema.fields import display_name, items, keys
+from torchtitan_diloco.config.schema.fields import display_name, get, items, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, lockstep_differences
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, ConfigError, Problems
@@ -31,6 +38,8 @@ from torchtitan_diloco.config.validation.rules import WORLD, broken_ranges, brok
 from torchtitan_diloco.config.validation.warnings import notes
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer import adaptive
+from torchtitan_diloco.outer.plugin_options import TABLES, is_option, options_in
+from torchtitan_diloco.outer.registry import OUTER, is_known
 
 __all__ = ["ConfigError", "Resolved", "agreement", "load_config", "take_config_file", "to_toml"]
 
@@ -40,7 +49,7 @@ _ADDING = ("slurm.directives", "slurm.setup")
 _SOURCES, _SHARED = "data.sources", "data.shared"
 
 
-def load_config(path: str | Path, overrides: Sequence[str] = ()) -> Resolved:
+def load_config(path: str | Path, overrides: Sequence[str] = (), *, needs_plugins: bool = True) -> Resolved:
     """Load and check one file, with command-line settings on top.
 
     Of a file with [[islands]], ``--island.id N`` among the overrides picks the settings of island N. Values come from the
@@ -51,6 +60,7 @@ def load_config(path: str | Path, overrides: Sequence[str] = ()) -> Resolved:
         path: TOML file. In its paths ``~`` and variables are expanded (see `parsing.expansion`); relative paths stay
             relative to the working directory.
         overrides: Arguments such as ``["--training.steps", "10", "--debug.deterministic"]``; they win over the file.
+        needs_plugins: False accepts an outer optimizer or a transport that is not installed, without its options.
 
     Raises:
         ConfigError: with all problems at once, one line each.
@@ -60,6 +70,7 @@ def load_config(path: str | Path, overrides: Sequence[str] = ()) -> Resolved:
     loader.read_command_line(overrides)
     loader.settle_islands()
     loader.settle_outer_step()
+    loader.settle_options(needs_plugins)
     loader.start_from_base()
     loader.check_rules()
     loader.problems.raise_if_any()
@@ -153,6 +164,9 @@ class _Loader:
             if override.mistake:
                 reader.problem(path, override.mistake)
                 continue
+            if is_option(override.key):
+                reader.option(override.key, path, Text(override.text))
+                continue
             try:
                 value = parse_text(keys()[override.key], override.text)
             except WrongValue as e:
@@ -216,6 +230,43 @@ class _Loader:
         for key, value in adaptive.DEFAULTS.items() if given.get(adaptive.SETTING) else ():
             if key not in given and not any(key in layer.bad for layer in layers):
                 self.written.put(key, value, place(adaptive.SETTING, layers))
+
+    def settle_options(self, needs_plugins: bool) -> None:
+        """Import the plug-ins that the settings name, check their options, and put their defaults in the lowest layer."""
+        shared = (self.written, self.command)
+        layers = (*shared, *(island.layer for island in self.islands))
+        for table, setting in TABLES.items():
+            name = get(combine(shared), setting)
+            given = [(each, f"{table}.{key}") for each in layers for key in options_in(each.values, table)]
+            is_usable, options = is_known(setting, name) and setting not in self.bad(shared), None
+            try:
+                options = declared_options(setting, name) if is_usable else None
+            except ValueError as error:
+                is_usable = False
+                if needs_plugins and (given or setting == OUTER):
+                    self.problems.add(place(setting, shared), setting, str(error))
+                else:  # a transport of an earlier release may work only on the compute nodes
+                    self.notes.append(f"{setting}: {error}")
+                self.written.bad.add(setting)
+            if not is_usable:
+                self.written.bad |= set() if needs_plugins else {setting}  # the rules skip it then
+                for layer, key in given:
+                    del layer.values[key]
+            else:
+                self.check_options(table, options, f'{setting} = "{name}"')
+        for island in self.islands:
+            own = {key: value for key, value in island.table.settings.items() if not is_option(key)}
+            island.table.settings = own | {k: v for k, v in island.layer.values.items() if is_option(k)}
+
+    def check_options(self, table: str, options: type | None, owner: str) -> None:
+        layers = (self.written, self.command, *(island.layer for island in self.islands))
+        found = [problem for layer in layers for problem in convert_options(table, options, owner, layer)]
+        self.base.values |= default_options(table, options)
+        views: list[Island | None] = [*self.islands] or [None]
+        for island in views:
+            found += broken_options(table, options, owner, self.layers(island)) if options else ()
+        for problem in dict.fromkeys(found):
+            self.problems.add(*problem)
 
     def settle_count(self) -> None:
         """The initial members have the ids from 0. With elastic data, further tables describe sites that join later."""

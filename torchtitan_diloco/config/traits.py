@@ -1,11 +1,14 @@
 """Declared properties of methods and transports. Other code asks for a trait instead of comparing names.
 
-The tables are separate from the implementations so that commands can read them without importing torch.
+The built-in ones are declared here, apart from their implementations, so that commands can read them without importing
+torch. A plug-in transport declares its own when its module is imported.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass
 
-from torchtitan_diloco.outer.registry import is_replaced_method
+from torchtitan_diloco.outer.plugin_options import require_dataclass
+from torchtitan_diloco.outer.registry import TRANSPORT, import_plugin, is_replaced_method
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -39,7 +42,7 @@ class MethodTraits:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class TransportTraits:
-    """Properties of a ``transport.kind``. The defaults apply to third-party transports."""
+    """Properties of a ``transport.kind``. The defaults apply to a plug-in that declares none."""
 
     peer_to_peer: bool = False
     """Islands find each other through the Lighthouse and connect directly."""
@@ -47,17 +50,23 @@ class TransportTraits:
     """Islands connect to a hub at ``transport.urls``."""
     hub_files: bool = False
     """Islands reach a hub through files in ``transport.dir``."""
+    hub_link: bool = False
+    """Islands reach a hub in some other way, which the transport sets up from its own options."""
     in_process: bool = False
     """The transport cannot reach another process."""
+    sharded: bool = False
+    """It can transfer tensors that several gateways hold. Any of the first four traits implies that."""
+    mailbox: bool = False
+    """Gossip may use the built-in ``Mailbox`` in its place: the hub's with ``hub_http``, otherwise the direct one."""
 
     @property
     def uses_hub(self) -> bool:
-        return self.hub_http or self.hub_files
+        return self.hub_http or self.hub_files or self.hub_link
 
     @property
     def shards_payloads(self) -> bool:
         """Whether it can transfer tensors that several gateways hold."""
-        return self.peer_to_peer or self.uses_hub
+        return self.peer_to_peer or self.uses_hub or self.sharded
 
     @property
     def uses_sockets(self) -> bool:
@@ -77,12 +86,20 @@ METHODS = {
     "gossip": MethodTraits(outer_loop=True, gossip=True),
 }
 
-TRANSPORTS = {
-    "gloo": TransportTraits(peer_to_peer=True),
-    "memory": TransportTraits(in_process=True),
-    "hub": TransportTraits(hub_http=True),
-    "spool": TransportTraits(hub_files=True),
-}
+TRANSPORTS: dict[str, TransportTraits] = {}
+_TRANSPORT_OPTIONS: dict[str, type | None] = {}
+
+
+def declare_transport(name: str, traits: TransportTraits, options: type | None = None) -> None:
+    """See ``exchange.transport.register_transport``."""
+    require_dataclass(options)
+    TRANSPORTS[name], _TRANSPORT_OPTIONS[name] = traits, options
+
+
+declare_transport("gloo", TransportTraits(peer_to_peer=True, mailbox=True))
+declare_transport("memory", TransportTraits(in_process=True))
+declare_transport("hub", TransportTraits(hub_http=True, mailbox=True))
+declare_transport("spool", TransportTraits(hub_files=True))
 
 
 def method_traits(name: str) -> MethodTraits:
@@ -90,4 +107,13 @@ def method_traits(name: str) -> MethodTraits:
 
 
 def transport_traits(name: str) -> TransportTraits:
+    """Return a transport's traits, importing its plug-in if one is installed."""
+    with suppress(ValueError):  # loading a configuration reports a broken plug-in
+        import_plugin(TRANSPORT, name)
     return TRANSPORTS.get(name, TransportTraits())
+
+
+def transport_options(name: str) -> type | None:
+    """Return the dataclass of a transport's options, if any. Raises ValueError if its plug-in is broken."""
+    import_plugin(TRANSPORT, name)
+    return _TRANSPORT_OPTIONS.get(name)

@@ -1,6 +1,7 @@
-"""The transport interface that methods use, and the registry of transports.
+"""The transport interface of "diloco" and "local_sgd", and the registry of transports. Only an island's rank 0 holds one.
 
-Method and transport are orthogonal: any method runs over any transport. Only the gateway of an island holds one.
+The other methods need other interfaces: "decoupled" the subclass in ``exchange.decoupled``, "gossip" a ``Mailbox`` and
+"sync" a ``Lockstep``. The last two have no registry.
 """
 
 from abc import ABC, abstractmethod
@@ -10,6 +11,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 import torch
 
+from torchtitan_diloco.config.traits import TransportTraits, declare_transport
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged
 from torchtitan_diloco.outer.outcome import SlotResult
@@ -278,10 +280,20 @@ Made = TypeVar("Made", bound=MakeTransport)
 _TRANSPORTS: Registry[MakeTransport] = Registry(TRANSPORT, "transport", UserError)
 
 
-def register_transport(name: str) -> Callable[[Made], Made]:
-    """Decorator of a class or function: make a transport selectable as ``[transport] kind = "<name>"``."""
+def register_transport(
+    name: str, *, traits: TransportTraits | None = None, options: type | None = None
+) -> Callable[[Made], Made]:
+    """Decorator of a class or function: make a transport selectable as ``[transport] kind = "<name>"``.
+
+    Args:
+        traits: Decide which methods and settings it accepts, and which server ``run`` starts. They are not inherited.
+        options: A dataclass whose fields are the keys of ``[transport.options]``. The transport finds their values in
+            the dictionary ``options`` of its [transport] section.
+    """
 
     def register(make: Made) -> Made:
+        if traits or options:
+            declare_transport(name, traits or TransportTraits(), options)
         _TRANSPORTS.register(name, make)
         return make
 

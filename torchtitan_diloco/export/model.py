@@ -74,8 +74,12 @@ class BlankModel:
         if (partial or not checkpoint.anchors) and (damage := broken(whole.folder, whole.files, whole.files)):
             raise UserError(f"RUN: {whole.folder} is damaged ({damage}); give another --step or --island")
         if checkpoint.anchors:
-            fragments = partition(self._semi_sync, [spec for spec in self.specs if spec.name not in omitted])
-            if checkpoint.outer["own"]["layout"] != fingerprint(fragments):
+            specs = [spec for spec in self.specs if spec.name not in omitted]
+            for whole_tensors in (False, True):  # the outer optimizer decides, and its plug-in may be missing
+                fragments = partition(self._semi_sync, specs, whole_tensors)
+                if checkpoint.outer["own"]["layout"] == fingerprint(fragments):
+                    break
+            else:
                 raise UserError(
                     f"RUN: {checkpoint.folder} was written with another [model], or other [semi_sync] fragments, "
                     "than the configuration specifies; give the file that the run was started with (--config)"

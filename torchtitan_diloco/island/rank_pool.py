@@ -49,6 +49,8 @@ class RankPool:
         ]  # sent with each rank's next call
         self._owned: set[int] = set()  # keys whose values are freed with their handles
         self._sending = [threading.Lock() for _ in range(self.size)]
+        self.itself = self.share(self)
+        """As an argument of ``run``, this stands for each rank's pool."""
         self._server = threading.Thread(target=self._serve, daemon=True, name="rank-pool")
         self._server.start()
         atexit.register(self.close)

@@ -37,7 +37,9 @@ class LocalRollback:
     def __init__(self, run: Path) -> None:
         """``run`` is the folder or the run's TOML file."""
         file = run / CONFIG if run.is_dir() else run
-        config = load_config(file).config if file.exists() or run.suffix == ".toml" else None
+        config = (
+            load_config(file, needs_plugins=False).config if file.exists() or run.suffix == ".toml" else None
+        )
         self._run, self._hub = run, run / HUB_STATE
         if config is not None and not run.is_dir():
             require_expanded(config, [DUMP_FOLDER])

@@ -23,7 +23,14 @@ from torchtitan_diloco.net.hub_protocol import Join
 from torchtitan_diloco.net.validation import described
 from torchtitan_diloco.outer.amendments import NEWER, TOKENS, differences, differing_values
 from torchtitan_diloco.outer.budget import Budget
-from torchtitan_diloco.outer.features import FEATURES, Requirement, newest_version, require, required_by
+from torchtitan_diloco.outer.features import (
+    FEATURES,
+    Requirement,
+    installed_plugins,
+    newest_version,
+    require,
+    required_by,
+)
 from torchtitan_diloco.outer.fragments import Fragment, Piece, TensorSpec
 from torchtitan_diloco.outer.identity import CHAT_ENCODING, changed, identity_in
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
@@ -33,6 +40,7 @@ from torchtitan_diloco.outer.moments import MomentSchedule
 from torchtitan_diloco.outer.optim.base import OuterOptimizer
 from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.outcome import SlotResult
+from torchtitan_diloco.outer.plugin_options import options_in
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.registry import Shape
 from torchtitan_diloco.outer.schema import LARGEST, convert
@@ -158,7 +166,10 @@ class RunSpec:
     def _section(self, name: str, table: type[Section]) -> Section:
         """Rebuild ``[semi_sync.<name>]``. Islands omit some keys at their defaults."""
         keys = {f.name: f"semi_sync.{name}.{f.name}" for f in fields(table)}
-        return table(**{name: self.settings[key] for name, key in keys.items() if key in self.settings})
+        values = {name: self.settings[key] for name, key in keys.items() if key in self.settings}
+        if "options" in keys:
+            values["options"] = options_in(self.settings, keys["options"])
+        return table(**values)
 
     @property
     def _merging(self) -> tuple[MergeConfig, OptimizerStateConfig]:
@@ -271,7 +282,13 @@ class RunSpec:
             features: tuple[Requirement, ...] = ()
             if REQUIRES in data:
                 features = convert(data[REQUIRES]["features"], tuple[Requirement, ...])
-                require(features, FEATURES, f"on the hub and its workers (found {__version__})")
+                known, where = [*FEATURES, *installed_plugins()], "on the hub and its workers"
+                is_plugin = all(one.plugin or one.name in known for one in features)
+                require(
+                    features,
+                    known,
+                    where + (", and restart them" if is_plugin else f" (found {__version__})"),
+                )
                 data = {**data, "sizes": (), **data[REQUIRES]}
             data = {**data, **data.get(BUDGETED, {})}
             data |= data.get(OWN_RESULT, {})
@@ -325,7 +342,7 @@ class RunSpec:
 
     @property
     def _compared(self) -> dict[str, Any]:
-        return {**self.settings, **{feature.marker: True for feature in self.features}}
+        return {**self.settings, **{feature.marker: True for feature in self.features if not feature.plugin}}
 
     def disagreement(self, other: "RunSpec", but: Collection[str] = ()) -> str:
         """Explain why the other spec is incompatible, ignoring the settings in ``but``. Return "" if it is compatible."""

@@ -9,7 +9,7 @@ from torchtitan_diloco.outer import rollback
 from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.leases import Leases
 from torchtitan_diloco.outer.moments import MOMENTS
-from torchtitan_diloco.outer.optim.adamw import VARIANCE
+from torchtitan_diloco.outer.optim.registry import is_state_name
 from torchtitan_diloco.outer.schema import Natural, convert
 
 FORMAT = 3
@@ -67,7 +67,7 @@ def leases_of(description: Mapping[str, Any]) -> Leases | None:
 def extra_names(entry: Mapping[str, Any]) -> list[str]:
     """List the extra tensors of a fragment description. Raises ValueError or TypeError if malformed."""
     names = list(entry.get("extra", ()))
-    if not set(names) <= {VARIANCE, *MOMENTS}:
+    if not all(name in MOMENTS or is_state_name(name) for name in names):
         raise ValueError(f"the outer state has unknown tensors: {names}")
     return names
 

@@ -10,6 +10,7 @@ from msgspec import Meta, Struct
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer import adaptive
+from torchtitan_diloco.outer.registry import OUTER, SHIPPED, installed
 
 
 class Feature(NamedTuple):
@@ -33,12 +34,21 @@ FEATURES: dict[str, Feature] = {
 MARKER = "the feature "
 """Prefix of each ``Requirement.marker``."""
 
+_PLUGIN, _PLUGINS_SINCE = f"{OUTER}=", "0.4.0"
+"""A plug-in outer optimizer is a feature too, with this prefix and version."""
 
-class Requirement(Struct, frozen=True):
-    """A feature that a run uses. It carries its version, since the reader that lacks the feature cannot look that up."""
+
+class Requirement(Struct, frozen=True, omit_defaults=True):
+    """A feature that a run uses. It carries its version and a plug-in's package, which a reader may be unable to look up."""
 
     name: Annotated[str, Meta(pattern=r"^[\w.=-]{1,100}\Z")]
     version: Annotated[str, Meta(pattern=r"^[0-9]{1,9}\.[0-9]{1,9}\.[0-9]{1,9}\Z")]
+    package: Annotated[str, Meta(pattern=r"^[\w.-]{0,200}\Z")] = ""
+
+    @property
+    def plugin(self) -> str:
+        """The name of the outer optimizer, if the feature is a plug-in."""
+        return self.name.removeprefix(_PLUGIN) if self.name.startswith(_PLUGIN) else ""
 
     @property
     def marker(self) -> str:
@@ -50,9 +60,21 @@ class MissingFeature(UserError):
     """The hub or a worker lacks a feature that the run uses."""
 
 
+class MissingPlugin(MissingFeature):
+    """The hub or a worker lacks the run's outer optimizer."""
+
+
+def installed_plugins() -> list[str]:
+    """List the features that this process has beyond ``FEATURES``."""
+    return [_PLUGIN + name for name in installed(OUTER)]
+
+
 def required_by(settings: Mapping[str, Any]) -> list[Requirement]:
     """List the features that a run with these settings uses, by name."""
-    return [Requirement(name, one.version) for name, one in sorted(FEATURES.items()) if one.is_used(settings)]
+    used = [Requirement(name, one.version) for name, one in sorted(FEATURES.items()) if one.is_used(settings)]
+    if (name := settings.get(OUTER)) and name not in SHIPPED[OUTER]:
+        used.append(Requirement(_PLUGIN + name, _PLUGINS_SINCE, installed(OUTER).get(name, "")))
+    return used
 
 
 def newest_version(features: Iterable[Requirement]) -> str:
@@ -70,10 +92,18 @@ def upgrade_message(features: Collection[Requirement], where: str) -> str:
 
 def require(features: Iterable[Requirement], known: Collection[str], where: str) -> None:
     """Raise MissingFeature unless all features are among the ``known`` ones."""
-    if missing := [one for one in features if one.name not in known]:
+    missing = [one for one in features if one.name not in known]
+    if missing and all(one.plugin for one in missing):
+        one = missing[0]
+        package = f"the package {one.package}" if one.package else "a package with an entry point for it"
+        raise MissingPlugin(
+            f'the run uses the outer optimizer "{one.plugin}", a plug-in for torchtitan-diloco {one.version} or newer; '
+            f"install {package} {where}"
+        )
+    if missing:
         raise MissingFeature(upgrade_message(missing, where))
 
 
 def markers(settings: Mapping[str, Any]) -> dict[str, bool]:
     """Return one more setting for each feature in use, for islands that compare their settings without a hub."""
-    return {one.marker: True for one in required_by(settings)}
+    return {one.marker: True for one in required_by(settings) if not one.plugin}

@@ -9,7 +9,7 @@ as an entry point: group ``torchtitan_diloco.`` + the setting, name = the regist
 
 import sys
 from functools import cache
-from importlib.metadata import entry_points
+from importlib.metadata import EntryPoint, entry_points
 from typing import Generic, Literal, TypeVar
 
 METHOD, TRANSPORT, WIRE = "semi_sync.method", "transport.kind", "semi_sync.codec.wire"
@@ -41,7 +41,7 @@ LARGEST_BLOCK = 65536
 Shape = Literal["constant", "linear", "cosine"]
 """Shape of the outer learning-rate schedule."""
 
-EXTENSIBLE = frozenset({METHOD, TRANSPORT, WIRE, MERGE})
+EXTENSIBLE = frozenset({METHOD, TRANSPORT, WIRE, OUTER, MERGE})
 """Settings whose names third parties can add to."""
 
 _FREE_IN_0_1 = ("decoupled", "gossip")
@@ -95,19 +95,37 @@ def is_known(setting: str, name: str) -> bool:
 
 def is_replaced_method(name: str) -> bool:
     """Whether a plug-in replaces the built-in method of this name."""
-    return name in _FREE_IN_0_1 and (name in _added[METHOD] or name in _declared_methods(*sys.path))
+    return name in _FREE_IN_0_1 and (name in _added[METHOD] or name in installed(METHOD))
+
+
+def installed(setting: str) -> dict[str, str]:
+    """Map the plug-in names that this process can use to their packages, or to "" if they have no entry point."""
+    entries = _scanned(setting, *sys.path)
+    return dict.fromkeys(_added[setting], "") | {e.name: e.dist.name if e.dist else "" for e in entries}
 
 
 @cache
-def _declared_methods(*search_path: str) -> set[str]:
+def _scanned(setting: str, *search_path: str) -> tuple[EntryPoint, ...]:
     """Scan the installed packages once per search path."""
-    return _declared(METHOD)
+    return tuple(entry_points(group=_group(setting)))
 
 
 def load_declared(setting: str, name: str) -> None:
     """Import the entry point declared for the name, if any, so that it registers itself."""
     for entry in entry_points(group=_group(setting), name=name):
         entry.load()
+
+
+def import_plugin(setting: str, name: str) -> None:
+    """Like ``load_declared``, but raises ValueError for any error in the plug-in's module."""
+    try:
+        if name not in SHIPPED[setting] and name not in _added[setting] and name in installed(setting):
+            load_declared(setting, name)
+    except Exception as error:
+        raise ValueError(
+            f'the plug-in "{name}" cannot be imported ({type(error).__name__}: {error}); correct the package '
+            f"{installed(setting)[name]}, or install what it lacks"
+        ) from error
 
 
 def _declared(setting: str) -> set[str]:

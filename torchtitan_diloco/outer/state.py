@@ -61,7 +61,7 @@ class FragmentState:
         tokens: Tokens committed so far.
         trail: Recent lineage hashes (see ``outer.lineage``).
         amendments: Amendments adopted by this fragment's slots.
-        extra: Further tensors of the anchor's size, by name: outer AdamW's variance and the latest averaged inner moments.
+        extra: Further tensors of the anchor's size, by name: the optimizer's other state and the averaged inner moments.
         consensus, norms: Measured by the last slot. They are neither stored nor healed.
     """
 
@@ -452,7 +452,9 @@ def step_into(
     The new anchor overwrites the delta, and the optimizer's new state goes to the tensors in ``new``. If the tensors hold
     only a part of the fragment, ``first`` is its offset.
     """
-    delta, old, tiles = merged.delta, state.buffers(), merged.take_tiles()
+    delta, old = merged.delta, state.buffers()
+    # Whole tensors are stepped one by one, each on all of torch's threads, which bounds their temporaries.
+    tiles = [(slice(0, merged.whole().numel()), [])] if optimizer.whole_tensors else merged.take_tiles()
     before, after, values = Checksum(), Checksum(), delta.numpy()
     first_turns, second_turns = Turns(), Turns()  # a checksum must see the tiles in order
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from torchtitan_diloco.config.traits import transport_traits
-from torchtitan_diloco.outer.registry import MERGE, SHIPPED, WIRE_SETTINGS
+from torchtitan_diloco.outer.registry import MERGE, OUTER, SHIPPED, WIRE_SETTINGS
 from torchtitan_diloco.planning import length, resources
 from torchtitan_diloco.planning.batches import Share, share_warnings, shares
 from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY, capacity, gpu_memory, unverified
@@ -192,6 +192,8 @@ def _caveats(scenario: Scenario) -> Iterator[str]:
         yield f'semi_sync.method = "{sync.method}" is modelled as DiLoCo'
     if sync.codec.wire not in WIRE_SETTINGS:
         yield f'semi_sync.codec.wire = "{sync.codec.wire}" is modelled as float32'
+    if sync.outer.name not in SHIPPED[OUTER]:
+        yield f'the outer optimizer "{sync.outer.name}" is modelled as fast as SGD, and can take much longer'
     if unknown := merge_rules(sync) - {*SHIPPED[MERGE]}:
         yield f"merging with {', '.join(sorted(unknown))} is modelled as a cheap rule, and can take much longer"
     if merge_rules(sync) & {"iso_c", "iso_c_fast"} and known_shape(scenario.config) is None:

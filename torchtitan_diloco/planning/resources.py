@@ -3,6 +3,8 @@
 import math
 
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.outer.optim.registry import outer_optimizer
+from torchtitan_diloco.planning.model_size import known_shape, tensor_shapes
 from torchtitan_diloco.planning.traffic import FLOAT32, codec_bytes, fragment_count, has_owners, payload_bytes
 from torchtitan_diloco.sites.network import config_at
 from torchtitan_diloco.slurm.job import Job
@@ -15,6 +17,8 @@ HUB_PROCESS = 545e6
 """Measured size of an idle hub worker."""
 TRANSFER_BUFFERS = 32 * 2**20
 """One chunk for each of a gateway's eight connections."""
+STEP_COPIES = 8
+"""Allowance for the temporaries of an outer optimizer that steps whole tensors, in copies of the largest."""
 STRUCTURED_LOG = 8e3
 """Growth of TorchTitan's structured logs for each step and rank."""
 LESS_MEMORY = 'raise semi_sync.fragments, or use several nodes with island.gateways = "per_node"'
@@ -25,9 +29,25 @@ def outer_state(config: RunConfig, parameters: int) -> float:
     sync = config.semi_sync
     if not sync.traits.has_slots:
         return 0
-    has_momentum = sync.outer.momentum > 0 or sync.outer.adaptive
-    optimizer = 0 if sync.traits.plain_average else 2 if sync.outer.name == "adamw" else has_momentum
+    optimizer = 0 if sync.traits.plain_average else len(outer_optimizer(sync.outer.name).state(sync.outer))
     return FLOAT32 * parameters * (1 + optimizer + len(sync.optimizer_state.periods))
+
+
+def step_memory(config: RunConfig, parameters: int) -> float:
+    """Return the temporaries of one process that steps whole tensors, or 0 for other outer optimizers."""
+    sync, shape = config.semi_sync, known_shape(config)
+    if (
+        not sync.traits.has_slots
+        or sync.traits.plain_average
+        or not outer_optimizer(sync.outer.name).whole_tensors
+    ):
+        return 0
+    sizes = (
+        [math.prod(size) for _, size in tensor_shapes(shape)]
+        if shape
+        else [parameters / fragment_count(sync)]
+    )
+    return STEP_COPIES * FLOAT32 * max(sizes)
 
 
 def inner_state(config: RunConfig, parameters: int) -> float:
@@ -65,6 +85,9 @@ def gateway_memory(config: RunConfig, parameters: int, gateways: int = 1) -> Byt
         return _nonzero(items | {"mixing buffers": copies * FLOAT32 * parameters})
     (up, down), share = payload_bytes(sync, largest=True), _share_in_flight(config)
     items["next version"] = share * state
+    # Between several gateways, the old and the new version are also copied to the edges of the tensors.
+    if temporaries := step_memory(config, parameters):
+        items["outer step"] = temporaries + 2 * share * state * (gateways > 1)
     items["payloads"] = parameters * (_share_unmerged(config) * up + share * down) / gateways
     items["transfer buffers"] = TRANSFER_BUFFERS
     if config.transport.traits.peer_to_peer:
@@ -165,7 +188,9 @@ def hub_memory(config: RunConfig, parameters: int) -> Bytes:
         "payloads": open_share * (sync.num_islands * up + down),
         "write backlog": min(syncer.write_backlog_mb * 2**20, state + down) + (state + down) / fragments,
         "processes": processes,
-    }
+    } | _nonzero(
+        {"outer step": step_memory(config, parameters) * max(1, syncer.workers + len(syncer.worker_urls))}
+    )
 
 
 def hub_disk(config: RunConfig, parameters: int) -> Bytes:

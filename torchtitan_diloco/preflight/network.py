@@ -4,6 +4,7 @@ import time
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.net.reachability import needs_hub, needs_lighthouse
+from torchtitan_diloco.outer.registry import SHIPPED, TRANSPORT
 from torchtitan_diloco.preflight.gloo import gloo_probes
 from torchtitan_diloco.preflight.hub import hub_probes
 from torchtitan_diloco.preflight.rows import Probe, Row, look
@@ -21,14 +22,16 @@ def network_rows(config: RunConfig, run: RunConfig, wait_s: float = 0.0) -> list
 def network_probes(config: RunConfig, run: RunConfig) -> list[Probe]:
     if needs_lighthouse(config):
         return gloo_probes(config, run)
-    if needs_hub(config):
+    if needs_hub(config) and not config.transport.traits.hub_link:
         return hub_probes(config) if config.transport.traits.hub_http else spool_probes(config)
     return [_nothing(config)]
 
 
 def _nothing(config: RunConfig) -> Probe:
     method, kind = config.semi_sync.method, config.transport.kind
-    row = Row(
-        "network", "out", "", "ok", f'no connections are needed with method "{method}" and transport "{kind}"'
-    )
+    if kind in SHIPPED[TRANSPORT] or config.semi_sync.traits.standalone:
+        seen = f'no connections are needed with method "{method}" and transport "{kind}"'
+    else:
+        seen = f'the connections of the plug-in transport "{kind}" are not checked'
+    row = Row("network", "out", "", "ok", seen)
     return Probe(row.name, row.way, row.place, "", lambda until: [row])

@@ -16,12 +16,20 @@ from torchtitan_diloco.outer.fragments import (
     by_modules,
     whole_model,
 )
+from torchtitan_diloco.outer.optim.registry import outer_optimizer
 from torchtitan_diloco.outer_factory import build_rules
 
 
-def partition(config: SemiSyncConfig, specs: Sequence[TensorSpec]) -> tuple[Fragment, ...]:
-    """Build the configured fragments. Raises UserError if the model cannot be partitioned that way."""
+def partition(
+    config: SemiSyncConfig, specs: Sequence[TensorSpec], whole_tensors: bool | None = None
+) -> tuple[Fragment, ...]:
+    """Build the configured fragments. Raises UserError if the model cannot be partitioned that way.
+
+    ``whole_tensors`` replaces that property of the outer optimizer, for readers of checkpoints, which may lack its plug-in.
+    """
     try:
+        if whole_tensors is None:
+            whole_tensors = outer_optimizer(config.outer.name).whole_tensors
         rules = build_rules(config.merge, specs)
     except ValueError as error:
         raise UserError(str(error)) from error
@@ -32,7 +40,8 @@ def partition(config: SemiSyncConfig, specs: Sequence[TensorSpec]) -> tuple[Frag
         if config.fragments == 1:
             return whole_model(specs)
         if config.fragment_by == "tensor":
-            return balanced(specs, config.fragments, {name for name in rules if not rules[name].elementwise})
+            whole = {name for name in rules if whole_tensors or not rules[name].elementwise}
+            return balanced(specs, config.fragments, whole)
         return by_layer(specs, config.fragments, strided=config.fragment_by == "layer")
     except ValueError as error:
         setting = "module_fqns_per_fragment" if explicit else f"fragments = {config.fragments}"

@@ -92,9 +92,9 @@ def _partitions(
         for by in ("tensor", "layer", "sequential")
         for merge in (config.merge, MergeConfig())  # some merge rules keep tensors whole
     ]
-    for candidate, tensors in product(candidates, (specs, trained)):
+    for whole, candidate, tensors in product((False, True), candidates, (specs, trained)):
         with suppress(UserError):
-            yield partition(candidate, list(tensors.values()))
+            yield partition(candidate, list(tensors.values()), whole)
 
 
 def _read(stored: Stored, layout: Layout, block: Fragment) -> torch.Tensor:

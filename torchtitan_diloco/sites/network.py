@@ -17,8 +17,8 @@ def sites_of(config: RunConfig, near: Path | None = None) -> dict[int, Profile]:
 
 
 def kind_at(config: RunConfig, site: Profile) -> str:
-    """Return the transport.kind to use at a site. A closed site reaches the hub through a spool."""
-    closed = site.site.network == "closed" and config.transport.traits.hub_http
+    """Return the transport.kind to use at a site. A closed site replaces "hub" with a spool, but keeps a plug-in."""
+    closed = site.site.network == "closed" and config.transport.kind == "hub"
     return "spool" if closed else config.transport.kind
 
 

@@ -17,6 +17,7 @@ from torchtitan_diloco.config.parsing.values import WrongValue, parse_text
 from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.validation.errors import Problems
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.plugin_options import is_option
 
 Axes = dict[str, list[str]]
 """Dotted key -> its values, as command-line text."""
@@ -128,14 +129,24 @@ def expand(arms: Sequence[Arm], axes: Axes, shared: Sequence[str], seeds: int, m
 def edges(point: Point) -> Iterator[tuple[str, str]]:
     """Yield each numeric axis on which the point is "lowest" or "highest". Zero is no edge, as no setting goes below it."""
     for key, texts in point.arm.axes.items():
-        own, *values = (parse_text(keys()[key], text) for text in (point.values[key], *texts))
+        own, *values = (_parsed(key, text) for text in (point.values[key], *texts))
         numbers = [value for value in values if type(value) in (int, float)]
         if len(numbers) > 1 and own and own in (min(numbers), max(numbers)):
             yield key, "lowest" if own == min(numbers) else "highest"
 
 
+def _parsed(key: str, text: str) -> Any:
+    """Parse a value. The type of a plug-in's option is checked later, when a point's configuration is loaded."""
+    if not is_option(key):
+        return parse_text(keys()[key], text)
+    try:
+        return float(text)
+    except ValueError:
+        return text
+
+
 def _check_values(where: str, key: str, texts: Sequence[str]) -> None:
-    if key not in keys():
+    if key not in keys() and not is_option(key):
         raise UserError(f"{where}: {key}: {unknown_key(key)}")
     if key in SEED_KEYS:
         raise UserError(f"{where}: {key}: the sweep sets it; use --seeds and --first-seed")
@@ -144,7 +155,7 @@ def _check_values(where: str, key: str, texts: Sequence[str]) -> None:
     seen = set()
     for text in texts:
         try:
-            value = repr(parse_text(keys()[key], text))
+            value = repr(_parsed(key, text))
         except WrongValue as error:
             raise UserError(f"{where}: {key}: {error}") from None
         if value in seen:

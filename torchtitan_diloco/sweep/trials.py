@@ -13,7 +13,7 @@ import msgspec
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.parsing.islands import for_island
-from torchtitan_diloco.config.schema.fields import display_name, get, keys
+from torchtitan_diloco.config.schema.fields import display_name, get, keys, options
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, UserError, unwritable
@@ -26,6 +26,7 @@ from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation
 from torchtitan_diloco.observe.views.tokens import accounts_of
+from torchtitan_diloco.outer.plugin_options import is_option
 from torchtitan_diloco.sweep.grid import FOLDER_KEYS, Point
 
 OUTCOME = "outcome.json"
@@ -90,8 +91,10 @@ def settings_digest(request: Request) -> str:
     explicit = set(DEVICE_DEFAULTS) - request.defaulted
     lines = sorted(
         f"{key} = {shown(get(request.config, key))}"
-        for key in keys()
-        if key in explicit or (key not in ignored and get(request.config, key) != get(default, key))
+        for key in (*keys(), *options(request.config))
+        if key in explicit
+        or is_option(key)
+        or (key not in ignored and get(request.config, key) != get(default, key))
     )
     return hashlib.sha256(repr((lines, request.ranks)).encode()).hexdigest()[:12]
 

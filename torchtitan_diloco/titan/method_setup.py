@@ -71,7 +71,7 @@ def build_setup(
         probe=partial(probe_logits, trainer),
         log_metrics=lambda metrics: trainer.metrics_processor.logger.log(metrics, trainer.step),
         gateways=config.island.gateways,
-        background=built_in and (transport.uses_sockets or transport.uses_hub),
+        background=built_in and transport.shards_payloads,
         rewarm_steps=rewarm_steps,
         tokens=config.token_budget,
         step_tokens=trainer.tokens_per_step,

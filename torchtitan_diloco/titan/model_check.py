@@ -3,13 +3,13 @@
 import json
 import logging
 from collections.abc import Collection
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.checkpoint.commit_marker import Files
 from torchtitan_diloco.checkpoint.model_record import TOKENIZER, ModelRecord, describe_changes
+from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.data.preparing.tokenizer import read_tokenizer_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.identity import Identity, changed, identity_in
@@ -30,7 +30,9 @@ def record_model(
     if config.chat_encoding:
         identity["training.chat_encoding"] = config.chat_encoding
     # The flags of TorchTitan's own entry point may have changed the fragments.
-    settings = config.recorded_settings and config.recorded_settings | {"semi_sync": asdict(config.semi_sync)}
+    settings = config.recorded_settings and config.recorded_settings | {
+        "semi_sync": as_data(config.semi_sync)
+    }
     files = read_tokenizer_files(Path(config.hf_assets_path)) if with_files else {}
     return ModelRecord(identity, json.loads(json.dumps(settings)), files)
 

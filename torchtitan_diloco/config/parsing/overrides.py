@@ -12,6 +12,7 @@ from torchtitan_diloco.config.schema.legacy import (
     RETIRED,
 )
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.plugin_options import TABLES, is_option
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +71,7 @@ def parse_overrides(argv: Sequence[str]) -> Iterator[Override]:
             yield Override(key, "false", mistake=wrong)
         elif equals:
             yield Override(key, value)
-        elif keys()[key].base == "bool" and not has_value:
+        elif not has_value and (is_option(key) or keys()[key].base == "bool"):
             yield Override(key, "true")
         elif has_value:
             index += 1
@@ -82,8 +83,10 @@ def parse_overrides(argv: Sequence[str]) -> Iterator[Override]:
 def _resolve(name: str) -> tuple[str, bool]:
     """Dotted key meant by an option, and whether it is the negated form of a boolean."""
     key = schema_name(name.replace("-", "_"))
-    if key in keys():
+    if key in keys() or is_option(key):
         return key, False
+    if is_option(key.removeprefix("no_")):
+        return key.removeprefix("no_"), True
     section, _, leaf = key.rpartition(".")
     for candidate in (key.removeprefix("no_"), f"{section}.{leaf.removeprefix('no_')}"):
         if candidate != key and candidate in keys() and keys()[candidate].base == "bool":
@@ -92,7 +95,7 @@ def _resolve(name: str) -> tuple[str, bool]:
 
 
 def _mistake(key: str) -> str:
-    if key in keys():
+    if key in keys() or is_option(key):
         return ""
     if key == "job.config_file":
         return "the file is given already; remove this"
@@ -106,6 +109,6 @@ def _mistake(key: str) -> str:
     for retired in (key, key.split(".")[0]):
         if retired in RETIRED:
             return f"gone in TorchTitan 0.3: {RETIRED[retired]}"
-    if key in sections():
+    if key in sections() or key in TABLES:
         return f"is a section; settings are written --{key}.KEY value"
     return unknown_key(key)

@@ -29,6 +29,7 @@ from torchtitan_diloco.config.schema.legacy import (
 )
 from torchtitan_diloco.config.validation.errors import Problems
 from torchtitan_diloco.config.validation.ranges import TABLE_RANGES
+from torchtitan_diloco.outer.plugin_options import TABLES, is_option
 
 Refusal = Callable[[str], str | None]
 """Key -> reason it is not allowed here, or None."""
@@ -99,7 +100,9 @@ class Reader:
                 self.moved(here, value, MOVED[key])
             elif key in RETIRED and not isinstance(value, dict):
                 self.retired(key, here, value)
-            elif key in sections() or _has_old_keys(key):
+            elif is_option(key):
+                self.option(key, here, value)
+            elif key in sections() or key in TABLES or _has_old_keys(key):
                 if isinstance(value, dict):
                     self.read(value, here)
                 else:
@@ -145,6 +148,13 @@ class Reader:
                     self.defer(key, here, value, str(e))
                 else:
                     self.problem(here, str(e))
+
+    def option(self, key: str, here: KeyPath, value: Any) -> None:
+        """Store a plug-in's option, which ``parsing.options`` checks once the plug-in is known."""
+        if why := self.refusal(key):
+            self.problem(here, f"cannot differ between islands: {why}")
+        else:
+            self.layer.put(key, value, self.at(here))
 
     def tables(self, table: Any, value: Any, path: KeyPath) -> list[Any]:
         """Entries of an array of tables, as instances of the dataclass ``table``."""

@@ -12,6 +12,7 @@ from torchtitan_diloco.config.schema.fields import (
     sections,
 )
 from torchtitan_diloco.config.schema.legacy import ALIASES, FAULT_TOLERANCE_MOVED, MOVED
+from torchtitan_diloco.outer.plugin_options import TABLES
 
 _CLOSE_ENOUGH = 0.7
 _SAME_SECTION = 0.15
@@ -42,6 +43,7 @@ def _top_sections() -> str:
 def unknown_key(path: str) -> str:
     """Return the error message for an unknown dotted key, with suggestions."""
     section, _, leaf = path.rpartition(".")
+    hint = f" (the keys of a plug-in go in [{section}.options])" * (f"{section}.options" in TABLES)
     scored = []
     for old, moved in (FAULT_TOLERANCE_MOVED | MOVED).items():
         scored.append((_likeness(leaf, old.rpartition(".")[2]), moved.new))
@@ -56,9 +58,10 @@ def unknown_key(path: str) -> str:
         scored.append((_likeness(leaf, its_leaf) + bonus, display_name(name)))
     best = list(dict.fromkeys(_best(scored)))
     if best:
-        return f"unknown key; did you mean {' or '.join(best)}?"
+        elsewhere = not best[0].startswith(f"{section}.")
+        return f"unknown key{hint * elsewhere}; did you mean {' or '.join(best)}?"
     if section in sections():
-        return f"unknown key; [{display_name(section)}] has: {', '.join(kinds(sections()[section]))}"
+        return f"unknown key; [{display_name(section)}] has: {', '.join(kinds(sections()[section]))}{hint}"
     return f"unknown key; sections: {_top_sections()}"
 
 
@@ -73,7 +76,7 @@ def unknown_item_key(leaf: str, prefix: str, table: type) -> str:
 def unknown_section(path: str) -> tuple[str, str]:
     """Return the error message for an unknown table, and the schema's name of the closest section or ""."""
     leaf = path.rpartition(".")[2]
-    headers = {s: f"[{display_name(s)}]" for s in sections()}
+    headers = {s: f"[{display_name(s)}]" for s in (*sections(), *TABLES)}
     headers |= {key: f"[[{display_name(key)}]]" for key in keys() if is_array_of_tables(key)}
     headers |= {display_name(name): header for name, header in headers.items()}
     scored = [(max(_likeness(path, s), _likeness(leaf, s.rpartition(".")[2])), h) for s, h in headers.items()]

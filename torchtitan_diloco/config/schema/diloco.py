@@ -126,7 +126,8 @@ class TransportConfig:
 
     kind: str = "gloo"
     """The transport: "gloo" (directly between islands), "hub" (HTTP to a hub), "spool" (files that are mirrored to a hub),
-    "memory" (within one process), or one that a package registers."""
+    "memory" (within one process), or one that a package registers.
+    A plug-in's own keys go in [transport.options]."""
     exchange_timeout_s: float = 90.0
     """Seconds without incoming data before an exchange fails; with method "sync", it must be below the [comm] timeouts."""
     all_reduce: Literal["gloo", "nccl"] = "gloo"
@@ -143,6 +144,8 @@ class TransportConfig:
     """File with this island's token for the hub on one line, readable by its owner only; "" = none."""
     dir: str = ""
     """With "spool", the folder of the exchanged files, on a file system that all machines of the island see."""
+    options: dict[str, Any] = field(default_factory=dict, metadata={"free": True})
+    """The keys that a plug-in declares."""
 
     @property
     def traits(self) -> TransportTraits:

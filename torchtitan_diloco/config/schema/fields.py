@@ -3,12 +3,14 @@
 import types
 import typing
 from collections.abc import Iterator
-from dataclasses import MISSING, dataclass, fields, is_dataclass, replace
+from dataclasses import MISSING, asdict, dataclass, fields, is_dataclass, replace
 from functools import cache
+from operator import attrgetter
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import Count
+from torchtitan_diloco.outer.plugin_options import TABLES, is_option
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +55,7 @@ def kind_of(annotation: Any) -> Kind:
 
 @cache
 def kinds(table: type) -> dict[str, Kind]:
-    """Map a table's keys to their kinds, in order, excluding free-form settings (`IslandTable`)."""
+    """Map a table's keys to their kinds, in order, excluding free-form settings (`IslandTable`, plug-in options)."""
     hints = get_type_hints(table)
     return {f.name: kind_of(hints[f.name]) for f in fields(table) if not f.metadata.get("free")}
 
@@ -99,16 +101,20 @@ def display_name(path: str) -> str:
 
 def get(config: RunConfig, path: str) -> Any:
     """Value of a dotted key; KeyError when there is none."""
+    if is_option(path):
+        table, _, name = path.rpartition(".")
+        return attrgetter(table)(config)[name]
     if path not in keys():
         raise KeyError(path)
-    value: Any = config
-    for part in path.split("."):
-        value = getattr(value, part)
-    return value
+    return attrgetter(path)(config)
 
 
 def put(config: RunConfig, path: str, value: Any) -> None:
     """Set a dotted key; KeyError when there is none. The value is not checked."""
+    if is_option(path):
+        table, _, name = path.rpartition(".")
+        attrgetter(table)(config)[name] = value
+        return
     if path not in keys():
         raise KeyError(path)
     *parents, leaf = path.split(".")
@@ -118,15 +124,26 @@ def put(config: RunConfig, path: str, value: Any) -> None:
     setattr(node, leaf, value)
 
 
+def options(config: RunConfig) -> dict[str, Any]:
+    """Return the options of the configuration's plug-ins by dotted key. They are not among the ``keys``."""
+    return {f"{table}.{name}": value for table in TABLES for name, value in attrgetter(table)(config).items()}
+
+
+def as_data(section: Any) -> dict[str, Any]:
+    """Like ``asdict``, without the empty tables of options."""
+    return asdict(section, dict_factory=lambda pairs: dict(pair for pair in pairs if pair != ("options", {})))
+
+
 def items(config: RunConfig) -> Iterator[tuple[str, Any]]:
     """(dotted key, value) of a configuration, in schema order; list items of tables as "data.sources[0].path"."""
     for path in keys():
         yield from leaves(path, get(config, path))
+    yield from options(config).items()
 
 
 def leaves(path: str, value: Any) -> Iterator[tuple[str, Any]]:
     """(dotted key, value) of one key; of an array of tables the keys of its entries, and those an island has set."""
-    if not is_array_of_tables(path):
+    if is_option(path) or not is_array_of_tables(path):
         yield path, value
         return
     for i, entry in enumerate(value):

@@ -1,7 +1,7 @@
 """The subsections of [semi_sync] that define the outer step: optimizer, merge rule and codec."""
 
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Any, Literal
 
 from torchtitan_diloco.outer.shares import Weight
 
@@ -11,7 +11,7 @@ class OuterConfig:
     """[semi_sync.outer]: the outer optimizer"""
 
     name: str = "sgd"
-    """Outer optimizer: "sgd" or "adamw"."""
+    """Registered outer optimizer: "sgd", "adamw" or a plug-in, whose own keys go in [semi_sync.outer.options]."""
     lr: float = 0.7
     """Outer learning rate."""
     momentum: float = 0.9
@@ -30,6 +30,8 @@ class OuterConfig:
     """Added to the denominator ("adamw" only)."""
     weight_decay: float = 0.0
     """Decoupled weight decay of the global parameters ("adamw" only)."""
+    options: dict[str, Any] = field(default_factory=dict, metadata={"free": True})
+    """The keys that a plug-in declares."""
 
 
 @dataclass(kw_only=True, slots=True)

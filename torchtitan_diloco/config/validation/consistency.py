@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any
 
-from torchtitan_diloco.config.schema.fields import get, keys
+from torchtitan_diloco.config.schema.fields import get, keys, options
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import SHAPE_KEYS
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
@@ -144,7 +144,7 @@ def agreement(config: RunConfig) -> dict[str, Any]:
     Raises:
         UserError: the tokenizer is missing.
     """
-    values = comparable({key: get(config, key) for key in keys() if must_agree(key)})
+    values = comparable({key: get(config, key) for key in (*keys(), *options(config)) if must_agree(key)})
     values["model.tokenizer"] = tokenizer_digest(config.model.hf_assets_path)
     return dict(sorted(values.items()))
 

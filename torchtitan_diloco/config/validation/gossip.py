@@ -58,7 +58,7 @@ def broken_gossip(config: RunConfig) -> Iterator[Broken]:
 
 def _rules(config: RunConfig, changed: list[str]) -> Iterator[tuple[str, bool, str]]:
     gossip, wire, degrees = config.semi_sync.gossip, config.semi_sync.codec.wire, config.parallelism
-    yield "transport.kind", not config.transport.traits.uses_sockets, 'must be "gloo" or "hub" with gossip'
+    yield "transport.kind", not config.transport.traits.mailbox, 'must be "gloo" or "hub" with gossip'
     yield (
         "semi_sync.codec.wire",
         wire in SPARSE,

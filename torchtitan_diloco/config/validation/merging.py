@@ -1,17 +1,19 @@
-"""Errors, warnings and notes for merge rules, outer AdamW and moment averaging."""
+"""Errors, warnings and notes for merge rules, outer optimizers and moment averaging."""
 
 from collections.abc import Iterator
 
 from torchtitan_diloco.config.schema.fields import get
+from torchtitan_diloco.config.schema.outer import OuterConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.outer.adaptive import SETTING as ADAPTIVE
+from torchtitan_diloco.outer.optim.registry import OPTIONAL_KEYS, readers_of
+from torchtitan_diloco.outer.registry import OUTER, SHIPPED
 
 LARGE_FOR_ISO_C = 5e8
 """Parameter count from which ``validate`` warns about Iso-C on a CPU."""
 
 
 _SET_BY_ADAPTIVE = {
-    "semi_sync.outer.name": "needs SGD as the outer optimizer",
     "semi_sync.outer.nesterov": "needs Nesterov momentum",
     "semi_sync.merge.weight": "sets the weights of the deltas itself",
 }
@@ -33,9 +35,27 @@ def _broken_adaptive(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]
             f'is not supported with semi_sync.method = "{sync.method}", which has no outer optimizer; remove it or use '
             '"diloco"',
         )
+    if sync.outer.name not in readers_of("adaptive"):
+        yield (ADAPTIVE, OUTER), f"needs SGD as the outer optimizer; remove it or {OUTER}"
     for key, why in _SET_BY_ADAPTIVE.items():
         if get(config, key) != get(RunConfig(), key):
             yield (ADAPTIVE, key), f"{why}; remove it or {key}"
+
+
+def _unread_keys(config: RunConfig) -> Iterator[tuple[str, str]]:
+    """Yield each key of [semi_sync.outer] that is set, but that the optimizer does not read, with those that do."""
+    outer = config.semi_sync.outer
+    for key in OPTIONAL_KEYS:
+        is_set = key != "adaptive" and getattr(outer, key) != getattr(OuterConfig(), key)
+        if is_set and outer.name not in readers_of(key):
+            yield key, " or ".join(f'"{name}"' for name in readers_of(key))
+
+
+def _broken_plugin(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
+    outer = config.semi_sync.outer
+    for key, readers in () if outer.name in SHIPPED[OUTER] else _unread_keys(config):
+        remedy = f"set semi_sync.outer.options.{key} instead" if key in outer.options else "remove it"
+        yield (f"semi_sync.outer.{key}", OUTER), f'is read only by {readers}, not by "{outer.name}"; {remedy}'
 
 
 def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -53,6 +73,7 @@ def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
             'lr_factor or use "diloco"',
         )
     yield from _broken_adaptive(config)
+    yield from _broken_plugin(config)
     if sync.traits.standalone or sync.traits.sends_moments:
         return
     keys = [f"optimizer_state.{name}" for name in sync.optimizer_state.periods]
@@ -74,12 +95,9 @@ def merging_notes(config: RunConfig) -> Iterator[str]:
     sync, rules, defaults = config.semi_sync, _rules(config), RunConfig()
     if sync.traits.standalone:
         return
-    adamw = sync.outer.name == "adamw"
+    for key, readers in _unread_keys(config):
+        yield f"semi_sync.outer.{key}: has no effect without {OUTER} = {readers}"
     needs = {
-        **dict.fromkeys(
-            ("outer.beta2", "outer.eps", "outer.weight_decay"), (adamw, 'semi_sync.outer.name = "adamw"')
-        ),
-        "outer.nesterov": (not adamw, 'semi_sync.outer.name = "sgd"'),
         "merge.ties_density": ("ties" in rules, 'the merge rule "ties"'),
         "merge.dare_drop": ("dare" in rules, 'the merge rule "dare"'),
         "merge.iso_c_block": ("iso_c_fast" in rules, 'the merge rule "iso_c_fast"'),
@@ -93,7 +111,7 @@ def merging_notes(config: RunConfig) -> Iterator[str]:
         key = f"semi_sync.{name}"
         if not used and get(config, key) != get(defaults, key):
             yield f"{key}: has no effect without {needed}"
-    if adamw and sync.outer.lr > 0.1 and sync.outer.eps < 0.01:
+    if sync.outer.name == "adamw" and sync.outer.lr > 0.1 and sync.outer.eps < 0.01:
         yield (
             f'semi_sync.outer.lr = {sync.outer.lr:g}: "adamw" moves every parameter by about this much per round, so '
             "training is likely to diverge; start from a small multiple of optimizer.lr"

@@ -543,7 +543,7 @@ class SpoolTransport(HubTransport):
     def _require_address(self) -> None:
         """Skip the check: a spool needs no address."""
 
-    def _connect(self, hello: Hello) -> Link:
+    def connect(self, hello: Hello) -> Link:
         def holds() -> dict[str, Any]:
             described = self._session.published.describe()
             return {"fragments": described["fragments"], "key": state_key(described)}

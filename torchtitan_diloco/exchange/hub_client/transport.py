@@ -11,6 +11,7 @@ import torch
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
 from torchtitan_diloco.config.timeouts import OFFLINE_S
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.drain_delay import DrainDelay
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.connection import Connection
@@ -25,7 +26,6 @@ from torchtitan_diloco.exchange.transport import (
     Joined,
     Merge,
     Outcome,
-    Transport,
     Waiting,
     register_transport,
 )
@@ -42,7 +42,7 @@ PASSES = 3  # catch-up passes for slots committed during a joiner's download
 
 
 @register_transport("hub")
-class HubTransport(Transport):
+class HubTransport(DecoupledTransport):
     """A gateway's hub client. It combines a session, a slot exchange and a state transfer over one connection."""
 
     passes = PASSES
@@ -67,15 +67,20 @@ class HubTransport(Transport):
         self._drain_delay = DrainDelay()
 
     def _require_address(self) -> None:
-        if not self._config.urls:
+        if not self._config.urls and not self._config.traits.hub_link:
             raise UserError(
                 "transport.urls is empty: start a hub with `torchtitan-diloco hub serve FILE.toml` and give its address "
                 '(["http://HOST:PORT"])'
             )
 
-    def _connect(self, hello: Hello) -> Link:
+    def connect(self, hello: Hello) -> Link:
+        """Open the link to the hub. Override this to move the messages and payloads in another way."""
         pace = TokenBucket(self._config.max_rate * 1e6 / 8)
         return HubLink(self._config, hello.run_id, hello.member, self._config.streams or STREAMS, pace)
+
+    def _connect(self, hello: Hello) -> Link:
+        """Subclasses written for releases up to 0.3.0 override this name."""
+        return self.connect(hello)
 
     def join(self, hello: Hello, state: OuterState) -> Joined:
         self._connection.open(self._connect(hello))
@@ -139,7 +144,6 @@ class HubTransport(Transport):
 
     @property
     def address(self) -> str:
-        """The other end of the link, for messages."""
         return f"the hub at {self._connection.url}"
 
     def stop(self) -> None:
@@ -161,28 +165,22 @@ class HubTransport(Transport):
     def follow(
         self, state: OuterState, gated: bool, prepare: Callable[[int, torch.Tensor], None]
     ) -> Follower:
-        """Start following the hub's announcements and results from ``state``."""
         self._connection.follow()
         return Follower(self, state, gated, prepare)
 
     def report(self, step: int, step_s: float) -> None:
-        """Send the island's step and step time now, because they drive the hub's clock."""
         self._session.report(step, step_s)
 
     def submit(self, header: Header, payload: torch.Tensor) -> None:
-        """Keep a delta at the hub, across hub restarts, until a slot consumes it. Does not block."""
         self._slots.start(Offer(header, payload, None, time.monotonic()))
 
     def uploading(self) -> set[int]:
-        """Return the numbers of the submissions that the hub does not hold completely."""
         return set(self._slots.submissions(False))
 
     def await_uploads(self, since: float, timeout_s: float) -> bool:
-        """Wait briefly. Return whether the uploads that began at ``since`` have finished or cannot finish."""
         return self._slots.await_uploads(since, timeout_s)
 
     def receipt(self, number: int) -> Outcome | None:
-        """Return the slot that consumed a submission and its participants. A rejoin voids it until it is confirmed."""
         return self._slots.receipt(number)
 
     def resubmit_lost(self) -> None:
@@ -195,7 +193,6 @@ class HubTransport(Transport):
         self._slots.passed(range(replayed.before.slot, replayed.outcome.slot + (not is_taker)))
 
     def forget(self, number: int) -> None:
-        """Stop tracking a submission that is known to be consumed."""
         self._slots.forget(number)
 
     def hold(self, state: OuterState) -> None:

@@ -115,7 +115,7 @@ class Hub:
                     raise RequestError("malformed", f"invalid merge settings: {error}") from None
                 self.policy = policy
         elif spec.run_id == run.spec.run_id and (
-            missing := [feature for feature in run.spec.features if feature not in spec.features]
+            missing := [one for one in run.spec.features if not one.plugin and one not in spec.features]
         ):
             # This also holds with island.amend: an older island would turn the feature off without knowing it.
             where = (

@@ -49,7 +49,7 @@ from torchtitan_diloco.hub.storage.tensor_files import TensorFiles, fragment_of
 from torchtitan_diloco.hub.storage.write_queue import WriteQueue
 from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
-from torchtitan_diloco.outer.features import MissingFeature
+from torchtitan_diloco.outer.features import MissingFeature, MissingPlugin
 from torchtitan_diloco.outer.identity import Identity
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.state import OuterState
@@ -285,6 +285,8 @@ class FileStore(Store):
                 raise ValueError(
                     f"it expects {data['journal']} lines of journal.jsonl, whose end is missing ({self._count})"
                 )
+        except MissingPlugin as error:
+            raise UserError(f"{manifest} needs a plug-in: {error}") from error
         except MissingFeature as error:
             raise UserError(f"{manifest} is from a newer version: {error}") from error
         except (OSError, ValueError, KeyError, TypeError) as error:

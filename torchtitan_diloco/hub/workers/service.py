@@ -36,7 +36,7 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.validation import message
 from torchtitan_diloco.outer.description import amendments_of
 from torchtitan_diloco.outer.digest import digest
-from torchtitan_diloco.outer.features import FEATURES
+from torchtitan_diloco.outer.features import FEATURES, installed_plugins
 from torchtitan_diloco.outer.kernels.jit import want_outer_step
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
@@ -231,7 +231,8 @@ class WorkerService:
                 raise Superseded(f"a newer hub, epoch {self._held.epoch}, has claimed this worker")
             self._held = WorkerState(start)
             logger.info("serving hub epoch %d", self._held.epoch)
-        features = {"features": sorted(FEATURES)} if FEATURES else {}
+        names = sorted([*FEATURES, *installed_plugins()])
+        features = {"features": names} if names else {}
         return JSONResponse({"log": True, "milestones": True, "relay": True, **features})
 
     async def _sync(self, request: Request) -> Response:

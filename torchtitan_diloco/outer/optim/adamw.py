@@ -2,13 +2,14 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Self
 
 import numpy as np
 import torch
 
 from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
-
-VARIANCE = "variance"
+from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.registry import VARIANCE, OuterSettings
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -22,6 +23,17 @@ class OuterAdamW(OuterOptimizer):
     beta2: float
     eps: float
     weight_decay: float
+
+    @classmethod
+    def from_settings(cls, settings: OuterSettings, schedule: Schedule) -> Self:
+        return cls(
+            settings.lr,
+            settings.momentum,
+            schedule=schedule,
+            beta2=settings.beta2,
+            eps=settings.eps,
+            weight_decay=settings.weight_decay,
+        )
 
     @property
     def state_names(self) -> tuple[str, ...]:

@@ -11,12 +11,11 @@ import torch
 from torchtitan_diloco.outer.adaptive import HeaviestDelta
 from torchtitan_diloco.outer.amendments import LR, MIN_LR_FACTOR, MOMENTUM, SCHEDULE, Amendment, at
 from torchtitan_diloco.outer.budget import AgreedBudget
-from torchtitan_diloco.outer.fragments import Fragment
+from torchtitan_diloco.outer.fragments import Fragment, Piece
 from torchtitan_diloco.outer.kernels import buffer_pool
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.optim.lr_schedule import Schedule
-
-MOMENTUM_BUFFER = "momentum"
+from torchtitan_diloco.outer.optim.registry import MOMENTUM_BUFFER as MOMENTUM_BUFFER
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +84,11 @@ class OuterOptimizer(ABC):
     @abstractmethod
     def state_names(self) -> tuple[str, ...]:
         """Names of the state tensors, each the size of the anchor."""
+
+    @property
+    def whole_tensors(self) -> tuple[Piece, ...]:
+        """After ``on``, the fragment's tensors if a step must not split them into tiles or among gateways."""
+        return ()
 
     @property
     def keeps_momentum(self) -> bool:

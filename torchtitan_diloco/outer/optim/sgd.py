@@ -15,6 +15,8 @@ from torchtitan_diloco.outer.adaptive import SETTING, HeaviestDelta
 from torchtitan_diloco.outer.kernels.jit import ready
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
+from torchtitan_diloco.outer.optim.lr_schedule import Schedule
+from torchtitan_diloco.outer.optim.registry import OuterSettings
 
 
 @lru_cache(maxsize=16)
@@ -33,11 +35,15 @@ class OuterSGD(OuterOptimizer):
 
     Attributes:
         adaptive: Whether each slot sets the rate, the momentum and the scale (see ``outer.adaptive``).
-        scale: Multiplies the delta in ``measured_update``, before the step.
+        scale: Multiplies the delta before the step.
     """
 
     adaptive: bool = field(default=False, kw_only=True, repr=False)
     scale: float = field(default=1.0, kw_only=True, repr=False)
+
+    @classmethod
+    def from_settings(cls, settings: OuterSettings, schedule: Schedule) -> Self:
+        return cls(settings.lr, settings.momentum, settings.nesterov, schedule, adaptive=settings.adaptive)
 
     def adapted(self, heaviest: HeaviestDelta | None) -> Self:
         """Raises ValueError if the step is adaptive and the transport has not described the slot's ``heaviest`` delta."""
@@ -71,8 +77,9 @@ class OuterSGD(OuterOptimizer):
         count: int,
     ) -> StepNorms:
         norms = None
-        if self.scale != 1:
+        if self.scale != 1:  # here, so that the norm is that of the scaled delta
             delta *= number(self.scale, delta.dtype)
+            return replace(self, scale=1.0).measured_update(anchor, delta, old, new, count)
         if type(self) is OuterSGD:  # a subclass may have another update
             norms = self._compiled_step(anchor, delta, old.get(MOMENTUM_BUFFER), new.get(MOMENTUM_BUFFER))
         return norms or OuterOptimizer.measured_update(self, anchor, delta, old, new, count)
@@ -108,6 +115,8 @@ class OuterSGD(OuterOptimizer):
             momentum: Receives the new momentum. None without momentum.
             scratch: Overwritten.
         """
+        if self.scale != 1:
+            delta *= number(self.scale, delta.dtype)
         if self._compiled_step(anchor, delta, old, momentum):
             return
         if momentum is not None:

@@ -26,6 +26,13 @@ def divide(merger: Merger, fragment: int, gateways: Sequence[int]) -> tuple[Exte
     return tuple(Extent(rank, start, stop) for rank, (start, stop) in ranges if start < stop)
 
 
+def at_tensor_edges(parts: Sequence[Extent], edges: Sequence[int]) -> tuple[Extent, ...]:
+    """Move each cut between two parts to the nearest of ``edges``, which include both ends. Drop the empty parts."""
+    cuts = [min(edges, key=lambda edge: abs(edge - part.start)) for part in parts]
+    ranges = zip(parts, pairwise([*cuts, parts[-1].stop]), strict=True)
+    return tuple(Extent(part.rank, start, stop) for part, (start, stop) in ranges if start < stop)
+
+
 def encoded_extents(segments: Sequence[Segment], parts: Sequence[Extent], nbytes: int) -> list[Extent]:
     """Assign the bytes of an encoding to the gateways. Headers between the segments go to the end of the first part."""
     extents, headers, end = [], [], 0

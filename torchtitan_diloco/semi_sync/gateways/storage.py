@@ -1,6 +1,7 @@
 """Outer state and payloads as sharded tensors, with the outer step on the gateways."""
 
 from collections.abc import Mapping, Sequence
+from itertools import product
 from pathlib import Path
 
 import torch
@@ -16,7 +17,7 @@ from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
 from torchtitan_diloco.outer.sharded import Extent, ShardedTensor, map_parts
 from torchtitan_diloco.outer.state import FragmentState, OuterStepResult, StateStorage, step_into
 from torchtitan_diloco.semi_sync.gateways.checksum import ShardedChecksum
-from torchtitan_diloco.semi_sync.gateways.parts import encoded_extents
+from torchtitan_diloco.semi_sync.gateways.parts import at_tensor_edges, encoded_extents
 
 
 class ShardedStorage(StateStorage):
@@ -48,15 +49,24 @@ class ShardedStorage(StateStorage):
         delta = merged.delta
         assert isinstance(delta, ShardedTensor)
         checksum = ShardedChecksum().add(delta)
-        new = {
-            name: ShardedTensor.empty(self.pool, delta.extents, delta.dtype) for name in optimizer.state_names
+        extents = parts = delta.extents
+        if pieces := optimizer.whole_tensors:  # each tensor goes to one gateway for the step, and back
+            parts = at_tensor_edges(
+                extents, [0, *(piece.slice.stop * delta.dtype.itemsize for piece in pieces)]
+            )
+        old = {
+            n: self._moved(each, parts) for n, each in state.buffers().items() if n in optimizer.state_names
         }
-        arguments = (delta, optimizer, state.anchor, state.buffers(), new, state.version)
+        new = {name: ShardedTensor.empty(self.pool, parts, delta.dtype) for name in optimizer.state_names}
+        delta = self._moved(delta, parts)
+        arguments = (delta, optimizer, self._moved(state.anchor, parts), old, new, state.version)
         results = self.pool.run(
-            {
-                rank: (_step_part, *arguments, start // delta.dtype.itemsize)
-                for rank, start, _ in delta.extents
-            }
+            {rank: (_step_part, *arguments, start // delta.dtype.itemsize) for rank, start, _ in parts}
+        )
+        del arguments, old
+        delta, new = (
+            self._moved(delta, extents),
+            {name: self._moved(each, extents) for name, each in new.items()},
         )
         finite = all(part_finite for part_finite, _ in results)
         norms = StepNorms(sum(n.delta_sq for _, n in results), sum(n.update_sq for _, n in results))
@@ -68,6 +78,25 @@ class ShardedStorage(StateStorage):
         return OuterStepResult(
             delta, momentum, self.digest(delta), checksum.hex(), finite, extra, merged.consensus, norms
         )
+
+    def _moved(self, tensor: torch.Tensor, extents: Sequence[Extent]) -> ShardedTensor:
+        """Return the tensor with these extents, one per rank. The gateways exchange their bytes directly."""
+        assert isinstance(tensor, ShardedTensor)
+        if list(tensor.extents) == list(extents):
+            return tensor
+        target = ShardedTensor.empty(self.pool, extents, tensor.dtype)
+        source, tag = tensor.view(torch.uint8), self.pool.new_tag()
+        call = (
+            _move_part,
+            self.pool.itself,
+            tag,
+            source,
+            tuple(tensor.extents),
+            target.view(torch.uint8),
+            tuple(extents),
+        )
+        self.pool.run({extent.rank: call for extent in (*tensor.extents, *extents)})
+        return target
 
     def _offload(self, tensor: torch.Tensor, folder: Path) -> None:
         map_parts(
@@ -83,6 +112,34 @@ class ShardedStorage(StateStorage):
 
 def _release() -> None:
     buffer_pool.release()
+
+
+def _move_part(
+    pool: RankPool,
+    tag: int,
+    source: torch.Tensor,
+    before: Sequence[Extent],
+    target: torch.Tensor,
+    after: Sequence[Extent],
+) -> None:
+    """Send this rank's bytes of ``source`` to their new ranks, and receive its bytes of ``target``."""
+    channel, transfers = pool.channel(tag), []
+    for old, new in product(before, after):
+        start, stop = max(old.start, new.start), min(old.stop, new.stop)
+        if start >= stop:
+            continue
+        sent, received = (
+            slice(start - old.start, stop - old.start),
+            slice(start - new.start, stop - new.start),
+        )
+        if old.rank == new.rank == pool.rank:
+            target[received] = source[sent]
+        elif old.rank == pool.rank:
+            transfers.append(channel.send(source[sent], new.rank))
+        elif new.rank == pool.rank:
+            transfers.append(channel.receive(target[received], old.rank))
+    for transfer in transfers:
+        transfer.wait()
 
 
 def _step_part(

@@ -7,9 +7,9 @@ from dataclasses import asdict, dataclass, field, replace
 
 import torch
 
+from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.follower import HubView
-from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Heal, LineageSuperseded, Outcome, Waiting
 from torchtitan_diloco.island.data_path import Gather, completed, gathered
 from torchtitan_diloco.observe.tape import TapeWriter, has_fused_rda
@@ -93,7 +93,7 @@ class Gateway:
 
     gated = False
 
-    def __init__(self, loop: OuterLoop, transport: HubTransport, step: int) -> None:
+    def __init__(self, loop: OuterLoop, transport: DecoupledTransport, step: int) -> None:
         assert loop.session is not None
         self.loop, self.session, self.transport = loop, loop.session, transport
         self.options = loop.setup.config.decoupled

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from torchtitan_diloco.errors import Resumable
-from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.transport import Joined, LineageSuperseded
 from torchtitan_diloco.island.data_path import gathered
 from torchtitan_diloco.island.routing import Shards
@@ -244,7 +244,11 @@ class Decoupled(OuterLoop):
             step = min(step, self.clock.due(outer.slot - 1))  # the later steps are lost
         joined = super()._enter(step, finished)
         transport = self.session.transport
-        assert isinstance(transport, HubTransport)
+        if not isinstance(transport, DecoupledTransport):
+            raise UserError(
+                f'transport.kind: {type(transport).__name__} does not implement DecoupledTransport, which "decoupled" '
+                'needs; derive it from HubTransport, or set semi_sync.method = "diloco"'
+            )
         if finished:
             return joined
         self._hub_keeps_deltas = joined.receipts is not None

@@ -4,9 +4,9 @@ from collections import defaultdict
 from typing import Any
 
 from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.decoupled import DecoupledTransport
 from torchtitan_diloco.exchange.hub_client.catch_up import Replayed
 from torchtitan_diloco.exchange.hub_client.follower import HubView
-from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.observe.tape import read_tape
 from torchtitan_diloco.outer.amendments import Changes
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
@@ -34,7 +34,7 @@ class ReplayGateway(Gateway):
 
     gated = True
 
-    def __init__(self, loop: OuterLoop, transport: HubTransport, step: int) -> None:
+    def __init__(self, loop: OuterLoop, transport: DecoupledTransport, step: int) -> None:
         lines = read_tape(loop.setup.config.decoupled.replay, loop.setup.island)
         _require_same_start(loop.setup.island, lines[0]["step"], step)
         self._lines: dict[tuple[int, str], list[dict[str, Any]]] = defaultdict(list)

@@ -1,0 +1,57 @@
+"""A hub or a worker that lacks the run's outer optimizer names the package to install."""
+
+import json
+import re
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from benchmarks.harness import hub_islands
+from benchmarks.harness.hub_islands import RUN, fragments_of, settings_of
+from benchmarks.harness.threaded_run import serving
+from tests.helpers.features import island_at, state_files
+from tests.helpers.plugins import FILES, scratch_packages
+from torchtitan_diloco.config.schema.outer import CodecConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.workers.pool import WorkerPool
+from torchtitan_diloco.net import hub_messages
+from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.outer.registry import OUTER
+
+MUON = {OUTER: "muon", "semi_sync.outer.options.ns_steps": 2}
+INSTALL = r'the run uses the outer optimizer "muon", .*; install the package muon-plugin on the '
+
+
+@pytest.fixture(autouse=True)
+def spec(tmp_path: Path):
+    with scratch_packages(tmp_path / "packages") as install:
+        install(OUTER, "muon", FILES["outer_muon.py"])
+        with mock.patch.object(hub_islands, "settings_of", lambda *given: settings_of(*given) | MUON):
+            yield RunSpec.of(RUN, settings_of(1, CodecConfig(), 8) | MUON, fragments_of((10,)), False)
+
+
+def test_a_hub_without_it_refuses_islands_and_keeps_its_state(tmp_path: Path) -> None:
+    without = mock.patch.object(hub_messages, "installed_plugins", list)
+    with serving(tmp_path / "hub") as hub:
+        with without, island_at(hub.url, False) as island, pytest.raises(UserError, match=f"{INSTALL}hub"):
+            island.join()
+        with island_at(hub.url, False, incarnation="b") as island:
+            island.join()
+    stored = state_files(tmp_path / "hub")
+    with without, pytest.raises(UserError, match=f"needs a plug-in: {INSTALL}hub"), serving(tmp_path / "hub"):
+        pass
+    assert state_files(tmp_path / "hub") == stored
+
+
+def test_a_worker_without_it_is_named(spec: RunSpec) -> None:
+    with pytest.raises(UserError, match=f"{INSTALL}worker there"):
+        WorkerPool([mock.Mock(features=[], url="there")]).merger(spec)
+
+
+def test_the_spec_carries_the_options_and_tells_older_hubs_to_upgrade(spec: RunSpec) -> None:
+    data = json.loads(json.dumps(spec.to_json()))
+    assert RunSpec.from_json(data).optimizer().options == {"ns_steps": 2}
+    assert re.fullmatch(r"upgrade torchtitan-diloco to 0\.4\.0 or newer for .*=muon", data["sizes"][0])
+    data["settings"]["semi_sync.outer.options.ns_steps"] = 3
+    assert spec.disagreement(RunSpec.from_json(data)).endswith("options.ns_steps: 3 here, 2 in the run")
