@@ -133,11 +133,6 @@ class DeltaGuard:
             self._unreported = rise.why
         self._announce(index, slot, rise.why, rise.rejected)
 
-    def undecided(self, index: int, slot: int) -> None:
-        """Record that a slot goes without progress that can neither be judged in time nor be kept for a later slot."""
-        why = "its learning rate or its loss has just jumped, and the slot cannot wait for further steps"
-        self._announce(index, slot, why, rejected=True)
-
     def with_withheld(self, outcome: Result) -> Result:
         """Add a risen loss to the outcome of the first slot that lacks the island's progress, for its ``round`` event."""
         why, self._unreported = self._unreported, ""

@@ -21,7 +21,9 @@ LEVEL_STEPS, WINDOW = 8, 128
 SIGMAS = 3.0
 """Standard errors by which the training loss must exceed its usual level to be suspicious."""
 RATE_JUMP = 16.0
-"""After the learning rate jumps by this factor, progress is withheld until ``COMPARED_STEPS`` losses show its effect."""
+"""After the learning rate jumps by this factor, a send waits until ``COMPARED_STEPS`` losses show the effect."""
+OVERSHOOT = 5.0
+"""The multiple of ``loss_rise`` up to which a rise that came with a new anchor is not held against the island."""
 PROBATION_SHARE = 0.5
 """The share of ``loss_rise`` that is allowed until an island contributes again after a rejection or such a jump."""
 PROOF_SHARE = 0.25
@@ -33,6 +35,14 @@ class Rise(NamedTuple):
 
     why: str
     rejected: bool
+
+
+class Comparison(NamedTuple):
+    """The ``rise`` of the island's loss above the anchors' ``level``, and how much of it ``came_with_anchors``."""
+
+    rise: float
+    level: float
+    came_with_anchors: float = 0.0
 
 
 def has_risen(earlier: Sequence[float], latest: Sequence[float], margin: float) -> bool:
@@ -69,6 +79,10 @@ class LossGuard:
         self._settled_rate = 0.0  # the previous job's last learning rate, if the run was trained by then
         self._proven = 0  # steps for which the latest comparison vouches
         self._steady_steps = 0  # since the island last loaded an anchor
+        self._after_anchor: deque[bool] = deque(
+            maxlen=COMPARED_STEPS
+        )  # whether the latest steps followed one
+        self._overshooting = 0  # steps until a rise that came with an anchor is compared again
 
     @property
     def is_active(self) -> bool:
@@ -81,7 +95,7 @@ class LossGuard:
 
     @property
     def defers(self) -> bool:
-        """Whether the island withholds progress that is not rejected, but awaits a verdict. It must be kept."""
+        """Whether the progress awaits a verdict. The island must keep it, train on, and send it later."""
         return self.withholds and not self._was_rejected
 
     @property
@@ -90,19 +104,29 @@ class LossGuard:
         return self._proven > 0
 
     def count_step(self) -> None:
+        self._after_anchor.append(self._steady_steps == 0)
         self._steady_steps += 1
 
     def anchor_loaded(self) -> None:
         self._steady_steps = 0
 
-    def check(self, step: int, interval: int) -> Rise | None:
-        """Judge the weights after ``step``. ``interval`` is the island's H. If they are rejected, call ``restart``."""
-        if self._source is None or not (steps := self._group.broadcast(self._source.take())):
+    def check(self, step: int, interval: int, can_wait: bool = True) -> Rise | None:
+        """Judge the weights after ``step``. ``interval`` is the island's H. If they are rejected, call ``restart``.
+
+        Unless the send ``can_wait`` for further steps, the verdict is final and the guard no longer ``defers``.
+        """
+        if self._source is None:
+            return None
+        was_withheld = self.withholds
+        if self.defers and not can_wait:
+            self._withheld = 0
+        if not (steps := self._group.broadcast(self._source.take())):
             return None
         latest, rates = ([each[i] for each in steps] for i in (0, 1))
-        self._on_probation &= self.withholds
+        self._on_probation &= was_withheld
+        self._withheld = max(0, self._withheld - len(steps))
         self._was_rejected &= self.withholds
-        was_withheld, self._withheld = self.withholds, max(0, self._withheld - len(steps))
+        was_overshooting, self._overshooting = self._overshooting > 0, max(0, self._overshooting - len(steps))
         self._proven = max(0, self._proven - len(steps))
         self._trained.extend(latest)
         is_trained = self._is_trained = step > MIN_HISTORY * interval
@@ -111,38 +135,62 @@ class LossGuard:
         is_faster = is_trained and rates[-1] > 2 * (self._lowest_rate or rates[-1])
         finite = list(filter(math.isfinite, latest))
         is_suspicious = self._add_losses(finite, max(WINDOW, 2 * interval)) or len(finite) < len(latest)
-        is_due = is_new or is_faster or is_suspicious or (was_withheld and not self.withholds)
+        has_jumped = self._follow_rates(rates, can_wait)
+        has_waited = (was_withheld or has_jumped) and not self.withholds
+        is_due = (
+            is_new
+            or is_faster
+            or is_suspicious
+            or has_waited
+            or (was_overshooting and not self._overshooting)
+        )
         self._lowest_rate = (
             rates[-1] if is_due or not is_trained else min(rates[-1], self._lowest_rate or math.inf)
         )
-        self._rates.extend(rates)
-        has_jumped = 0 < RATE_JUMP * self._rates[0] < rates[-1] and self._config.mode == "reject"
-        if has_jumped:
-            self._withheld, self._on_probation = max(self._withheld, COMPARED_STEPS), True
         if not is_due:
             return None
-        is_doubted, proof_steps = is_suspicious or was_withheld, (MIN_HISTORY + 1) * interval * is_trained
+        is_doubted = is_suspicious or was_withheld or was_overshooting or has_waited
+        proof_steps = (MIN_HISTORY + 1) * interval if is_trained and not has_jumped else 0
         if is_new and not is_doubted and rates[-1] <= 2 * self._settled_rate:
             proof_steps = self._proven  # a restart alone is no reason for larger deltas
-        rise = self._compare(is_doubted, proof_steps)
-        if rise and not math.isfinite(rise[0]) and not self._has_finite_weights():
+        found = self._compare(is_doubted, proof_steps)
+        if found and not math.isfinite(found.rise) and not self._has_finite_weights():
             self._losses.clear()
             self._trained.clear()
             # The sync resets weights that are not finite, but it does not look at withheld ones.
             return Rise("its loss is not finite", True) if self.withholds or was_withheld else None
-        if rise is None:
+        if found is None:
             return None
-        if not math.isfinite(rise[0]):
-            return Rise("its loss is not finite, unlike the global model's", self._config.mode == "reject")
+        rejects, margin = self._config.mode == "reject", self._config.loss_rise
+        if not math.isfinite(found.rise):
+            return Rise("its loss is not finite, unlike the global model's", rejects)
         # Local progress on top of a new anchor can overshoot for a few steps. Only a lasting rise is a fault.
-        may_overshoot = not has_jumped if is_new else not (was_withheld or is_faster)
-        if self._config.mode == "reject" and self._steady_steps < COMPARED_STEPS and may_overshoot:
-            self._withheld = max(self._withheld, COMPARED_STEPS)
-            return None
+        if not has_jumped if is_new else not (was_withheld or is_faster or has_jumped):
+            if found.rise <= min(margin + found.came_with_anchors, OVERSHOOT * margin):
+                self._overshooting = COMPARED_STEPS
+                return None
+            if rejects and can_wait and self._steady_steps < COMPARED_STEPS:
+                self._withheld = max(self._withheld, COMPARED_STEPS)
+                return None
         if self.withholds and not self._on_probation:  # those steps are not over yet
             return None
-        why = f"its loss on the latest batches is {rise[0]:.3g} above the global model's {rise[1]:.3f}"
-        return Rise(why, self._config.mode == "reject")
+        why = f"its loss on the latest batches is {found.rise:.3g} above the global model's {found.level:.3f}"
+        return Rise(why, rejects)
+
+    def _follow_rates(self, rates: Sequence[float], can_wait: bool) -> bool:
+        """Return whether the learning rate has just jumped. If so, withhold until the training losses show its effect.
+
+        A comparison alone can miss it, because a small model may fit the batch of a ruinous step.
+        """
+        self._rates.extend(rates)
+        if not (0 < RATE_JUMP * self._rates[0] < rates[-1] and self._config.mode == "reject"):
+            return False
+        while RATE_JUMP * self._rates[0] < rates[-1]:
+            self._rates.popleft()
+        self._on_probation = True
+        if can_wait:
+            self._withheld = max(self._withheld, COMPARED_STEPS + 1 - len(self._rates))
+        return True
 
     def _add_losses(self, latest: Sequence[float], window: int) -> bool:
         """Return whether they have risen. If so they replace the earlier ones, since the data may be the cause."""
@@ -152,8 +200,8 @@ class LossGuard:
         self._losses = losses[-(COMPARED_STEPS if risen else window) :]
         return risen
 
-    def _compare(self, is_doubted: bool, proof_steps: int) -> tuple[float, float] | None:
-        """Evaluate the latest batches. Return the rise and the anchors' loss, or None if the rise is within the margin.
+    def _compare(self, is_doubted: bool, proof_steps: int) -> Comparison | None:
+        """Evaluate the latest batches. Return None if the rise is within the margin.
 
         If the weights do as well as the anchors, vouch for ``proof_steps`` steps.
         """
@@ -166,7 +214,7 @@ class LossGuard:
             return None
         level = fmean(anchors[i] for i in usable)
         if not all(math.isfinite(own[i]) for i in usable):
-            return math.inf, level
+            return Comparison(math.inf, level)
         rise = fmean(own[i] for i in usable) - level
         # The weights have been trained on these batches, which flatters them. The training losses have no such bias, but
         # they are comparable only if the anchors have not changed since.
@@ -179,7 +227,18 @@ class LossGuard:
         sample = list(gaps.values()) if len(unseen) == 1 and unseen[0] > margin else unseen
         if is_doubted and len(sample) > 1 and fmean(sample) - stdev(sample) / math.sqrt(len(sample)) > margin:
             rise = max(rise, fmean(unseen))
-        return (rise, level) if rise > margin else None
+        return Comparison(rise, level, self._rise_at_anchors(gaps, rise)) if rise > margin else None
+
+    def _rise_at_anchors(self, gaps: Mapping[int, float], rise: float) -> float:
+        """Return by how much the gap to the anchors' loss grew where one was loaded. ``rise`` is the present gap."""
+        count = len(self._trained)
+        loaded = [*self._after_anchor, self._steady_steps == 0][::-1]  # by the age of the step that followed
+        gaps = {**gaps, count: rise}
+        return sum(
+            gaps[i] - gaps[i - 1]
+            for i in gaps
+            if i - 1 in gaps and count - i < len(loaded) and loaded[count - i]
+        )
 
     def _has_finite_weights(self) -> bool:
         shards = self._replica.tensors(moments=False) if self._replica else []
@@ -192,7 +251,8 @@ class LossGuard:
             self._losses.clear()
             self._trained.clear()
             self._on_probation = self._was_rejected = True
-            self._withheld, self._proven = max(interval, self._warmup) if interval else 0, 0
+            self._withheld = max(interval, self._warmup) if interval else 0
+            self._proven = self._overshooting = 0
 
     def state(self) -> dict[str, Any]:
         """The losses are left out, because a new process begins with a comparison."""
@@ -207,6 +267,8 @@ class LossGuard:
         if self.is_active and state and "lr" in state:
             self._withheld, self._proven = int(state["withheld"]), int(state.get("proven", 0))
             self._on_probation, self._was_rejected = state.get("strict", True), state.get("rejected", True)
+            if self.defers:  # the losses so far are not stored
+                self._withheld = COMPARED_STEPS
             self._is_trained = "proven" in state
             self._settled_rate = float(state["lr"]) if self._is_trained else 0.0
             self._rates.append(float(state["lr"]))

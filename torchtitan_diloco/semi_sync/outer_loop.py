@@ -385,12 +385,14 @@ class OuterLoop(SemiSync):
         if not self.complete():
             self._check_rejections()
 
-    def check_loss(self, step: int, slot: int, may_exit: bool = True) -> bool:
+    def check_loss(self, step: int, slot: int, may_exit: bool = True, skips_to: int = 0) -> bool:
         """Judge the island's weights before it sends for ``slot`` or stops. Reset it and return True if they are rejected.
 
-        With ``may_exit``, raises Rejected if that has happened too often.
+        With ``may_exit``, raises Rejected if that has happened too often. The verdict is deferred only if the island
+        trains on, after ``step`` or the step that it ``skips_to``.
         """
-        if (rise := self.loss_guard.check(step, self.own_interval(slot))) is None:
+        can_wait = max(step, skips_to) < self.clock.last_step and not self.data.idle
+        if (rise := self.loss_guard.check(step, self.own_interval(slot), can_wait)) is None:
             return False
         if self.session:
             self.session.guard.risen(self.clock.fragment_of(slot), slot, rise)
@@ -419,7 +421,7 @@ class OuterLoop(SemiSync):
 
     def _discard_progress(self, cause: Cause) -> None:
         for flight in self.flights:
-            flight.overdue = flight.kept = None  # snapshot again from the reset weights
+            flight.overdue = None  # snapshot again from the reset weights
         for index in range(len(self.fragments)):
             self.begin_at_anchor(index)
         self.count_lost(cause)

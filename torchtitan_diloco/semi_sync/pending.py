@@ -41,7 +41,6 @@ class PendingSync:
         offered: On the gateway, completes when the transport has the payload and ``finite`` is known.
         report, resets: On the gateway, the delta's norm and ``DeltaGuard.resets`` when it was sent.
         withheld: Whether the guard keeps the island's progress out of the slot.
-        kept: The anchor from which withheld progress began, if that progress is carried over to the next anchor.
         vouched: ``LossGuard.vouches`` when it was sent.
     """
 
@@ -58,7 +57,6 @@ class PendingSync:
     resets: int = 0
     withheld: bool = False
     vouched: bool = False
-    kept: OverdueSnapshot | None = None
 
 
 def trace_round(

@@ -84,15 +84,6 @@ class StreamingLoop(OuterLoop):
         )
         self._gateway.offer(flight, self.counters, asked, delta, moments, self.own_interval(flight.slot))
 
-    def keep_deferred(self, flight: PendingSync) -> None:
-        """If the guard has yet to judge the fragment's progress, have it carried over to the slot's anchor. Collective."""
-        if not self.loss_guard.defers:
-            return
-        if not self.data.reassigns:
-            flight.kept = OverdueSnapshot(self.fetch_anchor(flight.fragment), 0, 0)
-        elif self.session:  # the slot skips its samples, and may give the shards to other islands
-            self.session.guard.undecided(flight.fragment, flight.slot)
-
     def await_result(self, flight: PendingSync, at_once: bool) -> Outcome:
         """Wait for a slot's outcome. During an outage it is "open", unless training cannot or need not continue."""
         if flight.landed:
@@ -200,7 +191,7 @@ class StreamingLoop(OuterLoop):
                     if self.session:
                         self.session.abandon(flight)
                 early = outcome.status == "committed" and not self.is_due(flight, step)
-                if not early or not flight.finite or flight.kept or self._is_rejected(outcome):
+                if not early or not flight.finite or self._is_rejected(outcome):
                     self.settle(outcome, step, time.monotonic())
                     continue
                 if self._gateway:

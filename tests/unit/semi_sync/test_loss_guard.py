@@ -29,12 +29,12 @@ class Scripted:
         for _ in range(steps // H):
             self.train([3.0] * H)
 
-    def train(self, losses, own=3.0, anchors=3.0, rate=1.0):
+    def train(self, losses, own=3.0, anchors=3.0, rate=1.0, can_wait=True):
         self.answer = own, anchors
         self.pending, self.step = [(loss, rate) for loss in losses], self.step + len(losses)
         for _ in losses:
             self.guard.count_step()
-        return self.guard.check(self.step, H)
+        return self.guard.check(self.step, H, can_wait)
 
     def take(self):
         pending, self.pending = self.pending, []
@@ -75,10 +75,10 @@ def test_losses_from_before_a_new_anchor_are_no_evidence():
 
 @pytest.mark.parametrize("later, rejected", [(3.0, False), (4.0, True)])
 @pytest.mark.parametrize("steps", [1, 3])
-def test_a_rise_at_a_new_anchor_is_rejected_only_if_it_lasts(steps, later, rejected):
+def test_a_large_rise_at_a_new_anchor_is_rejected_only_if_it_lasts(steps, later, rejected):
     island = Scripted()
     island.guard.anchor_loaded()
-    assert island.train([4.0] * steps, own=4.0) is None and island.guard.withholds
+    assert island.train([5.0] * steps, own=5.0) is None and island.guard.withholds
     assert bool(island.train([later] * 4, own=later)) == rejected and not island.guard.withholds
 
 
@@ -87,6 +87,53 @@ def test_a_jump_of_the_rate_waits_for_the_losses_that_show_it_also_after_a_resta
     island.step = 40
     assert island.train([3.0], rate=100.0) is None and island.guard.withholds
     assert island.train([4.0] * 4, rate=100.0).rejected
+
+
+@pytest.mark.parametrize("steps", [1, 2, 3, 4, 5])
+def test_a_send_waits_until_four_losses_have_followed_the_jump(steps):
+    island, waited = Scripted(), 0
+    island.train([3.0] * steps, rate=100.0)
+    while island.guard.defers:
+        assert island.train([3.0], rate=100.0) is None
+        waited += 1
+    assert steps + waited == 5 and island.compared <= 2
+
+
+@pytest.mark.parametrize("own, rejected", [(3.0, False), (3.15, True)])
+@pytest.mark.parametrize("waited", [False, True])
+def test_a_send_that_cannot_wait_is_judged_at_once(waited, own, rejected):
+    island = Scripted()
+    if waited:
+        island.train([3.0], rate=100.0)
+    assert bool(island.train([3.0], own=own, rate=100.0, can_wait=False)) == rejected
+    assert not island.guard.withholds
+
+
+def test_a_wait_ends_when_no_further_step_can_follow():
+    island = Scripted()
+    assert island.train([3.0], rate=100.0) is None and island.guard.defers
+    assert island.train([], can_wait=False) is None and not island.guard.withholds
+
+
+def with_new_anchor(island, before, after):
+    """Train ``before``, load an anchor, and train two steps at the loss ``after``."""
+    for _ in before:
+        island.guard.count_step()
+    island.guard.anchor_loaded()
+    for _ in range(2):
+        island.guard.count_step()
+    island.pending, island.answer = [(loss, 1.0) for loss in (*before, after, after)], (after, 3.0)
+    island.step += len(island.pending)
+    return island.guard.check(island.step, H)
+
+
+@pytest.mark.parametrize("before, after, waits", [(3.0, 3.6, False), (3.6, 3.6, True), (3.0, 4.5, True)])
+@pytest.mark.parametrize("lasts", [False, True])
+def test_only_a_small_rise_that_came_with_an_anchor_is_sent_and_it_must_pass(before, after, waits, lasts):
+    island = Scripted()
+    assert with_new_anchor(island, [before] * 3, after) is None and island.guard.withholds == waits
+    later = after if lasts else 3.0
+    assert bool(island.train([later] * 4, own=later)) == lasts and island.compared == 2
 
 
 def test_a_rejected_island_withholds_a_whole_interval_across_a_restart():

@@ -3,8 +3,10 @@
 import pytest
 
 from benchmarks.harness.events import events
+from benchmarks.harness.guarded_runs import Case, Island, run
 from benchmarks.harness.virtual_sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 
 METHODS = ("diloco", "decoupled")
 
@@ -12,8 +14,8 @@ METHODS = ("diloco", "decoupled")
 class Scripted(Counting):
     """Its loss is 3 as the anchors' is, but 6 in the ``high`` steps. Its learning rate jumps at step ``jump``."""
 
-    def __init__(self, island, high=(), jump=0):
-        super().__init__(island, 2)
+    def __init__(self, island, high=(), jump=0, fragments=2):
+        super().__init__(island, fragments)
         self.high, self.jump, self.steps, self.loss = high, jump, [], 3.0
 
     def train(self, step):
@@ -32,7 +34,7 @@ class Scripted(Counting):
 @pytest.fixture
 def fleet_of(tmp_path):
     def make(method, learners, steps=20, **settings):
-        settings |= {"sync_every": 8, "method": method, "fragments": 2, "overlap": 1}
+        settings = {"sync_every": 8, "method": method, "fragments": 2, "overlap": 1} | settings
         fleet = Fleet(network, tmp_path, (1.0,) * len(learners), steps, **settings)
         for site, learner in zip(fleet.sites, learners, strict=True):
             site.learner = learner
@@ -63,6 +65,39 @@ def test_progress_that_awaits_a_verdict_is_not_lost(fleet_of, tmp_path, method, 
     ends = fleet.run(lambda: first.run_job(stop_s) == "done" or first.run_job() == "done", second.run_job)
     assert ends == [True, "done"] and events(tmp_path / "island-0", "outlier") == []
     assert not fleet.check_accounts()["rejected"]
+
+
+@pytest.mark.parametrize("every", [4, 8])
+@pytest.mark.parametrize("jump, stop_s", [(22, 100.0), (24, 100.0), (24, 26.5), (24, 28.5)])
+@pytest.mark.parametrize("peers", [0, 1])
+def test_a_slot_that_reassigns_shards_waits_for_the_verdict(fleet_of, tmp_path, every, jump, stop_s, peers):
+    learners = [Scripted(0, jump=jump, fragments=1), Scripted(1, fragments=1)][: 1 + peers]
+    fleet = fleet_of("diloco", learners, 40, sync_every=every, fragments=1, overlap=0)
+    first, *others = fleet.sites
+    fleet.run(lambda: first.run_job(stop_s) == "done" or first.run_job(), *(site.run_job for site in others))
+    assert first.done and first.method.data.reassigns and events(tmp_path / "island-0", "outlier") == []
+    lost = fleet.check_accounts()
+    # A peer goes on without a stopped island, which loses its interval as after any stop.
+    assert not lost["rejected"] and (not lost.total() or (peers and stop_s < 100))
+    assert audit_run([tmp_path]).problems == []
+
+
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("jump", [20, 22, 24])
+def test_progress_that_awaits_a_verdict_at_the_end_of_the_run_is_merged(fleet_of, method, jump):
+    fleet = fleet_of(method, [Scripted(0, jump=jump)], 24, overlap=0)
+    assert fleet.run() == ["done"] and not fleet.check_accounts().total()
+
+
+@pytest.mark.parametrize("jump, restarts", [(9, 99), (10, 11), (20, 99)])
+def test_a_gossip_round_waits_for_the_verdict(tmp_path, jump, restarts):
+    jumping = Island(
+        rate=lambda progress, job: 1.0 if 20 * progress > jump - 0.5 else 0.01, restarts=restarts
+    )
+    result = run(Case((jumping,), {"method": "gossip"}, steps=20), tmp_path)
+    assert result.of("outlier") == [] and not any(result.of("account")[-1]["counts"]["lost"].values())
+    first, second = (event["local_steps"] for event in result.of("round") if "local_steps" in event)
+    assert first + second == 20 and (first > 10) == (jump <= 10)
 
 
 @pytest.mark.parametrize("method", METHODS)

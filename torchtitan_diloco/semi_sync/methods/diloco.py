@@ -41,6 +41,8 @@ class DiLoCo(StreamingLoop):
         while self.next_slot < self.clock.reached(step) and self.may_send(self.next_slot):
             with self.setup.drain.during("snapshot"):
                 self.check_loss(step, self.next_slot)
+                if self.loss_guard.defers:  # the slot waits for a few more steps
+                    break
                 self.send(self.next_slot)
             self.next_slot += 1
             step = self.apply(step, at_once)
@@ -70,8 +72,8 @@ class DiLoCo(StreamingLoop):
         local = self.data_path.capture(fragment)
         moments = self.moments.capture(index, slot)
         flight = PendingSync(slot, index, self.clock.due(slot) + self.setup.config.overlap)
-        flight.withheld, flight.vouched = self.loss_guard.withholds, self.loss_guard.vouches
-        self.keep_deferred(flight)
+        guard = self.loss_guard  # it defers here only if a slot that it has passed is sent again
+        flight.withheld, flight.vouched = guard.withholds and not guard.defers, guard.vouches
         self.flights.append(flight)
         self.flights.sort(key=lambda f: f.slot)
         if self.setup.dump_sends and (values := self.parameters.present(fragment)):
@@ -84,9 +86,7 @@ class DiLoCo(StreamingLoop):
     def take_over(self, flight: PendingSync) -> None:
         """Mix the new anchor into the local parameters."""
         alpha = self.setup.config.mix_alpha
-        if flight.kept is not None:
-            self.apply_overdue(flight.fragment, flight.kept, 0.0)
-        elif flight.overdue is None:
+        if flight.overdue is None:
             self.begin_at_anchor(flight.fragment, alpha)
         else:
             self.apply_overdue(flight.fragment, flight.overdue, alpha)

@@ -109,7 +109,8 @@ class Decoupled(OuterLoop):
         self.count_lost("run_ended" if self.complete() else "overwrite", plan.overwrite)
         with self.setup.drain.during("snapshot"):
             if plan.send:
-                self.check_loss(step, plan.next_slot + (plan.send[0] - plan.next_slot) % len(self.fragments))
+                slot = plan.next_slot + (plan.send[0] - plan.next_slot) % len(self.fragments)
+                self.check_loss(step, slot, skips_to=plan.step)
             for index in plan.send:
                 if self.loss_guard.withholds:
                     self._send_nothing(index, step)

@@ -60,9 +60,6 @@ class GossipGuard:
     def risen(self, rise: Rise) -> None:
         self._guard.risen(0, self._state.round, rise)
 
-    def undecided(self) -> None:
-        self._guard.undecided(0, self._state.round)
-
     def screen(
         self, deltas: Blocks, of_anchor: Finding | None, withheld: bool = False, vouched: bool = False
     ) -> tuple[DeltaReport, Finding | None]:

@@ -92,7 +92,10 @@ class Gossip(SemiSync):
             if self.group.any(self.setup.drain.is_set(exchange=True)):
                 break
             if self.outer.round < self.clock.slots:
-                self._finish_round(step)
+                began, has_risen = time.monotonic(), self._check_loss(step)
+                if self.loss_guard.defers:  # the round waits for a few more steps
+                    break
+                self._finish_round(began, has_risen)
             else:
                 self._finish_run()
             if self.group.broadcast(
@@ -112,11 +115,8 @@ class Gossip(SemiSync):
             if self.outer.round < self.clock.slots:
                 self._mix1 = in_background(self.gateway.mixer.mix1)
 
-    def _finish_round(self, step: int) -> None:
-        began, outer, gateway = time.monotonic(), self.outer, self.gateway
-        has_risen, withheld = self._check_loss(step), self.loss_guard.withholds
-        if self.loss_guard.defers and self.group.is_gateway:
-            self.guard.undecided()
+    def _finish_round(self, began: float, has_risen: bool) -> None:
+        outer, gateway, withheld = self.outer, self.gateway, self.loss_guard.withholds
         deltas, finite = self._deltas()
         mixed = self._await_mix1()
         report = alone = None
@@ -163,7 +163,9 @@ class Gossip(SemiSync):
 
     def _check_loss(self, step: int) -> bool:
         """Return whether the island's weights are rejected, after returning to its anchor."""
-        if (rise := self.loss_guard.check(step, self._interval)) is None:
+        # The next round needs a step of its own, since its steps weight the anchor.
+        can_wait = step + 1 < self.clock.due(self.outer.round + 1)
+        if (rise := self.loss_guard.check(step, self._interval, can_wait)) is None:
             return False
         if self.group.is_gateway:
             self.guard.risen(rise)
