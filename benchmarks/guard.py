@@ -2,7 +2,7 @@
 
     python -m benchmarks.guard faults      # held-out loss with a fault on one to three islands: about 4 minutes
     python -m benchmarks.guard smallest    # the smallest faults that are detected: about 2 minutes
-    python -m benchmarks.guard healthy     # false alarms, and how close healthy runs come to the limits: about 2 minutes
+    python -m benchmarks.guard healthy     # false alarms, changed digests, and the distance to the limits: about 5 minutes
     python -m benchmarks.guard cost        # the guard's share of a slot at 50M parameters: about 3 minutes, 8 GB
 
 The first three train a one-layer character transformer in one process, with the production methods and hub on a virtual
@@ -37,6 +37,7 @@ from benchmarks.harness.guarded_runs import (
     Result,
     fault_cases,
     healthy_cases,
+    keeps_digests,
     run,
     times,
 )
@@ -94,7 +95,7 @@ def smallest(arguments: argparse.Namespace) -> None:
 
 
 def healthy(arguments: argparse.Namespace) -> None:
-    """Count the false alarms in each island's sync intervals."""
+    """Count the false alarms in each island's sync intervals, and the runs whose digests the guard changes."""
     config, totals = GuardConfig(), Counter[str]()
     print(
         f"The largest ratio of norms (limit {config.threshold:g}) and rise of the loss (limit {config.loss_rise:g})."
@@ -103,13 +104,17 @@ def healthy(arguments: argparse.Namespace) -> None:
         arguments.methods, range(arguments.first_seed, arguments.first_seed + arguments.seeds)
     ):
         for name, case in healthy_cases(method).items():
-            result = result_of(replace(case, seed=seed))
+            result = result_of(seeded := replace(case, seed=seed))
+            with tempfile.TemporaryDirectory() as folder:
+                is_same = keeps_digests(f"{method}: {name}", seeded, result, Path(folder))
+            totals.update(repeated=int(is_same is not None), changed=int(is_same is False))
+            digests = {None: "", True: ", same digests", False: ", CHANGED DIGESTS"}[is_same]
             deltas = sum("local_steps" in event for event in result.of("round"))
             intervals, alarms = deltas / case.settings.get("fragments", 1), len(result.of("outlier"))
             totals.update(runs=1, intervals=round(intervals), alarms=alarms, comparisons=len(result.rises))
             rise = max(result.rises, default=0.0)
             print(
-                f"{method:20} {seed} {name:48} {result.margin:5.2f} {rise:5.2f}  {alarms} outliers",
+                f"{method:20} {seed} {name:48} {result.margin:5.2f} {rise:5.2f}  {alarms} outliers{digests}",
                 flush=True,
             )
     print(

@@ -2,6 +2,7 @@
 
 import json
 import math
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -100,6 +101,11 @@ class Result:
 
     def of(self, kind: str) -> list[dict[str, Any]]:
         return [event for trace in self.events for event in trace if event["event"] == kind]
+
+    @property
+    def digests(self) -> list[str | None]:
+        """Those of every island's slots. Under gossip, only the final average has one."""
+        return [event["digest"] for event in self.of("round")]
 
     @property
     def loss(self) -> float:
@@ -235,6 +241,16 @@ def run(case: Case, folder: Path) -> Result:
     return Result(final, ends, traces, max(ratios), [rise for each in learners for rise in each.rises()])
 
 
+def keeps_digests(name: str, case: Case, result: Result, folder: Path) -> bool | None:
+    """Return whether the run has the same digests without the guard, or None if it need not be repeated.
+
+    The guard changes nothing without a comparison or an outlier, so only one in eight of those runs is repeated.
+    """
+    if not (result.rises or result.of("outlier")) and zlib.crc32(name.encode()) % 8:
+        return None
+    return any(result.digests) and result.digests == run(case.under({"guard.mode": "off"}), folder).digests
+
+
 def _through_hub(case: Case, config: SemiSyncConfig, learners: list[Learner], folder: Path) -> list[str]:
     founders = sum(not island.starts for island in case.islands)
     config, ends = replace(config, num_islands=founders), dict[int, str]()
@@ -310,12 +326,16 @@ def times(factor: float, since: float = 0.0) -> Island:
     return Island(rate=lambda progress, job: factor if progress > since else 1.0)
 
 
+_ADAPTIVE = {"outer.adaptive": True, "outer.lr": 0.8, "outer.momentum": 0.3}
+
 METHODS: dict[str, dict[str, Any]] = {
     "diloco": {},
     "streaming": {"fragments": 4, "sync_every": 12, "overlap": 1},
     "local_sgd": {"method": "local_sgd", "outer.momentum": 0.9},
     "decoupled": {"method": "decoupled", "fragments": 2},
     "decoupled, no grace": {"method": "decoupled", "fragments": 4, "sync_every": 12, "decoupled.grace": 0.0},
+    "diloco, adaptive": _ADAPTIVE,
+    "decoupled, adaptive": {"method": "decoupled", "fragments": 2, **_ADAPTIVE},
     "gossip": {"method": "gossip"},
     "gossip, Mix1 only": {"method": "gossip", "gossip.mix2": "none"},
 }
@@ -374,6 +394,9 @@ HEALTHY_WITH_HUB: dict[str, Case] = {
     "a slow island in warm-up": Case((_USUAL, Island(step_s=4.0), Island(step_s=4.0)), warmup=0.5),
     "codec topk with error feedback": Case(settings={"codec.wire": "topk", "codec.error_feedback": True}),
     "mix_alpha": Case(settings={"mix_alpha": 0.5}),
+    "the adaptive outer step": Case(settings=_ADAPTIVE),
+    "the adaptive outer step with a small joiner": Case((_USUAL, Island(batch=2, starts=85.0)), _ADAPTIVE),
+    "the adaptive outer step with a harder mixture": Case((_HARDER,) * 2, _ADAPTIVE),
 }
 """Further ones for the methods with a shared anchor."""
 
