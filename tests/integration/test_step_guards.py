@@ -6,18 +6,23 @@ from unittest import mock
 
 import pytest
 from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from benchmarks.harness.events import events
 from tests.helpers import event_schema
 from tests.helpers.checkpointed_island import on_ranks, train
 from tests.helpers.forked_ranks import facts, run_cases
+from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.island import bad_steps
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.observe.views.status import headline, run_status
 from torchtitan_diloco.semi_sync import loss_guard
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.titan.api import Trainer
+from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.step_losses import StepLosses
 from torchtitan_diloco.trainer import DiLoCoTrainer
 
@@ -131,6 +136,32 @@ def test_a_lone_island_keeps_its_model_when_its_next_job_has_100_times_the_rate(
     )
     assert not any(event["committed"] for event in events(tmp_path, "round")[4:])
     assert events(tmp_path, "account")[-1]["counts"]["lost"]["rejected"] > 0
+
+
+def with_jump(folder: Path, corpus: Path, lr: float, jump: int) -> list[int]:
+    """Train with 100 times ``lr`` from step ``jump`` on. Return the steps of the merged deltas."""
+    options = {
+        "dataloader": CorpusDataLoader.Config(sources=[DataSource(path=str(corpus))]),
+        "tokenizer": HuggingFaceTokenizer.Config(),
+        "hf_assets_path": str(resolve("bundled:bpe2048")),
+        "lr_scheduler.min_lr_factor": 1.0,
+    }
+    with mock.patch.object(
+        DiLoCo, "lr_scale", lambda self: 100.0 if self.setup.trace.step >= jump - 1 else 1.0
+    ):
+        train(folder, jump + 8, lr=lr, interval=1000, vocab=2048, seq_len=64, dim=32, batch=2, **options)
+    return [event["local_steps"] for event in events(folder, "round") if event["committed"]]
+
+
+def test_a_slot_waits_for_the_damage_of_its_last_step(tmp_path: Path, corpus: Path) -> None:
+    """This small model fits the batch of its ruinous step, so only the next steps show the damage."""
+    assert with_jump(tmp_path, corpus, 2e-3, jump=100) == [4] * 24
+    assert 100 < events(tmp_path, "outlier")[0]["step"] <= 104
+
+
+def test_a_healthy_jump_of_the_rate_loses_no_step(tmp_path: Path, corpus: Path) -> None:
+    assert with_jump(tmp_path, corpus, 2e-5, jump=8) == [4, 8, 4] and events(tmp_path, "outlier") == []
+    assert events(tmp_path, "account")[-1]["counts"]["lost"] == {}
 
 
 def test_a_run_that_explodes_from_its_first_step_has_diverged(tmp_path: Path) -> None:
