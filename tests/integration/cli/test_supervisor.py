@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from torchtitan_diloco.checkpoint.commit_marker import CommitMarker, write_marker
-from torchtitan_diloco.cli.run import parse_ranks, split_overrides
+from torchtitan_diloco.cli.overrides import split_overrides
+from torchtitan_diloco.cli.run import parse_ranks
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import StopRequests
 from torchtitan_diloco.launcher.supervisor import Island, Phase, Supervisor
