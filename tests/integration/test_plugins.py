@@ -28,6 +28,32 @@ def noisy(weights, delta, state, context):
     state["noise"] += os.getpid()
     weights -= delta * (1 + os.getpid() % 1000 * 1e-6)
 """
+STAGED = """
+from torchtitan_diloco.net.receive_buffer import Upload
+from torchtitan_diloco.outer.sharded import read_bytes, write_bytes
+import torch
+
+class StagingLink:
+    "Moves the payloads through rank 0's memory, as a client library of an object store would."
+
+    def __init__(self, link):
+        self.link, self.url, self.ask, self.beat, self.close = link, link.url, link.ask, link.beat, link.close
+
+    def put(self, path, data, ranges, moved, **query):
+        staged = bytearray(read_bytes(data, 0, data.nbytes))
+        self.link.put(path, torch.frombuffer(staged, dtype=torch.uint8), ranges, moved, **query)
+
+    def get(self, path, into, moved):
+        self.link.get(path, staged := Upload(into.nbytes), moved)
+        for start, stop in into.missing():
+            write_bytes(into.data, start, bytes(read_bytes(staged.data, start, stop)))
+            into.add(start, stop)
+
+@register_transport("staged", traits=TransportTraits(hub_link=True), options=Options)
+class Staged(Tunnel):
+    def connect(self, hello):
+        return StagingLink(super().connect(hello))
+"""
 
 
 def train(folder, config, flags, name="trial"):
@@ -44,6 +70,7 @@ def heals(run, island):
 def test_the_manuals_muon_trains_through_a_resume_a_heal_and_a_rollback(tmp_path, monkeypatch, capsys):
     install, init, command = re.search(r"```bash\n(.*?)\n```", PAGE, re.S)[1].splitlines()
     (source := tmp_path / "source").mkdir()
+    (source / "outputs").mkdir()  # as after a first run there; setuptools must not take it for the package
     for name in ("outer_muon.py", "pyproject.toml"):
         (source / name).write_text(FILES[name])
     pip = f"{install} --no-index --no-build-isolation --disable-pip-version-check --target {tmp_path}"
@@ -55,15 +82,15 @@ def test_the_manuals_muon_trains_through_a_resume_a_heal_and_a_rollback(tmp_path
     _, _, config, flags = command.split(maxsplit=3)
     flags += (
         " --checkpoint.interval 10 --milestones.interval 10 --validation.freq 10 --validation.steps 4"
-        " --lr_scheduler.total_steps 40 --semi_sync.sync_every 5 --semi_sync.fragments 2"
+        " --lr_scheduler.total_steps 40 --semi_sync.sync_every 5 --semi_sync.fragments 2 --metrics.log_freq 1"
     )
 
     run = train(tmp_path, config, f"{flags} --training.steps 20", "quickstart")
     assert len(run.common_digests()) >= 8 and not heals(run, 0) and not heals(run, 1)
     assert "outer_momentum.1" in milestones(run.path / "syncer" / "milestones")[-1].load()[1]
 
-    # Island 1 has lost its disk, and the hub now merges on a worker.
-    shutil.rmtree(run.island(1) / "checkpoint")
+    # Island 1 has lost its latest checkpoint, and the hub now merges on a worker.
+    shutil.rmtree(run.island(1) / "checkpoint" / "step-20")
     run = train(tmp_path, config, f"{flags} --training.steps 40 --syncer.workers 1", "quickstart")
     assert (len(heals(run, 0)), len(heals(run, 1))) == (0, 1) and len(run.common_digests()) >= 16
     losses = [event["loss"] for event in run.events(0, "validation")]
@@ -71,8 +98,9 @@ def test_the_manuals_muon_trains_through_a_resume_a_heal_and_a_rollback(tmp_path
 
     # This process lacks the plug-in.
     assert dispatch(["validate", str(run.path / "config.toml")]) == 2
-    assert dispatch(["export", str(run.path), "--to", "exported", "--format", "safetensors"]) == 0
+    assert dispatch(["export", str(run.path), "--output", "exported", "--format", "safetensors"]) == 0
     assert dispatch(["rollback", str(run.path), "--to", "30"]) == 0, capsys.readouterr()
+    assert dispatch(["eval", str(run.path), "--sequences", "2"]) == 0
     digests = run.common_digests()
     run = train(tmp_path, config, f"{flags} --training.steps 40", "quickstart")
     repeated = [event["step"] for event in run.incarnations(0)[-1] if event["event"] == "inner"]
@@ -81,11 +109,11 @@ def test_the_manuals_muon_trains_through_a_resume_a_heal_and_a_rollback(tmp_path
 
 def test_a_plugin_transport_carries_a_decoupled_muon_run_with_three_gateways(tmp_path, corpus):
     write_package(tmp_path, OUTER, "muon", FILES["outer_muon.py"])
-    write_package(tmp_path, TRANSPORT, "tunnel", FILES["tunnel_transport.py"])
+    write_package(tmp_path, TRANSPORT, "staged", FILES["tunnel_transport.py"] + STAGED)
     config, port = write_config(tmp_path, corpus), free_port()
     serve = ("serve", config, "--syncer.bind", f"127.0.0.1:{port}")
     flags = (
-        f"--transport.kind tunnel --transport.options.port {port} --transport.urls http://127.0.0.1:{port} "
+        f"--transport.kind staged --transport.options.port {port} --transport.urls http://127.0.0.1:{port} "
         "--semi_sync.method decoupled --semi_sync.fragments 2 --semi_sync.outer.name muon --islands 1 --ranks 3 "
         "--island.gateways 3 --semi_sync.codec.wire int8 --model.dim 256 --model.ffn_dim 256"
     )
@@ -125,3 +153,15 @@ def test_a_rule_whose_bits_differ_everywhere_neither_breaks_nor_forks_the_run(tm
     assert first["outer"]["fragments"] == second["outer"]["fragments"]
     assert first["outer"]["fragments"][0]["version"] >= 3 and heals(run, 1)
     assert one["outer_noise.0"].equal(other["outer_noise.0"])
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_an_error_in_the_step_stops_the_run_and_names_its_line(tmp_path, corpus, workers):
+    write_package(tmp_path, OUTER, "noisy", NOISY + "    raise KeyError('a mistake of the author')\n")
+    flags = (
+        f"{SMALL} --semi_sync.outer.name noisy --transport.kind hub --islands 1 --syncer.workers {workers}"
+    )
+    with local_run(tmp_path, write_config(tmp_path, corpus), *flags.split()) as run:
+        assert run.end(900) == 2, run.output + run.errors
+    assert re.search(r"a mistake of the author.* at .*noisy_plugin\.py:9", run.errors), run.errors
+    assert list(run.island(0).glob("checkpoint/step-*"))

@@ -280,6 +280,8 @@ def _supervise(
         def each_tick() -> None:
             if server is not None and (news := server.keep_alive()):
                 view.tell(news)
+                if server.mistake:
+                    supervisor.drain()
             if companion is not None:
                 companion.tick()
             view.refresh()
@@ -309,6 +311,8 @@ def _supervise(
                 pushed.close()
     agreement = anchor_agreement({island.number: island.figures for island in islands})
     print_closing(console, islands, agreement, folder)
+    if server is not None and server.mistake:
+        raise UserError(server.mistake)
     if unsaved:
         say(console, unsaved)
     for island in islands:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import EXIT_USAGE, UserError
 from torchtitan_diloco.launcher.folder import CONFIG
 from torchtitan_diloco.launcher.processes import Child
 from torchtitan_diloco.net.reachability import host_and_port, why_unreachable
@@ -20,6 +20,8 @@ START_WAIT_S = 60.0
 STOP_WAIT_S = 20.0
 REACH_WAIT_S = 3.0
 RESTART_DELAY_S = 1.0
+MOST_MISTAKES = 3
+"""Consecutive exits for invalid input after which a server is not restarted. One may be a port that is still in use."""
 _MARK = "TORCHTITAN_DILOCO_SERVER"
 
 
@@ -80,7 +82,9 @@ class LocalServer:
         self._folder, self._kind, self._run_id = folder, kind, run_id
         self._now = now
         self._start_again_at: float | None = None
-        self._port = 0
+        self._port = self._mistakes = 0
+        self.mistake = ""
+        """The error for which the server is no longer restarted, if any."""
         self._child = self._start(kind.first_options)
         self._port = self._wait_for_port()
 
@@ -96,7 +100,13 @@ class LocalServer:
                 self._start_again_at = None
                 self._child = self._start()
                 return f"{name} started again"
-        elif (code := self._child.poll()) is not None:
+        elif not self.mistake and (code := self._child.poll()) is not None:
+            self._mistakes = self._mistakes + 1 if code == EXIT_USAGE else 0
+            if self._mistakes == MOST_MISTAKES:
+                self.mistake = (
+                    f"the {name} cannot continue; last line of {self._child.log}:\n{self._child.log_tail(1)}"
+                )
+                return f"{name} ended with code {code} again; each island saves and leaves"
             self._start_again_at = self._now() + RESTART_DELAY_S
             return f"{name} ended with code {code}, see {self._child.log}; starting it again"
         return None

@@ -158,6 +158,11 @@ class Supervisor:
             self._each_tick()
             self._sleep(TICK_S)
 
+    def drain(self) -> None:
+        """Have every island save and leave, unless they are doing that already."""
+        if not self.draining:
+            self._begin_to_drain(self._drain_limit_s)
+
     def kill(self) -> None:
         """Kill all remaining island processes."""
         for island in self.islands:

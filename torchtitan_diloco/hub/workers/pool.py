@@ -122,7 +122,7 @@ class Worker:
         self.has_relay, self.features = "relay" in features, features.get("features", [])
 
     def do(self, op: str, **what: Any) -> dict[str, Any]:
-        """Run an operation to completion. Raises WorkerLost, Fenced, or the worker's OSError or ValueError."""
+        """Run an operation to completion. Raises WorkerLost, Fenced, or the worker's OSError, ValueError or UserError."""
         if not (self.has_milestones if op in MILESTONE_OPS else self.has_log or op in RELEASED_OPS):
             raise OSError(f"the worker {self.url} is too old; install the hub's version there")
         body = {"op": op, "work": secrets.token_hex(8), **what}
@@ -132,6 +132,8 @@ class Worker:
             raise OSError(f"{self.url}: {reply['disk']}")
         if "damaged" in reply:
             raise ValueError(f"{self.url}: {reply['damaged']}")
+        if "mistake" in reply:
+            raise UserError(f"{self.url}: {reply['mistake']}")
         if "broken" in reply:
             raise self._lost(f"it has failed: {reply['broken']}")
         return reply

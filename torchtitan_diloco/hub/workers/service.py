@@ -21,6 +21,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.core.backend import replay_result
 from torchtitan_diloco.hub.core.slot import MergeJob
 from torchtitan_diloco.hub.http.auth import ISLANDS, Access
@@ -289,6 +290,8 @@ class WorkerService:
             return {"disk": str(error)}
         except ValueError as error:
             return {"damaged": str(error)}
+        except UserError as error:  # from a plug-in; an older hub reads only "broken"
+            return {"broken": repr(error), "mistake": str(error)}
         except Exception as error:
             logger.exception("%s has failed", op)
             return {"broken": repr(error)}

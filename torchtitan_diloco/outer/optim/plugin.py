@@ -1,5 +1,6 @@
 """Run the step function of a plug-in as an outer optimizer."""
 
+import traceback
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Self
@@ -87,9 +88,14 @@ class PluginOptimizer(OuterOptimizer):
         }
         state = dict(buffers)
         assert entry.step is not None
-        with torch.no_grad(), Reproducible(self.name, entry.whole_tensors):
-            returned: object = entry.step(weights, gradient, state, context)
         who = f'semi_sync.outer.name: the outer optimizer "{self.name}"'
+        try:
+            with torch.no_grad(), Reproducible(self.name, entry.whole_tensors):
+                returned: object = entry.step(weights, gradient, state, context)
+        except (UserError, MemoryError):
+            raise
+        except Exception as error:  # a restart would only repeat it
+            raise UserError(f"{who} raised {error!r} at {_place_of(error)}; correct the plug-in") from error
         if returned is not None and returned is not weights:
             raise UserError(f"{who} returned a value; update the weights in place, as in weights -= update")
         if {key: each.shape for key, each in state.items()} != dict.fromkeys(buffers, weights.shape):
@@ -100,3 +106,10 @@ class PluginOptimizer(OuterOptimizer):
         assigned = {key: each.clone() for key, each in state.items() if each is not buffers[key]}
         for key, each in assigned.items():  # cloned first, since one buffer may be assigned to another
             buffers[key].copy_(each)
+
+
+def _place_of(error: Exception) -> str:
+    """Return the last line that ran in the file of the step function."""
+    frames = traceback.extract_tb(error.__traceback__)
+    own = [frame for frame in frames[1:] if frame.filename == frames[1].filename] or frames
+    return f"{own[-1].filename}:{own[-1].lineno}"

@@ -95,12 +95,13 @@ def test_the_state_is_restored_but_not_into_another_optimizer():
 @pytest.mark.parametrize(
     ("step", "message"),
     [
+        (lambda weights, delta, state, context: state["typo"], r"KeyError.* at .*test_plugin\.py:\d+"),
         (lambda weights, delta, state, context: weights - delta, "returned a value"),
         (lambda weights, delta, state, context: state.update(new=delta), "list every state tensor"),
         (lambda weights, delta, state, context: weights.sub_(delta / delta.norm()), "whole_tensors=True"),
     ],
 )
-def test_a_rule_that_would_silently_go_wrong_is_stopped(step, message):
+def test_a_rule_with_a_mistake_is_stopped(step, message):
     register_outer_optimizer("wrong")(step)
     with pytest.raises(UserError, match=message):
         trained("wrong")
