@@ -11,7 +11,7 @@ from tests.golden.turns import Stuck
 from tests.helpers.codec_forms import by_torch
 from tests.helpers.mutations import Fault, plant
 from torchtitan_diloco.island import parameters
-from torchtitan_diloco.outer import delta, fragments, quorum, slots, state
+from torchtitan_diloco.outer import delta, fragments, quorum, shares, slots, state
 from torchtitan_diloco.outer.merge import weighted_mean
 from torchtitan_diloco.outer.optim import lr_schedule, sgd
 from torchtitan_diloco.semi_sync import counters, outer_loop, session
@@ -28,18 +28,13 @@ FALLING = Case(schedule="cosine")
 STREAMING = Case(fragments=3, overlap=1)
 QUARTER = Case(fragments=2, overlap=1, alpha=0.25)
 SEVERAL = Case(fragments=3, overlap=4)
-EXCHANGE = """        step = self.apply(step, at_once)
-        while self.next_slot < self.clock.reached(step) and self.may_send(self.next_slot):
-            with self.setup.drain.during("snapshot"):
-                self.send(self.next_slot)
-            self.next_slot += 1
-            step = self.apply(step, at_once)
-        return step"""
-EXCHANGE_LATE = """        while self.next_slot < self.clock.reached(step) and not self.withdrawn:
+FIRST_APPLY = """        step = self.apply(step, at_once)
+        while self.next_slot <"""
+SEND_FIRST = """        while self.next_slot < self.clock.reached(step) and not self.withdrawn:
             self.send(self.next_slot)
             self.next_slot += 1
         step = self.apply(step, at_once)
-        return step"""
+        while self.next_slot <"""
 
 FAULTS = [
     Fault("sign of the delta", delta, "torch.sub(start[place], values, ", "torch.sub(values, start[place], ", PLAIN),
@@ -61,16 +56,16 @@ FAULTS = [
     Fault("a schedule that falls to nothing", lr_schedule, "self.least + (1.0 - self.least) * left", "left", FALLING),
     Fault("lr of local SGD", sgd, "delta *= number(self.lr, delta.dtype)", "delta *= self.lr / 2", LOCAL_SGD),
     Fault("the last piece left out", state, "range(len(tiles))", "range(len(tiles) - 1)", PLAIN),
-    Fault("divisor", weighted_mean, "value / total", "value / len(raw)", PLAIN),
-    Fault("sum instead of mean", weighted_mean, "value / total", "1.0", LOCAL_SGD),
+    Fault("divisor", shares, "value / total", "value / len(raw)", PLAIN),
+    Fault("sum instead of mean", shares, "value / total", "1.0", LOCAL_SGD),
     Fault("weights swapped", weighted_mean, "    shares = weights_of(ordered, kind)",
           "    shares = weights_of(ordered, kind)[::-1]", PLAIN),
-    Fault("tokens instead of tokens squared over steps", weighted_mean, "tokens * tokens / steps if", "float(tokens) if",
+    Fault("tokens instead of tokens squared over steps", shares, "tokens * tokens / steps if", "float(tokens) if",
           PLAIN),
-    Fault("steps in the wrong place", weighted_mean, "tokens * tokens / steps if", "tokens * steps if", PLAIN),
-    Fault("tokens where steps were asked for", weighted_mean, "[float(steps) for steps, _ in counts]",
+    Fault("steps in the wrong place", shares, "tokens * tokens / steps if", "tokens * steps if", PLAIN),
+    Fault("tokens where steps were asked for", shares, "[float(steps) for steps, _ in counts]",
           "[float(tokens) for _, tokens in counts]", Case(weight="steps")),
-    Fault("equal weights by steps", weighted_mean, "[1.0 if steps else 0.0 for steps, _ in counts]",
+    Fault("equal weights by steps", shares, "[1.0 if steps else 0.0 for steps, _ in counts]",
           "[float(steps) for steps, _ in counts]", Case(weight="equal")),
     Fault("order of the islands", weighted_mean, "key=lambda c: c.island)", "key=lambda c: -c.island)", PLAIN),
     Fault("an island left out", weighted_mean, "for contribution in ordered], shares,",
@@ -87,8 +82,8 @@ FAULTS = [
     Fault("order of the tensors", fragments, "in sorted(rows, key=lambda r: (r[0].name, r[1])):", "in rows:", PLAIN),
     # What only shows with several fragments, overlap and mixing.
     Fault("momentum of another fragment", state,
-          "outer_step, optimizer, state)",
-          "outer_step, optimizer, replace(state, momentum=None if "
+          "self.storage, optimizer, state)",
+          "self.storage, optimizer, replace(state, momentum=None if "
           "(m := self.states[fragment - 1].momentum) is None else m.repeat(9)[: self.fragments[fragment].numel]))",
           STREAMING),
     Fault("lineage of another fragment", state, "link(old.lineage, slot", "link(self.states[0].lineage, slot", STREAMING),
@@ -103,7 +98,7 @@ FAULTS = [
           "self.clock.due(slot) + self.setup.config.overlap - 1", STREAMING),
     Fault("applied one step late", diloco, "self.clock.due(slot) + self.setup.config.overlap",
           "self.clock.due(slot) + self.setup.config.overlap + 1", STREAMING),
-    Fault("applied after sending", diloco, EXCHANGE, EXCHANGE_LATE, STREAMING),
+    Fault("applied after sending", diloco, FIRST_APPLY, SEND_FIRST, STREAMING),
     Fault("only one result applied", diloco, "while self.flights:", "for _ in self.flights[:1]:", SEVERAL),
     Fault("counters of the fragment not restarted", outer_loop, "self.counters.reset(index)", "pass", STREAMING),
     Fault("counters of all fragments restarted", counters, "self.steps[index] = self.tokens[index] = 0",
