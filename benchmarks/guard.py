@@ -2,7 +2,7 @@
 
     python -m benchmarks.guard faults      # held-out loss with a fault on one to three islands: about 4 minutes
     python -m benchmarks.guard smallest    # the smallest faults that are detected: about 2 minutes
-    python -m benchmarks.guard healthy     # false alarms, changed digests, and the distance to the limits: about 5 minutes
+    python -m benchmarks.guard healthy     # false alarms, changed digests, and the distance to the limits: about 8 minutes
     python -m benchmarks.guard cost        # the guard's share of a slot at 50M parameters: about 3 minutes, 8 GB
 
 The first three train a one-layer character transformer in one process, with the production methods and hub on a virtual

@@ -165,7 +165,8 @@ class LossGuard:
         if not math.isfinite(found.rise):
             return Rise("its loss is not finite, unlike the global model's", rejects)
         # Local progress on top of a new anchor can overshoot for a few steps. Only a lasting rise is a fault.
-        if not has_jumped if is_new else not (was_withheld or is_faster or has_jumped):
+        may_overshoot = not (has_jumped or is_faster) and (is_new or not was_withheld)
+        if may_overshoot:
             if found.rise <= min(margin + found.came_with_anchors, OVERSHOOT * margin):
                 self._overshooting = COMPARED_STEPS
                 return None
