@@ -1,4 +1,4 @@
-"""The tables of docs/added_sites.md, from the stored losses."""
+"""The tables of added sites in docs/measurements.md, from the stored losses."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean

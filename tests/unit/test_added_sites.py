@@ -19,7 +19,9 @@ def test_a_share_is_measured_against_the_best_run_of_each_baseline():
     "path", sorted(REPO.glob("benchmarks/results/added_sites*.json")), ids=lambda p: p.name
 )
 def test_the_docs_hold_the_table_of_the_committed_results(path):
-    assert "\n".join(report.table(json.loads(path.read_text()))) in (REPO / "docs/added_sites.md").read_text()
+    assert (
+        "\n".join(report.table(json.loads(path.read_text()))) in (REPO / "docs/measurements.md").read_text()
+    )
 
 
 @pytest.mark.slow

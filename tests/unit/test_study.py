@@ -144,7 +144,7 @@ def test_an_unfair_arm_stays_in_the_table_but_is_not_compared(change, problem):
 
 
 def test_the_docs_hold_the_tables_of_the_committed_results():
-    for table, page in zip(tables.tables(), ("tuning.md", "quality.md"), strict=True):
+    for table, page in zip(tables.tables(), ("measurements.md", "quality.md"), strict=True):
         assert table in (tables.COMMITTED.parents[2] / "docs" / page).read_text()
 
 
