@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.doc_pages import blocks, commands
 from tests.helpers.sweeps import quiet_dependencies, write_run
 from torchtitan_diloco.cli import init, sweep
 from torchtitan_diloco.config.folders import run_folder
@@ -183,9 +184,10 @@ def test_a_second_sweep_cannot_touch_the_runs_of_the_first(launcher):
 
 
 def test_the_documented_commands_list_their_points_and_write_nothing(launcher, capsys):
-    page = (Path(__file__).parents[3] / "docs/sweep.md").read_text()
-    Path("arms.toml").write_text(re.search("```toml\n(.*?)```", page, re.S)[1])
-    for arguments in re.findall("torchtitan-diloco sweep quickstart.toml (.*)", page):
+    page = [block for _, block in blocks("evaluation.md")]
+    Path("arms.toml").write_text(next(block for block in page if block.startswith("# arms.toml")))
+    lines = "\n".join(command for block in page for command in commands(block))
+    for arguments in re.findall("torchtitan-diloco sweep quickstart.toml (.*)", lines):
         assert run(arguments) == 0
     output = capsys.readouterr().out
     assert re.findall(r"(\d+) runs", output) == ["18", "21"]
