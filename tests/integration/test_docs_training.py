@@ -10,7 +10,7 @@ from torchtitan_diloco.cli import validate
 
 
 @pytest.mark.timeout(600)
-def test_a_finished_run_continues_and_a_killed_island_returns(tmp_path):
+def test_a_finished_run_continues_and_the_fault_plan_passes_its_checks(tmp_path):
     follow(blocks("running.md"), tmp_path)
     rounds = events(tmp_path / "outputs/quickstart/island-0", "round")
     assert [event["step"] for event in rounds] == [10, 20, 30, 40]
