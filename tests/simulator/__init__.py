@@ -1,1 +1,1 @@
-"""A simulated accelerator: CPU kernels behind CUDA's rules. See docs/gpus.md."""
+"""A simulated accelerator: CPU kernels behind CUDA's rules. See docs/reference.md."""

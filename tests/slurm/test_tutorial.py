@@ -1,6 +1,7 @@
 """The commands of docs/tutorial.md, from a wheel and outside the checkout."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -32,16 +33,22 @@ def package(tmp_path_factory):
     return install(tmp_path_factory.mktemp("package"))
 
 
-def test_the_local_steps(package, tmp_path):
-    shell = Shell(tmp_path, package, offline())
-    (train, export), (streaming,) = blocks(1), blocks(2)
-    for block in (train, streaming):
-        shell(f"{block.rstrip()} --training.steps 20")
-    shell(export)
+def test_three_local_sites_roll_back_and_resume(package, tmp_path):
+    shell, run = Shell(tmp_path, package, offline()), RunFolder(tmp_path / "outputs" / "local")
+    (tmp_path / "local.toml").write_text(*blocks(1, "toml"))
+    assert "global parameters match at slot 5" in shell(*blocks(1))
+    before = run.digests(0)
+
+    roll_back, inspect = blocks(2)
+    output = shell(roll_back)
+    assert re.search(r"^ +40 .* milestone of the hub$", output, flags=re.MULTILINE)
+    assert "3,840 lost (rollback 3,840)" in output  # 20 steps of 64 tokens on three islands
+    for island in range(3):
+        assert (run.state(island)["state"], len(run.incarnations(island))) == ("done", 2)
+        assert run.digests(island)[5] == before[5]
+
+    assert "every sample was consumed at most once" in shell(inspect)
     assert list((tmp_path / "my-model").glob("*.safetensors"))
-    for name in ("quickstart", "streaming"):
-        run = RunFolder(tmp_path / "outputs" / name)
-        assert [run.state(island)["state"] for island in (0, 1)] == ["done"] * 2
 
 
 def test_three_sites_through_a_killed_hub_and_an_amendment(package, tmp_path):

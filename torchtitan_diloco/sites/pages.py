@@ -18,6 +18,7 @@ REACH = {
     "login": "login nodes",
     "closed": "nothing outside",
 }
+ROCM_INDEX = "https://download.pytorch.org/whl/rocm7.2"
 _IN_WORDS = {"title", "queues", "folders", "notes"}
 """Keys that have their own section and are omitted from the table."""
 
@@ -61,7 +62,7 @@ def page(profile: Profile) -> str:
         "## The profile",
         "",
         "Centres change their configuration without notice. Check these values and override them in your own profile "
-        "([how](../sites.md)).",
+        "([how](../slurm.md#change-a-profile)).",
         "",
     ]
     lines += ["| Key | Value | Confidence |", "| --- | --- | --- |", *_table(profile)]
@@ -73,7 +74,7 @@ def _steps(profile: Profile) -> Iterator[str]:
     site, name = profile.site, profile.name
     yield f"Nodes here have {site.gpus_per_node} GPUs ({site.gpu}) and {site.cpus_per_node} cores ({site.arch})."
     yield ""
-    yield f"1. {_install(site)} ([offline.md](../offline.md))."
+    yield f"1. {_install(site)} ([details](../slurm.md#install-on-a-cluster))."
     if site.transfer_hosts:
         yield (
             "1. Copy corpora and tokenizer from a machine that has them: `torchtitan-diloco data push data/my-corpus --site "
@@ -85,17 +86,31 @@ def _steps(profile: Profile) -> Iterator[str]:
     account = " (it must set `slurm.account`)" if site.account_required else ""
     yield (
         f"1. On a login node, check the configuration{account}: `torchtitan-diloco preflight run.toml --site {name}` "
-        "([preflight.md](../preflight.md))."
+        "([details](../slurm.md#check-before-you-queue))."
     )
-    yield f"1. `torchtitan-diloco slurm submit run.toml --site {name} --chain 10` ([slurm.md](../slurm.md))."
+    yield f"1. `torchtitan-diloco slurm submit run.toml --site {name} --chain 10` ([details](../slurm.md#submit))."
+    yield ""
+    yield (
+        "If you follow the [tutorial](../tutorial.md), only the first step is needed. The site's `commands.txt` connects to "
+        "the hub and submits the jobs."
+    )
 
 
 def _install(site: Site) -> str:
+    build = "bash scripts/build_env.sh"
+    if site.accelerator == "rocm":
+        build = f"TORCH_INDEX_URL={ROCM_INDEX} {build}"
     if site.network == "closed":
-        return "This site has no internet access: download the packages elsewhere and install them here"
-    if site.arch == "aarch64":
-        return "Make an environment or an image, on a machine with aarch64 processors"
-    return "Install the package on a login node, or make an image"
+        return (
+            f"This site has no internet access. In a checkout on a connected {site.arch} machine with the site's Python "
+            f"version, run `{build} wheels wheels`. Copy `wheels/` to the site, run "
+            "`python3 wheels/build_env.py install wheels .venv` there, and activate `.venv`"
+        )
+    node = "an aarch64 node with internet access" if site.arch == "aarch64" else "a login node"
+    return (
+        f"On {node}, activate a new virtual environment with Python 3.11 or newer, and run `{build} here` in a "
+        "checkout. You can also build a container image"
+    )
 
 
 def _network(profile: Profile) -> str:
@@ -111,7 +126,7 @@ def _network(profile: Profile) -> str:
         "closed": (
             "There is no outbound network: the island exchanges files with the hub, whose host mirrors them with "
             '`torchtitan-diloco mirror` ([spool.md](../spool.md)). For a large model, set `island.gateways = "per_node"` '
-            "([scaling.md](../scaling.md#gateways))."
+            "([details](../large-models.md#gateways))."
         ),
     }[site.network]
 
@@ -134,7 +149,7 @@ def index(profiles: Sequence[Profile]) -> str:
         "",
         "<!-- Generated: python -m torchtitan_diloco.sites.pages -->",
         "",
-        "To use profiles or add a cluster, see [sites.md](../sites.md).",
+        "To use profiles or add a cluster, see [Site profiles](../slurm.md#site-profiles).",
         "",
         "| `--site` | Cluster | GPUs per node | Jobs reach |",
         "| --- | --- | --- | --- |",

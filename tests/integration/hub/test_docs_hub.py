@@ -1,4 +1,4 @@
-"""The commands and configurations of docs/hub.md, as written, in the order of the page; but for those that need ssh."""
+"""The commands and configurations of docs/hub.md that run on one machine, as written and in the order of the page."""
 
 import os
 import re
@@ -44,7 +44,7 @@ def test_documented_commands_work(tmp_path: Path) -> None:
                 (tmp_path / name).write_text(block.replace("0.0.0.0", "127.0.0.1").replace("29520", port))
                 load_config(tmp_path / name)
                 continue
-            if block.startswith("ssh"):
+            if language == "sh":
                 continue
             if block.startswith("torchtitan-diloco hub serve"):
                 words = [*shlex.split(block), "--port-file", "port"]

@@ -54,4 +54,4 @@ def test_the_docs_quote_the_model(recipe):
         size(plan.bytes_sent),
         *(size(sum(p.values())) for p in parts),
     ]
-    assert " | ".join(cells) in (REPO / "docs/planning.md").read_text()
+    assert " | ".join(cells) in (REPO / "docs/measurements.md").read_text()
