@@ -126,15 +126,17 @@ def tables(folder: Path = RESULTS) -> list[str]:
         rule_table(arms("rules"), arms("rules_mixed")),
         momentum_table(arms("outer_momentum")),
         ablation_table(arms("gossip_ablation")),
-        idea_table(arms("ideas")),
     ]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--folder", type=Path, default=RESULTS, help="default: the committed results")
+    folder = parser.parse_args().folder
     try:
-        print("\n\n".join(tables(parser.parse_args().folder)))
+        print("\n\n".join(tables(folder)))
+        if (prototypes := folder / "ideas.json").exists():
+            print("\n" + idea_table(dict(read_results(prototypes)["arms"])))
     except UserError as error:
         parser.error(str(error))
     except KeyError as error:

@@ -32,6 +32,7 @@ def test_the_run_recovers_from_the_spike_and_the_anneal_learns_the_new_source(lo
     before, (step, after) = next(loss for step, loss in losses if step == 80), losses[-1]
     assert step == 120 and after < before
     assert f"{before:.4f}" in output.of("eval outputs/long --step 80")
+    assert len(events(trunk / "island-0", "amend")) == 1
     assert "alert [diverged]" in output.of("status outputs/long --check")
     assert "warning" not in output.of("validate anneal.toml")
     first, *_, last = (e["sources"] for e in events(branch / "island-0", "validation"))
