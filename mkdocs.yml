@@ -1,6 +1,6 @@
 site_name: torchtitan_diloco
 site_dir: build/site
-use_directory_urls: false # sites.md and sites/README.md would share one URL
+use_directory_urls: false # so that the built site works without a web server
 theme:
   name: readthedocs
   highlightjs: false # it loads from the internet
@@ -19,65 +19,40 @@ not_in_nav: |
 
 nav:
   - Home: index.md
-  - Getting started:
+  - Start:
       - Install and quickstart: repository/README.md
       - Tutorial: tutorial.md
+      - Concepts: concepts.md
+  - Train:
       - Running: running.md
-      - Choosing a method: methods.md
-      - Migrating from TorchTitan: migrate.md
+      - Methods: methods.md
+      - Decoupled DiLoCo: decoupled.md
+      - Gossip: gossip.md
+      - The outer step: outer-step.md
+      - Data: data.md
+      - Models: models.md
+      - Evaluation: evaluation.md
+  - Deploy:
+      - Hub: hub.md
+      - Spool: spool.md
+      - Slurm: slurm.md
+      - Large models: large-models.md
+  - Operate:
+      - Long runs: long-runs.md
+      - Monitoring: monitoring.md
+      - Troubleshooting: troubleshooting.md
       - Upgrading: upgrading.md
-  - Guides:
-      - Models and data:
-          - Data: data.md
-          - Models: models.md
-          - Weights: weights.md
-          - Branches: branches.md
-          - Model record: model_record.md
-          - Chat: chat.md
-          - Evaluation: evaluation.md
-      - Methods:
-          - Decoupled DiLoCo: decoupled.md
-          - Elastic data: elastic.md
-          - Token budget: budget.md
-          - Gossip: gossip.md
-          - Merging: merging.md
-          - Compression: compression.md
-          - Added sites: added_sites.md
-          - Tuning: tuning.md
-          - Sweeps: sweep.md
-      - Clusters:
-          - Planning: planning.md
-          - Large models: scaling.md
-          - GPUs: gpus.md
-          - Hub: hub.md
-          - Spool: spool.md
-          - Slurm: slurm.md
-          - Site profiles: sites.md
-          - Offline installation: offline.md
-          - Preflight: preflight.md
-      - Operations:
-          - Monitoring: monitoring.md
-          - The guard on deltas: guard.md
-          - Operating a long run: operating.md
-          - Alerts: alerts.md
-          - Milestones: milestones.md
-          - Merged and lost tokens: tokens.md
-          - Rollback: rollback.md
-          - Amend: amend.md
-          - Fault injection: chaos.md
-          - Troubleshooting: troubleshooting.md
-  - Reference:
+      - Extending: extending.md
+  - Look up:
       - Commands: cli.md
       - Configuration: config.md
       - Supported combinations: support.md
-      - Versions: versions.md
       - Known sites: sites/README.md
-      - Python API: api.md
-      - Performance: performance.md
-      - Quality: quality.md
-      - Benchmarks: repository/benchmarks/README.md
-      - Changelog: repository/CHANGELOG.md
+      - Files, fields and checks: reference.md
   - Design:
       - Architecture: architecture.md
       - Protocol: protocol.md
+      - Measurements: measurements.md
+      - Benchmarks: repository/benchmarks/README.md
       - Contributing: repository/CONTRIBUTING.md
+      - Changelog: repository/CHANGELOG.md

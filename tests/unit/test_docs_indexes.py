@@ -8,8 +8,14 @@ DOCS, BENCHMARKS = REPO / "docs", REPO / "benchmarks"
 
 
 def test_the_index_lists_every_page():
-    listed = re.findall(r"^\| \[.*?\]\((\w+\.md)\)", (DOCS / "index.md").read_text(), re.M)
+    listed = re.findall(r"^\| \[.*?\]\(([\w-]+\.md)\)", (DOCS / "index.md").read_text(), re.M)
     assert sorted([*listed, "index.md"]) == sorted(page.name for page in DOCS.glob("*.md"))
+
+
+def test_the_guides_have_at_most_20000_words():
+    references = {"architecture", "cli", "config", "measurements", "protocol", "reference", "support"}
+    guides = [page for page in DOCS.glob("*.md") if page.stem not in references]
+    assert sum(len(page.read_text().split()) for page in guides) <= 20_000
 
 
 def test_the_index_lists_every_benchmark():

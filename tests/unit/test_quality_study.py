@@ -70,7 +70,7 @@ def test_arms_are_ranked_only_if_their_ranges_separate():
 
 
 def test_the_docs_hold_the_tables_of_the_committed_results():
-    page = (report.RESULTS.parents[1] / "docs" / "quality.md").read_text()
+    page = (report.RESULTS.parents[1] / "docs" / "measurements.md").read_text()
     assert [table for table in report.tables() if table not in page] == []
 
 

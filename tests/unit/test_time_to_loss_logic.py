@@ -304,7 +304,7 @@ def test_a_goal_is_met_only_on_every_seed(times, cells):
 def test_the_docs_hold_the_table_of_the_committed_results():
     results = json.loads((REPO / "benchmarks/results/time_to_loss.json").read_text())
     table = re.sub(r" \(goal [^)]*\)", "", "\n".join(report.table(results)))
-    assert table in (REPO / "docs/performance.md").read_text()
+    assert table in (REPO / "docs/measurements.md").read_text()
 
 
 def test_the_figure_shows_several_seeds(tmp_path, monkeypatch):
