@@ -1,1 +1,1 @@
-"""Held-out loss of merge rules and outer settings on a tiny transformer. See docs/measurements.md#experiments-on-a-smaller-model."""
+"""Held-out loss of merge rules and outer settings on a tiny transformer. See docs/measurements.md."""

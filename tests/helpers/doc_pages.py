@@ -1,7 +1,8 @@
 """Run the commands of a page of the manual, as written and in the order of the page.
 
-A ``bash`` block runs on one machine. An ``sh`` block needs a cluster, a GPU, a download or another host, and is only parsed, by
-tests/unit/test_docs_commands.py. A block whose first line is ``# NAME.toml`` or ``# NAME.py`` is a file that the reader writes.
+A ``bash`` block runs on one machine. An ``sh`` block needs a cluster, a GPU, a download or another host, and is only
+parsed, by tests/unit/test_docs_commands.py. A block whose first line is ``# NAME.toml`` or ``# NAME.py`` is a file that
+the reader writes.
 """
 
 import os
@@ -52,7 +53,12 @@ def follow(page_blocks, folder, environment=None):
             continue
         for command in commands(block):
             done = subprocess.run(
-                ["bash", "-c", command], cwd=folder, env=environment, capture_output=True, text=True, timeout=HANG_S
+                ["bash", "-c", command],
+                cwd=folder,
+                env=environment,
+                capture_output=True,
+                text=True,
+                timeout=HANG_S,
             )
             output = done.stdout + done.stderr
             print(f"$ {command}\n{output}")

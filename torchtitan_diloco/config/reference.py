@@ -95,7 +95,7 @@ The path settings are """
 _ISLANDS = """\
 ## `[[islands]]`
 
-One table per island; `semi_sync.num_islands` is their number, unless [sites were added](elastic.md#add-a-site).
+One table per island; `semi_sync.num_islands` is their number, unless [sites were added](data.md#add-a-site).
 Settings specific to an island are
 written as sub-tables:
 
@@ -300,7 +300,8 @@ def _retired() -> str:
     return (
         "## Keys that TorchTitan 0.3 cannot honour\n\nAn error with the remedy, unless the value matches current "
         "behaviour or nothing uses it: a `[quantize]` table whose name is not in `model.converters`, the overlap of a "
-        "pipeline that is not there. [migrate.md](migrate.md) lists values that are replaced by an equivalent, and "
+        "pipeline that is not there. [The reference](reference.md#mapping-from-torchtitans-torchft-experiment) "
+        "lists values that are replaced by an equivalent, and "
         "the limits on file size.\n\n" + markdown_table("Key", "Accepted", "Otherwise", rows=rows())
     )
 

@@ -55,23 +55,27 @@ ROUTES = (
 FEATURES = (
     Feature("Fragments", "--semi_sync.fragments 2", lambda m: m.shared_anchor),
     Feature("Overlap", "--semi_sync.overlap 1", lambda m: m.shared_anchor),
-    Feature("[Token budget](budget.md)", "--training.tokens 1e6", lambda m: m.token_budget),
+    Feature(
+        "[Token budget](long-runs.md#train-on-a-token-budget)",
+        "--training.tokens 1e6",
+        lambda m: m.token_budget,
+    ),
     Feature("Quantized deltas", "--semi_sync.codec.wire int8", lambda m: m.outer_loop),
     Feature(
-        "[The guard on deltas](guard.md)",
+        "[The guard on deltas](monitoring.md#the-guard)",
         "--semi_sync.guard.threshold 8",
         lambda m: m.outer_loop,
         unused=lambda m: m.per_step,
     ),
     Feature(
-        "[Skipping bad steps](guard.md#skipping-bad-steps)",
+        "[Skipping bad steps](protocol.md#skipping-bad-steps)",
         "--semi_sync.guard.skip_bad_steps true",
         lambda m: not m.per_step,
         unused=lambda m: m.per_step,
     ),
     Feature("Top-k deltas", "--semi_sync.codec.wire topk", lambda m: m.shared_anchor),
     Feature(
-        "[SparseLoCo](compression.md#sparseloco)",
+        "[SparseLoCo](outer-step.md#sparseloco)",
         "--semi_sync.codec.wire topk_2bit --semi_sync.codec.error_feedback true --semi_sync.codec.result exact",
         lambda m: m.shared_anchor,
     ),
@@ -81,38 +85,38 @@ FEATURES = (
         lambda m: m.shared_anchor,
     ),
     Feature(
-        "[RDA, Iso-C, TIES and DARE](merging.md#merge-rules)",
+        "[RDA, Iso-C, TIES and DARE](outer-step.md#choose-a-merge-rule)",
         "--semi_sync.merge.method rda",
         lambda m: m.shared_anchor,
     ),
     Feature(
-        "[Fisher merging](merging.md#merge-rules)",
+        "[Fisher merging](outer-step.md#choose-a-merge-rule)",
         "--semi_sync.merge.method fisher",
         lambda m: m.sends_moments,
     ),
     Feature(
-        "[Moment averaging](merging.md#averaging-the-inner-optimizers-moments)",
+        "[Moment averaging](outer-step.md#average-adams-moments)",
         "--semi_sync.optimizer_state.exp_avg 3",
         lambda m: m.sends_moments,
     ),
     Feature(
-        "[The adaptive outer step](added_sites.md#the-adaptive-outer-step)",
+        "[The adaptive outer step](outer-step.md#the-adaptive-outer-step)",
         "--semi_sync.outer.adaptive true",
         lambda m: m.shared_anchor and not m.plain_average,
     ),
     Feature(
-        "[Outer AdamW](merging.md#outer-adamw)",
+        "[Outer AdamW](outer-step.md#choose-an-outer-optimizer)",
         "--semi_sync.outer.name adamw",
         lambda m: m.shared_anchor,
         unused=lambda m: m.per_step or m.plain_average,
     ),
     Feature(
-        "[Consensus of the deltas](merging.md#consensus-metrics)",
+        "[Consensus of the deltas](reference.md#consensus-events)",
         "--semi_sync.merge.consensus true",
         lambda m: m.shared_anchor,
     ),
     Feature(
-        "[Several gateways](scaling.md#gateways)",
+        "[Several gateways](large-models.md#gateways)",
         "--island.gateways per_node",
         lambda m: m.shared_anchor,
     ),
@@ -128,17 +132,22 @@ FEATURES = (
         lambda m: not m.gossip,
     ),
     Feature(
-        "[Elastic data](elastic.md)",
+        "[Elastic data](data.md#elastic-data)",
         '--data.assignment elastic --data.sources [{"path":"corpus","prepare_from":"bundled:kjv"}]',
         lambda m: m.shared_anchor,
     ),
     Feature("Learning-rate warm-up after a join", "--island.rewarm_steps 10", lambda m: m.shared_anchor),
     Feature(
-        "[NCCL between islands](gpus.md#gradient-averaging)",
+        "[NCCL between islands](reference.md#gradient-averaging-on-gpus)",
         "--transport.all_reduce nccl",
         lambda m: m.per_step,
     ),
-    Feature("[`amend`](amend.md)", "--semi_sync.sync_every 50", lambda m: m.shared_anchor, live=True),
+    Feature(
+        "[`amend`](long-runs.md#change-settings-during-a-run)",
+        "--semi_sync.sync_every 50",
+        lambda m: m.shared_anchor,
+        live=True,
+    ),
 )
 
 COLUMNS = {name: traits for name, traits in METHODS.items() if not traits.standalone}

@@ -190,7 +190,8 @@ def _driver(supported: str, built_for: str) -> list[Row]:
     if int(majors[0]) >= int(majors[1]):
         return [Row("driver", "here", place, "ok", f"CUDA {supported}, and PyTorch is for {built_for}")]
     remedy = (
-        f"install PyTorch for CUDA {majors[0]} with TORCH_INDEX_URL (docs/offline.md), or load the site's module with "
+        f"install PyTorch for CUDA {majors[0]} with TORCH_INDEX_URL (docs/slurm.md#install-on-a-cluster), "
+        "or load the site's module with "
         "CUDA's forward compatibility"
     )
     return [Row("driver", "here", place, "fail", f"CUDA {supported}, and PyTorch is for {built_for}", remedy)]

@@ -29,7 +29,7 @@ print(json.dumps({
 }))
 """
 """Script that reads PyTorch's build information from version.py, avoiding heavy imports."""
-BUILD = "make the environment with `torchtitan-diloco build-env` (docs/offline.md)"
+BUILD = "make the environment with `torchtitan-diloco build-env` (docs/slurm.md#install-on-a-cluster)"
 
 
 def software_probes(config: RunConfig, profile: Profile) -> list[Probe]:
@@ -72,7 +72,7 @@ def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Prof
         if missing == ["torchft"]:
             remedy = (
                 'use transport.kind = "hub" or "spool", which do not need TorchFT, or build TorchFT there '
-                "(docs/offline.md)"
+                "(docs/slurm.md#install-on-a-cluster)"
             )
         elif missing == ["triton"]:
             remedy = INSTALL_TRITON
@@ -88,7 +88,7 @@ def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Prof
 
 def _image(config: RunConfig, profile: Profile) -> Probe:
     image, site = config.slurm.image, profile.site
-    remedy = "make it with `torchtitan-diloco build-env image` (docs/offline.md), or correct slurm.image"
+    remedy = "make it with `torchtitan-diloco build-env image` (docs/slurm.md#install-on-a-cluster), or correct slurm.image"
 
     def look(until: float) -> list[Row]:
         if site.container == "podman-hpc":

@@ -2,7 +2,7 @@
 
 The variable PYTHON selects the interpreter (default: the one that runs this command). For `wheels`, its version must match
 the cluster's. Wheels need glibc 2.28 or newer. PyTorch's default build is for CUDA 13; for ROCm or CUDA 12 set, for example,
-TORCH_INDEX_URL=https://download.pytorch.org/whl/rocm7.2 (see https://pytorch.org and docs/offline.md).
+TORCH_INDEX_URL=https://download.pytorch.org/whl/rocm7.2 (see https://pytorch.org and docs/slurm.md#install-on-a-cluster).
 """
 
 import base64

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 @dataclass(kw_only=True, slots=True)
 class AlertsConfig:
-    """[alerts]: where the hub or `run` sends alerts (docs/alerts.md); islands do not use this section"""
+    """[alerts]: where the hub or `run` sends alerts (docs/monitoring.md#get-alerts); islands do not use this section"""
 
     webhook_file: str = ""
     """File that holds the URL of a webhook, such as Slack's or Mattermost's. Only its owner may read it."""

@@ -36,7 +36,7 @@ class DataConfig:
     """Number of shards per source, divided among the islands; at least the number of islands."""
     assignment: Literal["shards", "elastic"] = "shards"
     """With "shards", islands read equal numbers of shards. With "elastic", they lease samples as fast as they train, and
-    sites can be added and retired while the run trains (docs/elastic.md)."""
+    sites can be added and retired while the run trains (docs/data.md#elastic-data)."""
     shared: bool = True
     """Whether all islands must hold the same corpora, which is checked when they join; false = each may have its own.
 
@@ -67,7 +67,7 @@ class IslandConfig:
     steps; absent = `semi_sync.sync_every`."""
     gateways: Literal["per_node"] | int = 1
     """Number of ranks that divide the outer loop's memory, encoding, transfers and checkpoint files among them; "per_node" =
-    one on each node (docs/scaling.md)."""
+    one on each node (docs/large-models.md#gateways)."""
     rewarm_steps: int | None = None
     """Steps of linear learning-rate warm-up when the island continues a run without optimizer state, as after joining
     without a checkpoint; 0 = none; absent = 20 with a hub, after a rollback or from a milestone, otherwise 0."""

@@ -11,7 +11,8 @@ class GuardConfig:
     mode: Literal["reject", "warn", "off"] = "reject"
     """Leave an outlier out of the merge and reset the island from the anchor; only raise an alert; or measure nothing."""
     threshold: float = 5.0
-    """A delta is an outlier above this multiple of the other islands' norms and of the recent ones (docs/guard.md)."""
+    """A delta is an outlier above this multiple of the other islands' norms and of the recent ones
+    (docs/monitoring.md#the-guard)."""
     max_rejections: int = 5
     """Rejections, with fewer than 8 clean sync intervals between them, after which the island exits; 0 = no limit.
     A large delta with a healthy loss does not count."""

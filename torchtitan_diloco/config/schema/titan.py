@@ -283,8 +283,8 @@ class CheckpointConfig:
     """Complete checkpoints kept; 0 = all; 1 is refused because the newest may be incomplete."""
     load_step: int = -1
     """Step to return to, once: restarts with the same value resume from the newest checkpoint. -1 = the newest. If the
-    island has a later checkpoint, the whole run is rolled back (docs/rollback.md); with methods "sync" and "gossip", set
-    it on all islands."""
+    island has a later checkpoint, the whole run is rolled back (docs/long-runs.md#roll-back); with methods "sync" and
+    "gossip", set it on all islands."""
     exclude_from_loading: list[str] = field(default_factory=list)
     """States that are not loaded, for instance "optimizer". Like `load_step`, this applies once, and not to later
     restarts."""

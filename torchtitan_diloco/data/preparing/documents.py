@@ -28,7 +28,7 @@ __all__ = ["JSONL_SUFFIXES", "DocumentReader"]
 
 
 class DocumentReader:
-    """The non-empty documents of one file, in file order; a context manager. docs/data.md describes the formats.
+    """The non-empty documents of one file, in file order; a context manager. docs/reference.md has the formats.
 
     Args:
         text_key: JSON key or table column that holds the text.
