@@ -99,6 +99,11 @@ class LossGuard:
         return self.withholds and not self._was_rejected
 
     @property
+    def _margin(self) -> float:
+        """The rise above the anchors' loss that is allowed now."""
+        return self._config.loss_rise * (PROBATION_SHARE if self._on_probation else 1.0)
+
+    @property
     def vouches(self) -> bool:
         """Whether the island has recently done as well as trained anchors, at about its present learning rate."""
         return self._proven > 0
@@ -161,13 +166,13 @@ class LossGuard:
             return Rise("its loss is not finite", True) if self.withholds or was_withheld else None
         if found is None:
             return None
-        rejects, margin = self._config.mode == "reject", self._config.loss_rise
+        rejects = self._config.mode == "reject"
         if not math.isfinite(found.rise):
             return Rise("its loss is not finite, unlike the global model's", rejects)
         # Local progress on top of a new anchor can overshoot for a few steps. Only a lasting rise is a fault.
         may_overshoot = not (has_jumped or is_faster) and (is_new or not was_withheld)
         if may_overshoot:
-            if found.rise <= min(margin + found.came_with_anchors, OVERSHOOT * margin):
+            if found.rise <= min(self._margin + found.came_with_anchors, OVERSHOOT * self._config.loss_rise):
                 self._overshooting = COMPARED_STEPS
                 return None
             if rejects and can_wait and self._steady_steps < COMPARED_STEPS:
@@ -207,7 +212,7 @@ class LossGuard:
         If the weights do as well as the anchors, vouch for ``proof_steps`` steps.
         """
         assert self._source is not None
-        trained, margin, self._proven = self._trained, self._config.loss_rise, 0
+        trained, margin, self._proven = self._trained, self._margin, 0
         own, anchors = self._group.broadcast(self._source.compare(len(trained)))
         # A batch on which the anchors fail too says nothing about the weights.
         usable = [i for i, loss in enumerate(anchors) if math.isfinite(loss)]
@@ -221,9 +226,8 @@ class LossGuard:
         # they are comparable only if the anchors have not changed since.
         gaps = {i: trained[i] - anchors[i] for i in usable if math.isfinite(trained[i])}
         unseen = [gap for i, gap in gaps.items() if i >= len(trained) - self._steady_steps]
-        if max(rise, fmean(unseen or [0.0])) <= PROOF_SHARE * margin:
+        if max(rise, fmean(unseen or [0.0])) <= PROOF_SHARE * self._config.loss_rise:
             self._proven = proof_steps
-        margin *= PROBATION_SHARE if self._on_probation else 1.0
         # One step may be noise or an overshoot, so the steps before the new anchor must confirm it.
         sample = list(gaps.values()) if len(unseen) == 1 and unseen[0] > margin else unseen
         if is_doubted and len(sample) > 1 and fmean(sample) - stdev(sample) / math.sqrt(len(sample)) > margin:

@@ -153,6 +153,14 @@ def test_the_margin_is_halved_until_a_rejected_island_contributes_again():
     assert island.train([3.0] * H) is None and island.train([3.3] * H, own=3.3, anchors=3.15) is None
 
 
+def test_the_margin_stays_halved_after_a_restart():
+    island = Scripted()
+    island.guard.restart(H)
+    island = Scripted(0, island.guard.state())
+    island.step = 40
+    assert island.train([3.15] * H, own=3.15).rejected
+
+
 def test_weights_that_are_not_finite_are_left_to_the_sync_unless_they_are_withheld():
     island = Scripted()
     island.weight.fill_(math.nan)
