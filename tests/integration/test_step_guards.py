@@ -9,11 +9,14 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
 
 from benchmarks.harness.events import events
+from benchmarks.harness.ports import free_port
 from tests.helpers import event_schema
-from tests.helpers.checkpointed_island import on_ranks, train
+from tests.helpers.checkpointed_island import on_ranks, several, train
 from tests.helpers.forked_ranks import facts, run_cases
+from tests.helpers.lighthouse_process import PATIENT, LighthouseProcess
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.config.schema.diloco import DataSource
+from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.island import bad_steps
 from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.observe.summary.folder import RunFolder
@@ -162,6 +165,30 @@ def test_a_slot_waits_for_the_damage_of_its_last_step(tmp_path: Path, corpus: Pa
 def test_a_healthy_jump_of_the_rate_loses_no_step(tmp_path: Path, corpus: Path) -> None:
     assert with_jump(tmp_path, corpus, 2e-5, jump=8) == [4, 8, 4] and events(tmp_path, "outlier") == []
     assert events(tmp_path, "account")[-1]["counts"]["lost"] == {}
+
+
+def waiting_over_gloo(**case: Any) -> dict[str, Any]:
+    """Train ``several`` islands. The rate of island 0 jumps to its usual value in the last step before a slot."""
+
+    def scale(self: DiLoCo) -> float:
+        return 0.01 if self.setup.island == 0 and self.setup.trace.step < 7 else 1.0
+
+    with mock.patch.object(DiLoCo, "lr_scale", scale):
+        return several(**case)
+
+
+def test_an_island_of_two_ranks_waits_over_gloo_and_loses_no_step(tmp_path: Path, corpus: Path) -> None:
+    run, ranks = tmp_path / "run", [2, 1]
+    case = {"call": f"{HERE}:waiting_over_gloo", "size": sum(ranks), "ranks": ranks, "steps": 16}
+    case |= {"folder": str(run), "corpus": str(corpus), "ports": [free_port() for _ in ranks]}
+    with LighthouseProcess(tmp_path, **PATIENT) as lighthouse:
+        run_cases(tmp_path, {"wait": case | {"lighthouse": lighthouse.address}})
+    assert len({rank["weights"] for rank in facts(tmp_path, "wait")} - {None}) == 1
+    for island, steps in enumerate([[4, 8, 0, 4], [4, 4, 4, 4]]):
+        folder = run / f"island-{island}"
+        assert [event.get("local_steps", 0) for event in events(folder, "round")] == steps
+        assert events(folder, "outlier") == [] and events(folder, "account")[-1]["counts"]["lost"] == {}
+    assert audit_run([run]).problems == []
 
 
 def test_a_run_that_explodes_from_its_first_step_has_diverged(tmp_path: Path) -> None:

@@ -89,6 +89,22 @@ def test_progress_that_awaits_a_verdict_at_the_end_of_the_run_is_merged(fleet_of
     assert fleet.run() == ["done"] and not fleet.check_accounts().total()
 
 
+@pytest.mark.parametrize("fragments, overlap, every", [(1, 0, 2), (1, 0, 8), (1, 3, 8), (2, 0, 4), (2, 1, 4)])
+@pytest.mark.parametrize("jump", [15, 16, 23, 24])
+@pytest.mark.parametrize("peers", [0, 1])
+def test_a_wait_may_pass_later_slots_and_the_end_of_a_token_budget(
+    fleet_of, tmp_path, fragments, overlap, every, jump, peers
+):
+    learners = [Scripted(0, jump=jump, fragments=fragments), Scripted(1, fragments=fragments)][: 1 + peers]
+    budget = 24 * len(learners) * TOKENS
+    fleet = fleet_of(
+        "diloco", learners, 24, sync_every=every, fragments=fragments, overlap=overlap, tokens=budget
+    )
+    assert fleet.run(limit_s=500) == ["done"] * len(learners)
+    assert fleet.check_accounts().keys() <= ({"overwrite"} if overlap else set())
+    assert audit_run([tmp_path]).problems == []
+
+
 @pytest.mark.parametrize("jump, restarts", [(9, 99), (10, 11), (20, 99)])
 def test_a_gossip_round_waits_for_the_verdict(tmp_path, jump, restarts):
     jumping = Island(
