@@ -52,7 +52,7 @@ class SourceOptions:
         from torchtitan_diloco.config.folders import run_folder
         from torchtitan_diloco.config.load import load_config
 
-        loaded = load_config(run)
+        loaded = load_config(run, needs_plugins=False)
         is_hub = loaded.config.transport.urls and os.path.isfile(loaded.config.syncer.tokens)
         if not is_hub or any(run_folder(loaded.config).glob("island-*")):
             return ""
@@ -116,7 +116,7 @@ def run_folders(run: Path, island: int | None = None) -> list[Path]:
     from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
     from torchtitan_diloco.config.parsing.islands import for_island
 
-    config = load_config(run).config
+    config = load_config(run, needs_plugins=False).config
     views = [config, *(for_island(config, table.id) for table in config.islands)]
     pattern = f"island-{'*' if island is None else island}"
     found = {folder.resolve(): folder for folder in map(run_folder, views) if any(folder.glob(pattern))}

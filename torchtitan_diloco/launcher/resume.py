@@ -56,7 +56,7 @@ def decide(folder: RunFolder, config: RunConfig, *, fresh: bool) -> Decision:
         )
     lost = "" if earlier.data else f"; {RUN} cannot be read, so its training data cannot be verified"
     try:
-        before = load_config(earlier.config_file).config
+        before = load_config(earlier.config_file, needs_plugins=False).config
     except UserError:  # corrupt file; the islands still compare their shared settings
         before, lost = config, f"{lost}; {CONFIG} cannot be read, so the current settings apply"
     # Judge completion by the previous island count.

@@ -160,6 +160,17 @@ def test_readers_of_a_finished_run_need_no_plugins(load):
         load(text)
 
 
+@pytest.mark.parametrize(
+    "line", ["rollback {} --list", "export {} -o out --format hf", "eval {}", "status {}"]
+)
+def test_commands_that_read_a_run_find_its_folder_without_its_plugin(line, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "run.toml").write_text("semi_sync.outer = {name = 'lion', options.b = 1}")
+    assert dispatch(line.format("run.toml").split()) == 2
+    error = capsys.readouterr().err
+    assert "outputs/run" in error and "lion" not in error
+
+
 def test_plan_counts_the_state_and_the_temporaries(load):
     def memory(name):
         config = load(flags=f"--transport.kind hub --semi_sync.outer.name {name}").config

@@ -240,3 +240,12 @@ def test_whether_a_run_is_finished_is_decided_by_its_own_number_of_islands(
     assert decision.plan is answer
     if answer is Plan.CONTINUE:
         assert decision.why.endswith(f" with {islands} islands instead of 2") == (islands != 2)
+
+
+def test_a_run_whose_plugin_is_missing_is_not_continued_with_another_optimizer(tmp_path: Path) -> None:
+    (tmp_path / "now.toml").write_text("")
+    folder = RunFolder(tmp_path / "run")
+    folder.write("semi_sync.outer = {name = 'lion', options.b = 1}", {"run_id": "x"})
+    (tmp_path / "run" / "island-0" / "checkpoint" / "step-4").mkdir(parents=True)
+    with pytest.raises(UserError, match=r'semi_sync\.outer\.name was "lion"'):
+        decide(folder, load_config(tmp_path / "now.toml").config, fresh=False)
