@@ -53,6 +53,10 @@ _added: dict[str, set[str]] = {setting: set() for setting in EXTENSIBLE}
 Entry = TypeVar("Entry")
 
 
+class PluginError(ValueError):
+    """A plug-in cannot be imported, or its options or state differ from those of the run."""
+
+
 class Registry(Generic[Entry]):
     """The implementations that one of the ``EXTENSIBLE`` settings selects by name.
 
@@ -117,12 +121,12 @@ def load_declared(setting: str, name: str) -> None:
 
 
 def import_plugin(setting: str, name: str) -> None:
-    """Like ``load_declared``, but raises ValueError for any error in the plug-in's module."""
+    """Like ``load_declared``, but raises PluginError for any error in the plug-in's module."""
     try:
         if name not in SHIPPED[setting] and name not in _added[setting] and name in installed(setting):
             load_declared(setting, name)
     except Exception as error:
-        raise ValueError(
+        raise PluginError(
             f'the plug-in "{name}" cannot be imported ({type(error).__name__}: {error}); correct the package '
             f"{installed(setting)[name]}, or install what it lacks"
         ) from error

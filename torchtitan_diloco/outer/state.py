@@ -42,6 +42,7 @@ from torchtitan_diloco.outer.moments import MOMENTS
 from torchtitan_diloco.outer.norms import StepNorms
 from torchtitan_diloco.outer.offload import offload
 from torchtitan_diloco.outer.optim.base import MOMENTUM_BUFFER, OuterOptimizer
+from torchtitan_diloco.outer.registry import PluginError
 from torchtitan_diloco.outer.rollback import Rollback, combined_lineage, generation_of, rollbacks_of
 from torchtitan_diloco.outer.slots import SlotClock
 
@@ -422,7 +423,10 @@ class OuterState:
         if entry["version"] > 0 and {*names} - {*MOMENTS} != {*self.optimizer.state_names} - {
             MOMENTUM_BUFFER
         }:
-            raise ValueError("it holds the state of another outer optimizer; set semi_sync.outer.name back")
+            raise PluginError(
+                "it holds the state of another outer optimizer; set semi_sync.outer.name back, or install the version "
+                "of its plug-in that wrote the state"
+            )
         try:
             return {name: tensors[f"{name}.{i}"] for name in names}
         except KeyError as error:

@@ -2,10 +2,13 @@
 
 import json
 import re
+import sys
+from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
 import pytest
+import torch
 
 from benchmarks.harness import hub_islands
 from benchmarks.harness.hub_islands import RUN, fragments_of, settings_of
@@ -14,10 +17,14 @@ from tests.helpers.features import island_at, state_files
 from tests.helpers.plugins import FILES, scratch_packages
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.storage.store import FileStore, Snapshot
 from torchtitan_diloco.hub.workers.pool import WorkerPool
 from torchtitan_diloco.net import hub_messages
 from torchtitan_diloco.net.hub_messages import RunSpec
+from torchtitan_diloco.outer import registry
+from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.registry import OUTER
+from torchtitan_diloco.outer.state import OuterState
 
 MUON = {OUTER: "muon", "semi_sync.outer.options.ns_steps": 2}
 INSTALL = r'the run uses the outer optimizer "muon", .*; install the package muon-plugin on the '
@@ -42,6 +49,34 @@ def test_a_hub_without_it_refuses_islands_and_keeps_its_state(tmp_path: Path) ->
     with without, pytest.raises(UserError, match=f"needs a plug-in: {INSTALL}hub"), serving(tmp_path / "hub"):
         pass
     assert state_files(tmp_path / "hub") == stored
+
+
+@pytest.mark.parametrize(
+    "old, new",
+    [
+        ("from dataclasses", "from absent"),
+        ("ns_steps", "iterations"),
+        ('["momentum"]', '["momentum", "more"]'),
+    ],
+    ids=["import", "options", "state"],
+)
+def test_a_hub_with_another_version_of_it_does_not_call_its_state_damaged(
+    tmp_path: Path, spec: RunSpec, old: str, new: str
+) -> None:
+    store = FileStore(tmp_path / "hub")
+    state = OuterState.found(spec.fragments(), spec.optimizer(), [torch.zeros(10)])
+    state.commit(0, 0, state.outer_step(0, 0)(Merged.of(torch.ones(10))), [0], 1, {}, {})
+    store.save(Snapshot(spec, state))
+    store.close()
+    (tmp_path / "packages/muon/muon_plugin.py").write_text(FILES["outer_muon.py"].replace(old, new))
+    del sys.modules["muon_plugin"]
+    registry._added[OUTER].remove("muon")  # as in a new process
+    with (
+        closing(FileStore(tmp_path / "hub")) as store,
+        pytest.raises(UserError, match="needs a plug-in") as raised,
+    ):
+        store.load()
+    assert "move it away" not in str(raised.value)
 
 
 def test_a_worker_without_it_is_named(spec: RunSpec) -> None:

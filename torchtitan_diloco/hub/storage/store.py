@@ -51,6 +51,7 @@ from torchtitan_diloco.net.amendments import Entry
 from torchtitan_diloco.net.hub_messages import RunSpec, SlotRecord
 from torchtitan_diloco.outer.features import MissingFeature, MissingPlugin
 from torchtitan_diloco.outer.identity import Identity
+from torchtitan_diloco.outer.registry import PluginError
 from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of, since
 from torchtitan_diloco.outer.state import OuterState
 
@@ -285,7 +286,7 @@ class FileStore(Store):
                 raise ValueError(
                     f"it expects {data['journal']} lines of journal.jsonl, whose end is missing ({self._count})"
                 )
-        except MissingPlugin as error:
+        except (MissingPlugin, PluginError) as error:
             raise UserError(f"{manifest} needs a plug-in: {error}") from error
         except MissingFeature as error:
             raise UserError(f"{manifest} is from a newer version: {error}") from error

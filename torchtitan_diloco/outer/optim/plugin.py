@@ -1,8 +1,10 @@
 """Run the step function of a plug-in as an outer optimizer."""
 
+import logging
 import traceback
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any, Self
 
 import torch
@@ -14,6 +16,9 @@ from torchtitan_diloco.outer.optim.lr_schedule import Schedule
 from torchtitan_diloco.outer.optim.registry import PLUGIN_STATE, OuterContext, OuterSettings, outer_optimizer
 from torchtitan_diloco.outer.optim.reproducible import Reproducible
 from torchtitan_diloco.outer.plugin_options import build_options
+from torchtitan_diloco.outer.registry import PluginError
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -36,7 +41,7 @@ class PluginOptimizer(OuterOptimizer):
         try:
             build_options(entry.options, settings.options)
         except ValueError as error:
-            raise ValueError(f'semi_sync.outer.options of "{name}": {error}') from error
+            raise PluginError(f'semi_sync.outer.options of "{name}": {error}') from error
         options, stored = dict(settings.options), entry.state(settings)
         return cls(
             settings.lr, settings.momentum, schedule=schedule, name=name, options=options, stored=stored
@@ -80,13 +85,14 @@ class PluginOptimizer(OuterOptimizer):
         context = OuterContext(
             self.lr, self.momentum, count, name, build_options(entry.options, self.options)
         )
+        must_move = count == 1 and self.lr > 0 and bool(delta.any())
         gradient = scratch.copy_(delta).view(shape)
         weights = delta.copy_(anchor).view(shape)
         buffers = {
             key.removeprefix(PLUGIN_STATE): (each.copy_(old[key]) if key in old else each.zero_()).view(shape)
             for key, each in new.items()
         }
-        state = dict(buffers)
+        state = {key: each.view(shape) for key, each in buffers.items()}
         assert entry.step is not None
         who = f'semi_sync.outer.name: the outer optimizer "{self.name}"'
         try:
@@ -103,9 +109,22 @@ class PluginOptimizer(OuterOptimizer):
                 f"{who} must keep the state {list(buffers)} in the shape of the weights, but left {list(state)}; "
                 "list every state tensor in register_outer_optimizer(state=...)"
             )
-        assigned = {key: each.clone() for key, each in state.items() if each is not buffers[key]}
-        for key, each in assigned.items():  # cloned first, since one buffer may be assigned to another
-            buffers[key].copy_(each)
+        # An assignment to ``state[key]`` or to ``.data`` leaves the result in other memory, or in another buffer.
+        results = [(delta.view(shape), weights), *((buffers[key], each) for key, each in state.items())]
+        assigned = [(buffer, each.clone()) for buffer, each in results if not each.is_set_to(buffer)]
+        for buffer, each in assigned:
+            buffer.copy_(each)
+        if must_move and torch.equal(delta, anchor):
+            _warn_of_unchanged_weights(self.name)
+
+
+@cache
+def _warn_of_unchanged_weights(optimizer: str) -> None:
+    logger.warning(
+        'the first step of the outer optimizer "%s" left weights unchanged; unless that is intended, update them in '
+        "place, as in weights -= update, and not with weights = weights - update",
+        optimizer,
+    )
 
 
 def _place_of(error: Exception) -> str:

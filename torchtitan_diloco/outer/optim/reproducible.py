@@ -144,7 +144,23 @@ _REDUCING: dict[str, Callable[..., Tensor]] = {
     ),
 }
 _EXTREMES = ("max", "min", "amax", "amin")
-_NEEDS_WHOLE = {*_REDUCING, *_EXTREMES, "std", "var", "median", "quantile", "topk", "kthvalue", "sort"}
+_NEEDS_WHOLE = {
+    *_REDUCING,
+    *_EXTREMES,
+    *(
+        "sort",
+        "argsort",
+        "topk",
+        "cumsum",
+        "cumprod",
+        "normalize",
+        "softmax",
+        "log_softmax",
+        "layer_norm",
+        "rms_norm",
+    ),
+}
+"""Operations that mix the values of a tensor. Any other that reduces their number is recognized by its result."""
 _EXACT = {
     *_EXTREMES,
     *"""add sub rsub mul div rdiv rtruediv true_divide reciprocal neg abs sign sgn round floor ceil trunc clamp clamp_min
@@ -172,10 +188,7 @@ class Reproducible(TorchFunctionMode):
         written = {"__ipow__": "pow_"}.get(func.__name__, func.__name__)
         name = written.strip("_")
         if name in _NEEDS_WHOLE and not self._whole_tensors and not _compares_two(name, args):
-            raise UserError(
-                f'semi_sync.outer.name: the outer optimizer "{self._optimizer}" calls {name} on a slice of the '
-                "parameters, which differs between islands; register it with whole_tensors=True"
-            )
+            raise self._needs_whole(name)
         if name in _EXACT and "alpha" not in kwargs:
             return func(*args, **kwargs)
         if replacement := _ELEMENTWISE.get(name) or _REDUCING.get(name):
@@ -186,8 +199,27 @@ class Reproducible(TorchFunctionMode):
             else:
                 target = args[0] if written == f"{name}_" else kwargs.get("out")
                 return result if target is None else target.copy_(result)
+        returned = pool_of("outer-step", 1).submit(func, *args, **kwargs).result()
+        is_reduced = 0 < _largest(returned) < _largest([*args, *kwargs.values()]) and not name.startswith(
+            "new"
+        )
+        if is_reduced and not self._whole_tensors:
+            raise self._needs_whole(name)
         _warn_once(self._optimizer, name)
-        return pool_of("outer-step", 1).submit(func, *args, **kwargs).result()
+        return returned
+
+    def _needs_whole(self, operation: str) -> UserError:
+        return UserError(
+            f'semi_sync.outer.name: the outer optimizer "{self._optimizer}" calls {operation} on a slice of the '
+            "parameters, which differs between islands; register it with whole_tensors=True"
+        )
+
+
+def _largest(value: Any) -> int:
+    """Return the number of values in the largest tensor among nested lists and tuples, or 0."""
+    if isinstance(value, list | tuple):
+        return max(map(_largest, value), default=0)
+    return value.numel() if isinstance(value, Tensor) else 0
 
 
 def _compares_two(name: str, args: Sequence[Any]) -> bool:

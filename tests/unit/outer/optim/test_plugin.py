@@ -60,6 +60,27 @@ def test_nesterov_as_a_plugin_has_the_bits_of_the_built_in_one(whole):
     assert plugin.digest == built_in.digest and torch.equal(plugin.extra["outer_exp_avg"], built_in.momentum)
 
 
+@pytest.mark.parametrize("whole", [False, True])
+def test_a_rule_may_assign_to_data(whole):
+    @register_outer_optimizer("heavy_ball", state=["m"], whole_tensors=whole)
+    def heavy_ball(weights, delta, state, context):
+        state["m"].data = state["m"].data * context.momentum + delta
+        weights.data = weights.data - context.lr * state["m"]
+
+    plugin, built_in = trained("heavy_ball").states[0], trained("sgd", nesterov=False).states[0]
+    assert plugin.digest == built_in.digest and torch.equal(plugin.extra["outer_m"], built_in.momentum)
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_a_rule_that_only_rebinds_the_weights_is_logged_once(in_place, caplog):
+    @register_outer_optimizer(name := f"in_place_{in_place}", whole_tensors=True)
+    def step(weights, delta, state, context):
+        weights = weights.sub_(delta) if in_place else weights - delta
+
+    trained(name)
+    assert caplog.text.count("left weights unchanged") == (not in_place)
+
+
 def test_a_rule_gets_each_tensor_with_its_name_shape_rate_and_step():
     seen = []
 
@@ -105,6 +126,27 @@ def test_a_rule_with_a_mistake_is_stopped(step, message):
     register_outer_optimizer("wrong")(step)
     with pytest.raises(UserError, match=message):
         trained("wrong")
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "torch.cosine_similarity(a, a, dim=0)",
+        "torch.nn.functional.normalize(a, dim=0)",
+        "torch.einsum('i,i', a, a)",
+        "torch.std_mean(a)",
+        "a.median()",
+        "a.softmax(0)",
+        "a.argsort()",
+        "(a > 0).count_nonzero()",
+    ],
+)
+def test_an_elementwise_rule_cannot_mix_the_values_of_a_slice(expression):
+    names = {"torch": torch, "a": normal(7)}
+    with Reproducible(expression, False):
+        eval("a.exp().tanh_().erf().numpy(), torch.max(a, a), a.new_tensor(1)", names)
+        with pytest.raises(UserError, match="whole_tensors=True"):
+            eval(expression, names)
 
 
 @pytest.mark.parametrize(
