@@ -4,6 +4,8 @@ use_directory_urls: false # so that the built site works without a web server
 theme:
   name: readthedocs
   highlightjs: false # it loads from the internet
+extra_css:
+  - site.css
 hooks:
   - scripts/mkdocs_hooks.py
 
