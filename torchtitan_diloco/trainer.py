@@ -89,7 +89,7 @@ class DiLoCoTrainer(Trainer):
         cpu.adapt_model(self.model_parts)
         outlast_signals(self.dataloader)
         partition_training_data(self)
-        keep_hyperparameters(self.optimizers.optimizers)
+        self._optimizer_changes = keep_hyperparameters(self.optimizers.optimizers)
         choose_products(self.optimizers.optimizers, config.emulate_bfloat16)
         self.train_timeout = TrainTimeout(config.comm.train_timeout_seconds, self.parallel_dims)
         self.group = IslandGroup(GROUP_TIMEOUT_S)
@@ -239,7 +239,8 @@ class DiLoCoTrainer(Trainer):
             with suppress(_TrainingComplete):
                 super().train()
         except Rejected as error:
-            raise Rejected(f"{error}; {self._restart_point()}") from None
+            changes = (f"In this job, {change}" for change in self._optimizer_changes)
+            raise Rejected(". ".join((str(error), *changes, self._restart_point()))) from None
         self.finished = self._is_complete()
         if not (self.finished or self.drained):
             self.trace.state("resume", "there is no more data")
@@ -313,8 +314,8 @@ class DiLoCoTrainer(Trainer):
         where = "before the rollback" if saved is None else f"of step {saved}"
         own = "the initial weights" if saved == 0 else f"this island's checkpoint {where}"
         return (
-            f"a restart continues from the global model of about step {self.step} or later if a hub or another island "
-            f"holds it, and otherwise from {own}"
+            f"A restart loads {own}, or a newer global model if a hub or another island holds one. "
+            "It then skips ahead to the run's current step"
         )
 
     def _roll_back(self, rollbacks: Sequence[Rollback], step: int) -> None:

@@ -223,6 +223,14 @@ class DataAssignment:
         if self._feed is not None and outer is not None:
             self._skipped = {name: end for name, (_, end) in self._read(outer).items()}
 
+    def record_guard_exit(self) -> None:
+        """Record in the ledger why the uncommitted samples are lost, before the guard ends the job."""
+        if self._ledger is not None:
+            self._ledger.drop(
+                f"island {self._island} exited after the guard rejected its progress; a restart resumes reading "
+                "at its last checkpoint or earlier"
+            )
+
     def skip(self, positions: Mapping[str, int]) -> None:
         """Report the uncommitted samples before ``positions`` as lost in the following headers. Gateway only."""
         self._skipped |= {name: max(end, self._skipped.get(name, 0)) for name, end in positions.items()}

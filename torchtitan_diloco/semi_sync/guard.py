@@ -156,9 +156,9 @@ class DeltaGuard:
         if not (self._latest and 0 < self._config.max_rejections <= self._stored.rejections):
             return None
         return Rejected(
-            f"semi_sync.guard.max_rejections: {self._stored.rejections} deltas of this island were rejected as outliers, "
-            f"the last because {self._latest}; none of them was merged, so the global model is intact; check this "
-            "island's optimizer settings and its data and have its nodes tested before you start it again"
+            f"semi_sync.guard.max_rejections: {self._stored.rejections} deltas of this island were rejected, "
+            f"the last because {self._latest}. None of them was merged. Check the island's learning rate first, then "
+            "its other optimizer settings, its data and its nodes"
         )
 
     def roll_back(self, slot: int) -> None:

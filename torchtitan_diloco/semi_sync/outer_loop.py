@@ -411,6 +411,7 @@ class OuterLoop(SemiSync):
 
     def _check_rejections(self) -> None:
         if error := self._ask(lambda session: session.guard.error()):
+            self.data.record_guard_exit()
             raise error
 
     def _reset(self, cause: Cause) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.harness.events import events
-from benchmarks.harness.guarded_runs import Case, Island, run
+from benchmarks.harness.guarded_runs import Case, GuardedSite, Island, run
 from benchmarks.harness.virtual_sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from torchtitan_diloco.data.auditing.run_audit import audit_run
@@ -125,3 +125,27 @@ def test_the_warm_up_after_a_rejection_at_a_stop_is_left_to_the_next_job(fleet_o
     before = site.trained
     fleet.run(lambda: site.run_job(3.5))
     assert site.method.rewarm.state() == {"rewarm": [(site.trained - before) // TOKENS, 20]}
+
+
+@pytest.mark.parametrize("method, fragments", [("diloco", 1), ("diloco", 2), ("decoupled", 2)])
+@pytest.mark.parametrize("save_every", [16, 1000])
+def test_a_restart_rereads_rejected_samples_from_the_checkpoint_or_earlier(
+    fleet_of, tmp_path, method, fragments, save_every
+):
+    def lost():
+        report = audit_run([tmp_path])
+        assert report.problems == []
+        return [each for row in report.epochs for each in row.ranges]
+
+    learner = Scripted(0, range(17, 200), fragments=fragments)
+    fleet = fleet_of(method, [learner], 120, fragments=fragments, overlap=0)
+    site = fleet.sites[0] = GuardedSite(**vars(fleet.sites[0]) | {"save_every": save_every})
+    assert fleet.run(lambda: site.run_job(16.5)) == ["walltime"]
+    (end,) = fleet.run()
+    assert "None of them was merged. Check the island's learning rate first" in end
+    assert lost() and all("exited after the guard rejected its progress" in each.cause for each in lost())
+    site.learner.high, saved = (), site.learner.positions()["toy/0"]
+    assert fleet.run() == ["done"]
+    assert all("the guard" in each.cause for each in lost())
+    # The run may end before it has read all of them again.
+    assert not all(any(each.begin <= at < each.end for each in lost()) for at in range(16, saved + 1))

@@ -246,7 +246,10 @@ def _follow(
             continue
         for use, part in (("skipped", entry["skipped"]), ("consumed", entry["consumed"])):
             for island, streams in part.items():
-                cause = f"the weights of island {island} were not finite at slot {entry['slot']}"
+                cause = (
+                    f"the weights of island {island} were not finite at slot {entry['slot']}, or the guard had "
+                    "rejected them"
+                )
                 if "skip_cause" in entry:
                     cause = f"a delta of island {island} before slot {entry['slot']} {entry['skip_cause']}"
                 for name, (begin, end) in streams.items():
