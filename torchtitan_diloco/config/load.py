@@ -22,6 +22,7 @@ from torchtitan_diloco.config.parsing.options import (
     convert_options,
     declared_options,
     default_options,
+    suggest_options,
 )
 from torchtitan_diloco.config.parsing.overrides import parse_overrides, take_config_file
 from torchtitan_diloco.config.parsing.reader import Reader
@@ -262,6 +263,8 @@ class _Loader:
         layers = (self.written, self.command, *(island.layer for island in self.islands))
         found = [problem for layer in layers for problem in convert_options(table, options, owner, layer)]
         self.base.values |= default_options(table, options)
+        if options:
+            suggest_options(table, options, layers, self.problems)
         views: list[Island | None] = [*self.islands] or [None]
         for island in views:
             found += broken_options(table, options, owner, self.layers(island)) if options else ()

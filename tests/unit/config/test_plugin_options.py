@@ -9,7 +9,7 @@ from tests.helpers.plugins import FILES, REPO, scratch_packages
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import ConfigError, agreement, load_config, to_toml
 from torchtitan_diloco.config.parsing.islands import for_island
-from torchtitan_diloco.outer.registry import OUTER, TRANSPORT
+from torchtitan_diloco.outer.registry import EXTENSIBLE, OUTER, TRANSPORT
 from torchtitan_diloco.planning import resources
 from torchtitan_diloco.sweep.grid import read_arms
 
@@ -87,7 +87,12 @@ def test_islands_agree_on_an_optimizers_options_even_at_their_defaults():
         (f"--{NS_STEPS} 0", "command line: semi_sync.outer.options: ns_steps must be at least 1"),
         ("--semi_sync.outer.options.nsteps 2", f"did you mean {NS_STEPS}?"),
         ("--semi_sync.outer.options.pigeon 2", "unknown key; it has: ns_steps"),
-        ("--semi_sync.outer.ns_steps 2", "the keys of a plug-in go in [semi_sync.outer.options]"),
+        ("--semi_sync.outer.ns_steps 2", f"unknown key; did you mean {NS_STEPS}?"),
+        ("--semi_sync.outer.name typed --semi_sync.outer.betas 1", "mean semi_sync.outer.options.betas?"),
+        ("--semi_sync.outer.nesterow true", "did you mean semi_sync.outer.nesterov?"),
+        ("--semi_sync.outer.name muonn", 'installed plug-ins: "muon", "typed"; did you mean "muon"?'),
+        ("--transport.kind pigeon", 'got "pigeon"; installed plug-ins: "tunnel"'),
+        ("--semi_sync.outer.pigeon 2", "the keys of a plug-in go in [semi_sync.outer.options]"),
         ("--semi_sync.outer.adaptive", "needs SGD as the outer optimizer"),
         ("--semi_sync.outer.weight_decay 0.1", 'is read only by "adamw", not by "muon"; remove it'),
         ("--semi_sync.outer.name typed --semi_sync.outer.eps 1", "set semi_sync.outer.options.eps instead"),
@@ -128,6 +133,30 @@ def test_a_broken_plugin_is_a_configuration_error(install, load, source, message
         load(flags="--semi_sync.outer.name odd")
     (problem,) = raised.value.problems
     assert message in problem
+
+
+def test_an_option_outside_its_table_in_a_file_is_suggested(load):
+    text = ISLANDS.replace("transport.options.port", "transport.port")
+    with pytest.raises(ConfigError) as raised:
+        load(f'{text}[semi_sync.outer]\nname = "typed"\nbetas = [0.8]')
+    assert [problem.partition(": ")[2] for problem in raised.value.problems] == [
+        "islands[1].transport.port: unknown key; did you mean transport.options.port?",
+        "semi_sync.outer.betas: unknown key; did you mean semi_sync.outer.options.betas?",
+    ]
+
+
+@pytest.mark.parametrize("setting", sorted(EXTENSIBLE))
+def test_an_unknown_name_lists_the_installed_plugins(install, load, setting):
+    install(setting, "carrier", "")
+    with pytest.raises(ConfigError, match=r'installed plug-ins: "carrier".*did you mean "carrier"'):
+        load(flags=f"--{setting} carrier2")
+
+
+@pytest.mark.usefixtures("install")
+def test_validate_lists_options_after_the_keys_of_their_section(capsys):
+    assert dispatch(["validate", str(QUICKSTART), *MUON]) == 0
+    listed = [line.split()[0] for line in capsys.readouterr().out.splitlines()]
+    assert listed[listed.index(NS_STEPS) - 1].startswith("semi_sync.outer.")
 
 
 def test_islands_have_their_own_transport_options_but_one_optimizer(load):

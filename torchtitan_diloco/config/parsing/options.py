@@ -5,10 +5,11 @@ from dataclasses import MISSING, fields
 from typing import Any
 
 from torchtitan_diloco.config.parsing.layers import Layer, Where, place
-from torchtitan_diloco.config.parsing.suggestions import unknown_item_key
+from torchtitan_diloco.config.parsing.suggestions import unknown_item_key, unknown_key
 from torchtitan_diloco.config.parsing.values import WrongValue, check_value, parse_text
 from torchtitan_diloco.config.schema.fields import Kind, kinds, required
 from torchtitan_diloco.config.traits import transport_options
+from torchtitan_diloco.config.validation.errors import Problems
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
 from torchtitan_diloco.outer.plugin_options import build_options, options_in
 from torchtitan_diloco.outer.registry import OUTER
@@ -64,6 +65,13 @@ def convert_options(table: str, options: type | None, owner: str, layer: Layer) 
             del layer.values[key]
             layer.bad.add(key)
             yield layer.where.get(key), key, str(error)
+
+
+def suggest_options(table: str, options: type, layers: Sequence[Layer], problems: Problems) -> None:
+    """Add the options to the suggestions for unknown keys beside their table, which were reported before the import."""
+    section = table.rpartition(".")[0]
+    for key in {key for layer in layers for key in layer.bad if key.rpartition(".")[0] == section}:
+        problems.reword(key, unknown_key(key), unknown_key(key, kinds(options)))
 
 
 def broken_options(table: str, options: type, owner: str, layers: Sequence[Layer]) -> Iterator[Problem]:

@@ -40,11 +40,14 @@ def _top_sections() -> str:
     return ", ".join(display_name(section) for section in sections() if "." not in section)
 
 
-def unknown_key(path: str) -> str:
-    """Return the error message for an unknown dotted key, with suggestions."""
+def unknown_key(path: str, options: Iterable[str] = ()) -> str:
+    """Return the error message for an unknown dotted key, with suggestions.
+
+    ``options`` names the options of the plug-in that the key's section selects.
+    """
     section, _, leaf = path.rpartition(".")
     hint = f" (the keys of a plug-in go in [{section}.options])" * (f"{section}.options" in TABLES)
-    scored = []
+    scored = [(_likeness(leaf, name) + _SAME_SECTION, f"{section}.options.{name}") for name in options]
     for old, moved in (FAULT_TOLERANCE_MOVED | MOVED).items():
         scored.append((_likeness(leaf, old.rpartition(".")[2]), moved.new))
     for name in keys():

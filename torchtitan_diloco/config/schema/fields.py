@@ -136,9 +136,12 @@ def as_data(section: Any) -> dict[str, Any]:
 
 def items(config: RunConfig) -> Iterator[tuple[str, Any]]:
     """(dotted key, value) of a configuration, in schema order; list items of tables as "data.sources[0].path"."""
+    last_keys = {path.rpartition(".")[0]: path for path in keys()}
+    table_after = {last_keys[table.rpartition(".")[0]]: table for table in TABLES}
     for path in keys():
         yield from leaves(path, get(config, path))
-    yield from options(config).items()
+        if table := table_after.get(path):  # a plug-in's options follow the keys of its section
+            yield from ((f"{table}.{name}", value) for name, value in attrgetter(table)(config).items())
 
 
 def leaves(path: str, value: Any) -> Iterator[tuple[str, Any]]:

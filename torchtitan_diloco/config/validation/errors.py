@@ -66,6 +66,13 @@ class Problems:
             raise ConfigError([*self._lines(), f"{self.file}: stopped after {MAX_PROBLEMS} errors"])
         self.found.append((where == COMMAND_LINE, order, text))
 
+    def reword(self, key: str, old: str, new: str) -> None:
+        """Replace the message ``old`` of a key, wherever the key was written."""
+        self.found = [
+            (is_flag, order, text.removesuffix(old) + new if text.endswith(f"{key}: {old}") else text)
+            for is_flag, order, text in self.found
+        ]
+
     def add_syntax_error(self, text: str, error: Exception) -> None:
         """Record a TOML syntax error with its line number."""
         at = re.search(r" \(at (?:line (\d+), column (\d+)|end of document)\)$", str(error))

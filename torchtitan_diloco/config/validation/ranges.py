@@ -30,6 +30,8 @@ class Range:
     wording: str
     near: tuple[str, ...] = ()
     """Candidates for "did you mean" suggestions."""
+    plugins: Callable[[], list[str]] = list
+    """Returns the names that installed packages add. Called only for an error, since the search is slow."""
 
 
 def _least(bound: float, *also: int) -> Range:
@@ -45,7 +47,10 @@ def _name(setting: str) -> Range:
         words.append("a name that an installed package registers")
     *first, last = words
     return Range(
-        lambda v: registry.is_known(setting, v), f"{', '.join(first)} or {last}" if first else last, shipped
+        lambda v: registry.is_known(setting, v),
+        f"{', '.join(first)} or {last}" if first else last,
+        shipped,
+        lambda: sorted(name for name, package in registry.installed(setting).items() if package),
     )
 
 
@@ -344,6 +349,8 @@ def broken_ranges(config: RunConfig) -> Iterator[tuple[str, str]]:
 def broken_range(value: Any, allowed: Range) -> Iterator[str]:
     """Yield an error message if the value is out of range."""
     if value is not None and not allowed.holds(value):
-        meant = nearest_choice(value, allowed.near) if allowed.near else None
-        hint = f"; did you mean {json.dumps(meant)}?" if meant else ""
+        plugins = allowed.plugins()
+        meant = nearest_choice(value, (*allowed.near, *plugins)) if allowed.near else None
+        hint = f"; installed plug-ins: {', '.join(map(json.dumps, plugins))}" if plugins else ""
+        hint += f"; did you mean {json.dumps(meant)}?" if meant else ""
         yield f"must be {allowed.wording}, got {json.dumps(value, ensure_ascii=False)}{hint}"
