@@ -39,7 +39,6 @@ GROUPS = {
         "forward": "let jobs without outbound access reach the hub through a login node",
         "mirror": "copy a spool between the hub and a site, over ssh or through a bucket",
         "lighthouse": "start the Lighthouse, which tracks membership for the gloo transport",
-        "syncer": "the earlier name of `hub serve`",
     },
     "Train on a cluster": {
         "slurm": "submit and manage an island's Slurm jobs, and list the known sites",
@@ -60,7 +59,10 @@ GROUPS = {
 }
 """The commands by purpose, each with its help line."""
 
-COMMANDS = {name: line for commands in GROUPS.values() for name, line in commands.items()}
+EARLIER_NAMES = {"syncer": "the earlier name of `hub serve`"}
+"""Commands that remain for existing scripts, each with its help line."""
+
+COMMANDS = {name: line for commands in (*GROUPS.values(), EARLIER_NAMES) for name, line in commands.items()}
 """Help line of each command. Only the chosen command's module is imported."""
 
 DRAINING = frozenset({"run", "chaos", "sweep"})
@@ -79,6 +81,7 @@ def usage() -> str:
             f"usage: {PROGRAM} COMMAND ...\n       {PROGRAM} --version\n",
             *groups,
             f"Run {PROGRAM} COMMAND --help for a command's options.",
+            *(f"`{name}`, {line}, still works." for name, line in EARLIER_NAMES.items()),
         )
     )
 

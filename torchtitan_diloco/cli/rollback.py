@@ -74,8 +74,8 @@ def main(argv: Sequence[str]) -> int:
 
 def describe(history: History) -> str:
     """Format the output of --list."""
-    lines = [f"{'step':>10} {'slot':>8} {'merged tokens':>18}  kept as"]
-    lines += [f"{one.step:>10} {one.slot:>8} {one.tokens:>18,}  {one.kept_as}" for one in history.targets]
+    lines = [f"{'step':>10} {'next slot':>10} {'merged tokens':>18}  kept as"]
+    lines += [f"{one.step:>10} {one.slot:>10} {one.tokens:>18,}  {one.kept_as}" for one in history.targets]
     if not history.targets:
         lines = [history.remedy]
     lines += [f"not usable: the {one.kept_as} at step {one.step}: {why}" for one, why in history.damaged]

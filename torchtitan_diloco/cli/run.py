@@ -41,8 +41,8 @@ class RunOptions:
     fresh: bool = False
     """Move an earlier run of this name aside and start from scratch."""
     replay: Annotated[Path | None, shown("FOLDER", "no replay")] = None
-    """Reproduce a finished decoupled run bit for bit from the event tape in its folder. Give the same settings and
-    another job.name.
+    """Reproduce a finished decoupled run bit for bit from its folder, where each island has recorded the decisions
+    that depended on timing (tape.jsonl). Give the same settings and another job.name.
     """
 
 

@@ -132,7 +132,7 @@ def _islands(plan: Estimate) -> Table:
             duration(island.step_s),
             f"{island.utilization:.1%}",
             f"{island.tokens:.3g}",
-            f"{island.node_hours:,.0f}",
+            f"{island.node_hours:,.1f}",
             duration(island.rejoin_s),
             size(sum(island.host_memory.values())),
             size(sum(island.disk.values())),

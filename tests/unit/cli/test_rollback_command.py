@@ -54,7 +54,9 @@ def rollback(*arguments):
 def listed(run, capsys):
     capsys.readouterr()
     assert rollback(run, "--list") == 0
-    return [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()[1:]]
+    heading, *lines = (" ".join(line.split()) for line in capsys.readouterr().out.splitlines())
+    assert not lines or heading == "step next slot merged tokens kept as"
+    return lines
 
 
 def test_the_list_counts_the_runs_steps_and_drops_the_discarded_ones(run, capsys):

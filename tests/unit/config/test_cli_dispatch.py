@@ -74,7 +74,9 @@ def test_no_such_command_is_wrong_usage(argv: list[str], capsys: pytest.CaptureF
 def test_help_names_every_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.dispatch(["--help"]) == 0
     said = capsys.readouterr().out
-    assert all(f"  {name} " in said for name in cli.COMMANDS)
+    assert all(f"  {name} " in said for name in cli.COMMANDS.keys() - cli.EARLIER_NAMES.keys())
+    assert said.endswith("\n`syncer`, the earlier name of `hub serve`, still works.\n")
+    assert said.count("syncer") == 1
 
 
 def test_validate_prints_every_value_with_its_origin(capsys: pytest.CaptureFixture[str]) -> None:
@@ -89,6 +91,7 @@ def test_validate_prints_every_value_with_its_origin(capsys: pytest.CaptureFixtu
     assert shown["debug.dump_sends"] == ["false", "default"]
     assert shown["data.sources[0].prepare_from"][0] == '"bundled:kjv"'
     assert shown["lr_scheduler.decay_ratio"] == ["(absent)", "default"]
+    assert "hub.dir" in shown and not any(key.startswith("syncer.") for key in shown)
 
 
 def test_validate_reports_the_problems_of_all_files_and_prints_nothing_else(
