@@ -16,7 +16,7 @@ from torchtitan_diloco.config.load import ConfigError, Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.catalog import flavor_shape
-from torchtitan_diloco.config.schema.fields import display_name, items, leaves
+from torchtitan_diloco.config.schema.fields import items, leaves
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape, configured_shape
 from torchtitan_diloco.config.schema.titan_names import is_user_base
@@ -156,7 +156,7 @@ def _checked_shape(config: RunConfig) -> Shape:
 def render(resolved: Resolved) -> Iterator[Text]:
     """The resolved configuration, one line per key: ``key = value   origin``; defaults are dimmed."""
     yield Text(f"{resolved.path}: valid", style="bold")
-    rows = [(display_name(key), shown(value), resolved.origins[key]) for key, value in items(resolved.config)]
+    rows = [(key, shown(value), resolved.origins[key]) for key, value in items(resolved.config)]
     name_width = max(len(key) for key, _, _ in rows)
     value_width = max(len(value) for _, value, _ in rows if len(value) <= 40)
     for key, value, origin in rows:

@@ -91,7 +91,7 @@ def test_validate_prints_every_value_with_its_origin(capsys: pytest.CaptureFixtu
     assert shown["debug.dump_sends"] == ["false", "default"]
     assert shown["data.sources[0].prepare_from"][0] == '"bundled:kjv"'
     assert shown["lr_scheduler.decay_ratio"] == ["(absent)", "default"]
-    assert "hub.dir" in shown and not any(key.startswith("syncer.") for key in shown)
+    assert "syncer.dir" in shown  # scripts of earlier releases read this name
 
 
 def test_validate_reports_the_problems_of_all_files_and_prints_nothing_else(
