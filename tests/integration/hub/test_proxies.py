@@ -74,7 +74,7 @@ def test_the_way_to_this_machine_and_to_what_no_proxy_names_is_direct(
 def test_a_proxy_that_cannot_be_used_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTPS_PROXY", "gopher://site:70")
     config = TransportConfig(kind="hub", urls=["https://hub.test"])
-    with pytest.raises(UserError, match="HTTPS_PROXY"):
+    with pytest.raises(UserError, match="https_proxy"):
         HubLink(config, RUN, Member(0, "a"), 1, TokenBucket(0.0))
 
 
@@ -84,6 +84,6 @@ def test_a_proxy_that_cannot_be_is_refused_in_one_sentence_that_keeps_its_passwo
 ) -> None:
     monkeypatch.setenv("HTTPS_PROXY", proxy)
     config = TransportConfig(kind="hub", urls=["https://hub.example.org"])
-    with pytest.raises(UserError, match="correct HTTPS_PROXY") as caught:
+    with pytest.raises(UserError, match="correct https_proxy") as caught:
         HubLink(config, RUN, Member(0, "a"), 1, TokenBucket(0))
     assert "hunter2" not in str(caught.value)

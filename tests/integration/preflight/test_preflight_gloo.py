@@ -272,7 +272,7 @@ def test_a_name_server_that_does_not_answer_holds_up_nothing(monkeypatch: pytest
 def test_wrong_usage_is_one_sentence(tmp_path: Path) -> None:
     file = write(tmp_path, "http://127.0.0.1:9", (0, 0))
     for arguments, sentence in (
-        ((), "error: --island: specify which of the [[islands]] this is (0, 1)"),
+        ((), "error: --island: specify which of the [[islands]] this is (0, 1), or give --hub"),
         (("--island", "2"), "error: --island 2: there is no such island; there are 0, 1"),
         (("--island.id", "1", "--island", "0"), "error: --island.id 1 and --island 0 set the same thing"),
         (("--island", "0", "--wait", "-1"), "error: --wait -1: give a number of seconds"),
