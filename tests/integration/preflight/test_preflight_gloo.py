@@ -274,8 +274,14 @@ def test_wrong_usage_is_one_sentence(tmp_path: Path) -> None:
     for arguments, sentence in (
         ((), "error: --island: specify which of the [[islands]] this is (0, 1), or give --hub"),
         (("--island", "2"), "error: --island 2: there is no such island; there are 0, 1"),
-        (("--island.id", "1", "--island", "0"), "error: --island.id 1 and --island 0 set the same thing"),
-        (("--island", "0", "--wait", "-1"), "error: --wait -1: give a number of seconds"),
+        (
+            ("--island.id", "1", "--island", "0"),
+            "error: --island.id 1 and --island 0 set the same thing differently; give only one",
+        ),
+        (
+            ("--island", "0", "--wait", "-1"),
+            "error: --wait -1: give a number of seconds, at least 0 and less than a day",
+        ),
     ):
         one = Preflight(file, *arguments).end()
         assert (one.code, one.output.strip()) == (2, sentence)
