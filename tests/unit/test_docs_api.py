@@ -48,7 +48,7 @@ def test_example_codec_loads_by_entry_point_and_merges(install) -> None:
 
 @pytest.mark.slow  # imports TorchTitan
 def test_supported_names_exist() -> None:
-    rows = re.findall(r"^\| `([\w.]+)` \| ([^|]+) \|", PAGE, re.M)
+    rows = re.findall(r"^\| `([\w.]+)` \| ([^|]+) \|", PAGE.partition("## Supported names")[2], re.M)
     assert rows
     for path, listed in rows:
         module = importlib.import_module(f"torchtitan_diloco.{path}")
