@@ -3,7 +3,8 @@
     python -m tests.simulator python -m benchmarks.device_counts
 
 One island of two ranks trains selftest's model. Copies are those beyond TorchTitan's, per shard and sync interval.
-An ordinary step is one that copies no fragment.
+An ordinary step is one that copies no fragment. The guard reads the losses, but its margin is so wide that the noise of
+these tiny batches starts no comparison, which would copy every shard.
 """
 
 import argparse
@@ -25,7 +26,7 @@ COUNTED = range(SYNC_EVERY + 4, 3 * SYNC_EVERY + 4)
 COMMON = (
     f"--islands=1 --ranks=2 --max-restarts=0 --training.steps={COUNTED.stop + 1} --semi_sync.sync_every={SYNC_EVERY} "
     f"--training.seq_len=16 --model.n_layers={LAYERS} --metrics.log_freq=1000 --validation.enable=false "
-    "--checkpoint.enable=false"
+    "--checkpoint.enable=false --semi_sync.guard.loss_rise=10"
 )
 OUTER_LOOPS = {
     "diloco": "--semi_sync.method=diloco",
