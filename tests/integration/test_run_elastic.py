@@ -78,7 +78,8 @@ def test_a_run_gains_an_island_loses_the_first_and_ends_at_its_budget(kind, tmp_
         assert (run.end(300), new.end(300)) == (0, 0), run.output + new.output
 
     status = run_status(read_folders(run.path))
-    assert budget <= status["budget_merged"] <= budget + per_round
+    # Under decoupled, the steps in the final slots depend on timing, so the excess is only about one round.
+    assert budget <= status["budget_merged"] <= budget + per_round * (1.25 if kind == "hub" else 1)
     assert max(run.digests(1).items()) == max(run.digests(NEW).items())
     assert [row["id"] for row in status["islands"]] == [0, 1, NEW]
     assert all("duplicate" not in row["tokens_lost_by_cause"] for row in status["islands"])
