@@ -24,6 +24,7 @@ import logging
 import os
 import re
 import runpy
+import shutil
 import socket
 import sys
 import tempfile
@@ -207,7 +208,6 @@ def record_values(output: Path) -> None:
     """Record what the release reads from the archive, and how it trains on from there."""
     from tests.unit.compat import scenario
 
-    sys.path.append(str(scenario.PLUGIN))
     values = {}
     runs = (scenario.resume, scenario.train_with_plugin, scenario.train_with_minimal_method)
     functions = [*scenario.READERS.values(), *runs]
@@ -219,6 +219,10 @@ def record_values(output: Path) -> None:
         from tests.unit.compat import formats_0_3
 
         functions += [*formats_0_3.READERS.values(), formats_0_3.resume_leased, formats_0_3.resume_sparse]
+    if (output / "formats_0_4.zip").exists():
+        from tests.unit.compat import formats_0_4
+
+        functions += [*formats_0_4.READERS.values(), *formats_0_4.RESUMES.values()]
     for function in functions:
         with scratch():
             for file in output.glob("*.zip"):
@@ -260,6 +264,9 @@ def main() -> None:
             XDG_CACHE_HOME=os.path.abspath("cache"),
         )
         record_interface(release, output)
+        sys.path.append(str(ROOT / "tests/unit/compat/plugin"))
+        if (script := release / "slurm/island.sbatch").exists() and output.name not in ALL_NAMES[:2]:
+            shutil.copyfile(script, output / script.name)
         if not options.keep_archive:
             store_runs()
             archive(release, output / "stored.zip", FILES)
@@ -273,6 +280,11 @@ def main() -> None:
 
                 formats_0_3.store()
                 archive(release, output / "formats_0_3.zip", formats_0_3.FILES)
+            if options.commit not in ALL_NAMES:
+                from tests.unit.compat import formats_0_4
+
+                formats_0_4.store()
+                archive(release, output / "formats_0_4.zip", formats_0_4.FILES)
         record_values(output)
 
 

@@ -31,7 +31,7 @@ from torchtitan_diloco.observe.tape import has_fused_rda
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.amendments import LR_SCALE
 
-RELEASES = {"0.1.0": "3be8548", "0.2.0": "0724af7", "0.3.0": "20a7717"}
+RELEASES = {"0.1.0": "3be8548", "0.2.0": "0724af7", "0.3.0": "20a7717", "0.4.0": "9c3d9bf2"}
 
 pytestmark = pytest.mark.titan03  # releases before 0.3.0 do not support TorchTitan 0.4
 
@@ -69,6 +69,7 @@ def unpack(commit, folder):
     [
         ("0.2.0", "decoupled", "hub"), ("0.2.0", "diloco", "hub"), ("0.2.0", "diloco", "spool"),
         ("0.3.0", "decoupled", "hub"), ("0.3.0", "diloco", "spool"),
+        ("0.4.0", "decoupled", "hub"), ("0.4.0", "decoupled", "spool"),
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("hub_version", ["old", "new"])
@@ -99,9 +100,13 @@ def test_an_old_and_a_new_island_end_with_the_same_model(
             assert island.end(300) == 0, island.output[-4000:] + hub.log.read_text()[-2000:]
         status = run_status(RemoteRun(hub.url).read())
         assert hub.terminate() == 0
-    # An old hub drops the versions from the islands' reports. A spool island's report may still be on its way.
+    # A hub before 0.4.0 drops the versions from the islands' reports. A spool island's report may still be on its way.
     shown = [status["hub_version"], *(row["version"] for row in status["islands"])]
-    expected = [UNVERSIONED, None, None] if hub_version == "old" else [__version__, __version__, UNVERSIONED]
+    old = release if release >= "0.4.0" else UNVERSIONED
+    if hub_version == "new":
+        expected = [__version__, __version__, old]
+    else:
+        expected = [old, None, None] if old == UNVERSIONED else [old, old, __version__]
     assert shown == expected or (kind == "spool" and shown == [*expected[:2], None])
     run = islands[0]
     assert max(run.digests(0)) == max(run.digests(1)) == max(run.common_digests())
@@ -143,7 +148,7 @@ def test_an_old_hub_refuses_newer_codec_settings_by_name(released, tmp_path):
                 island.join()
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0"])
 def test_an_old_hub_refuses_a_feature_by_name_and_keeps_a_stored_run(release, package_of, tmp_path):
     hub, spool = HubProcess(tmp_path, spools=[str(tmp_path / "spool")]), tmp_path / "spool"
     upgrade = r"feature example; upgrade torchtitan-diloco to 0\.5\.0 or newer on the hub.*0\.3\.0 or older"

@@ -3,6 +3,7 @@
 Everything in this folder uses the import paths of the releases on purpose. Do not update them when modules move.
 """
 
+import argparse
 import ast
 import dataclasses
 import inspect
@@ -13,6 +14,7 @@ from pathlib import Path
 from typing import Any, get_args
 from unittest import mock
 
+import pytest
 import tyro
 from starlette.routing import Route
 
@@ -26,9 +28,14 @@ from torchtitan_diloco.hub.service import Service
 from torchtitan_diloco.hub.worker import WorkerService
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ("3be8548", "0724af7", "20a7717")
+RELEASES = ("3be8548", "0724af7", "20a7717", "9c3d9bf2")
 """The commits of releases 0.1.0, 0.2.0 and so on. Each has a folder in ``RELEASED``."""
 REQUIRED = "<required>"
+
+
+def newest_is_quick(releases: tuple[str, ...]) -> list[Any]:
+    """Return the releases as parameters. Only the newest runs in the quick tier, which would otherwise grow with each."""
+    return [*(pytest.param(release, marks=pytest.mark.ci) for release in releases[:-1]), releases[-1]]
 
 
 def recorded(release: str, name: str) -> Any:
@@ -107,13 +114,26 @@ def _spellings(field: dataclasses.Field[Any]) -> list[str]:
     return [usual, *(other if other.startswith("-") else "" for other in others)]
 
 
+def _argparse_flags(parser: argparse.ArgumentParser) -> dict[str, Any]:
+    found = {}
+    for action in parser._actions:
+        for flag in action.option_strings or [str(sum(map(str.isdigit, found)))]:
+            found[flag] = REQUIRED if action.required else action.default
+    return plain(found)
+
+
 def flags(command: str) -> dict[str, dict[str, Any]]:
     """Return subcommand ("" for none) -> flag, or index of a positional argument -> default."""
-    with mock.patch.object(tyro, "cli", side_effect=SystemExit) as parse:
+    with (
+        mock.patch.object(tyro, "cli", side_effect=SystemExit) as parse,
+        mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True) as print_help,
+    ):
         try:
             assert dispatch([command, "--help"]) == 0
             return {}  # it parses its arguments itself
         except SystemExit:
+            if not parse.called:  # the standalone programs
+                return {"": _argparse_flags(print_help.call_args.args[0])}
             options = parse.call_args.args[0]
     found: dict[str, dict[str, Any]] = {}
     for choice in get_args(options) or [options]:

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from tests.unit.compat import formats, scenario
-from tests.unit.compat.interface import RELEASED, RELEASES, plain, recorded
+from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
 from tests.unit.compat.test_released_runs import TRAINING_TOLERANCE, assert_contains
 from torchtitan_diloco.data.prepare import ensure_prepared
 from torchtitan_diloco.data.run_audit import audit_run
@@ -19,7 +19,7 @@ from torchtitan_diloco.data.stamp import Stamp, open_corpus, verify_once
 DECOUPLED = Path("outputs/decoupled")
 
 
-@pytest.fixture(autouse=True, params=RELEASES[1:])
+@pytest.fixture(autouse=True, params=newest_is_quick(RELEASES[1:]))
 def values(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     for name in ("stored.zip", "formats.zip"):
         with zipfile.ZipFile(RELEASED / request.param / name) as archive:

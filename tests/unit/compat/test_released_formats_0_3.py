@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from tests.unit.compat import formats_0_3
-from tests.unit.compat.interface import RELEASED, RELEASES, plain, recorded
+from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
 from tests.unit.compat.test_released_runs import TRAINING_TOLERANCE, assert_contains
 
 
-@pytest.fixture(autouse=True, params=RELEASES[2:])
+@pytest.fixture(autouse=True, params=newest_is_quick(RELEASES[2:]))
 def values(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     for file in (RELEASED / request.param).glob("*.zip"):
         with zipfile.ZipFile(file) as archive:

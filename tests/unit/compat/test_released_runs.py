@@ -12,7 +12,7 @@ import pytest
 
 from tests.helpers.timeouts import HANG_S
 from tests.unit.compat import scenario
-from tests.unit.compat.interface import RELEASED, RELEASES, plain, recorded
+from tests.unit.compat.interface import RELEASED, RELEASES, newest_is_quick, plain, recorded
 from torchtitan_diloco.cli.local.earlier import Plan, decide, require_same_data
 from torchtitan_diloco.cli.local.folder import RunFolder
 from torchtitan_diloco.cli.local.launch import prepare_data
@@ -20,6 +20,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.exchange.transport import register_transport
 from torchtitan_diloco.outer.codec.registry import register_codec
 from torchtitan_diloco.outer.names import add
+from torchtitan_diloco.outer.optim.registry import register_outer_optimizer
 from torchtitan_diloco.outer.registry import Registry
 from torchtitan_diloco.semi_sync.method import register_semi_sync
 
@@ -27,7 +28,7 @@ TRAINING_TOLERANCE = 3e-3
 """Kernels round differently from one processor to another. One inner step moves a parameter by about 2e-2."""
 
 
-@pytest.fixture(autouse=True, params=RELEASES)
+@pytest.fixture(autouse=True, params=newest_is_quick(RELEASES))
 def values(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Unpack a release's files into the working directory, and return the values that it recorded."""
     with zipfile.ZipFile(RELEASED / request.param / "stored.zip") as archive:
@@ -41,7 +42,7 @@ def plugin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Install the plug-in for one test. Registries have no public way to remove a name, so it is searched for."""
     monkeypatch.syspath_prepend(scenario.PLUGIN)
     yield
-    for function in (register_semi_sync, register_transport, register_codec, add):
+    for function in (register_semi_sync, register_transport, register_codec, register_outer_optimizer, add):
         for name, value in function.__globals__.items():
             value = value.entries if isinstance(value, Registry) else value
             if not name.startswith("__") and isinstance(value, dict):
