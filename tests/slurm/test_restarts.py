@@ -164,7 +164,8 @@ def test_a_job_continues_without_a_node_that_fails_preflight_even_under_export_n
     )
 
 
-def test_a_copy_of_the_released_script_still_trains(login: LoginNode) -> None:
-    script = REPO / "tests/unit/compat/released/20a7717/island.sbatch"
-    job, run = login.sbatch("released", "--training.steps", "3", script=script), login.run("released")
+@pytest.mark.parametrize("release", ["20a7717", "9c3d9bf2"])
+def test_a_copy_of_the_released_script_still_trains(login: LoginNode, release: str) -> None:
+    script = REPO / "tests/unit/compat/released" / release / "island.sbatch"
+    job, run = login.sbatch(release, "--training.steps", "3", script=script), login.run(release)
     assert run.end_of(job) == ("COMPLETED", "0:0") and run.steps(job) == [1, 2, 3]
