@@ -1,5 +1,7 @@
 """Digests of a few slots at a hub, from inputs that are the same on every machine. Release 0.3.0 can run this module too."""
 
+from dataclasses import replace
+
 import numpy as np
 import torch
 import xxhash
@@ -45,6 +47,16 @@ def merger_of(codec, rule="mean", **options):
     return merger
 
 
+def digests_of(codec):
+    """Return the digests of the mean, the mean by tensor, and RDA on the path whose bits are the same on every CPU.
+
+    RDA merges experts as whole tensors unless the block divides them, and the norms then come from the BLAS library.
+    """
+    dividing = replace(codec, block=16) if codec.block else codec
+    mergers = merger_of(codec), merger_of(codec, "by tensor"), merger_of(dividing, "rda")
+    return [digest_of_slots(merger) for merger in mergers]
+
+
 def contributions_of(merger, deltas, steps=(1, 2, 4)):
     plan, found = merger.make_plans()[0], []
     for island, (delta, count) in enumerate(zip(deltas, steps, strict=True)):
@@ -69,4 +81,4 @@ def digest_of_slots(merger):
 
 if __name__ == "__main__":
     for name, codec in CODECS.items():
-        print(repr(name), [digest_of_slots(merger_of(codec, rule)) for rule in ("mean", "by tensor", "rda")])
+        print(repr(name), digests_of(codec))

@@ -15,6 +15,7 @@ from tests.helpers.merged_slots import (
     FRAGMENTS,
     contributions_of,
     digest_of_slots,
+    digests_of,
     merger_of,
     values_of,
 )
@@ -22,11 +23,10 @@ from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.outer.merge.registry import merge_rule, merge_tensor
 from torchtitan_diloco.outer.merge.rules import MergeContext
 
-RULES = ("mean", "by tensor", "rda")
 DIGESTS = {
     "int4": ["f3af786484255072", "fa08601f88c3315a", "098f612414e28edf"],
     "int4 with feedback": ["b96b79466c729c65", "080a2b88cf023e67", "8261b860de0bf3da"],
-    "int4 in short blocks": ["409743b93ef0e4ae", "166252225370ab30", "5f855310d194d125"],
+    "int4 in short blocks": ["409743b93ef0e4ae", "166252225370ab30", "89e19f6d904913db"],
     "int8": ["a111de015566e8a1", "7c6ccb16bc87c563", "e0c8b14db65a0522"],
     "fp4 with feedback": ["5e7a10c02a4d7eec", "63df2d18345e3c30", "78263d7560d98713"],
     "fp32": ["6712107ca329f118", "6712107ca329f118", "70a9d72384d3fbeb"],
@@ -59,7 +59,7 @@ def test_slots_have_the_released_bits_on_any_threads_with_and_without_numba(
 ):
     form(monkeypatch)
     torch.set_num_threads(threads)
-    assert [digest_of_slots(merger_of(CODECS[codec], rule)) for rule in RULES] == DIGESTS[codec]
+    assert digests_of(CODECS[codec]) == DIGESTS[codec]
 
 
 @pytest.mark.slow
@@ -76,9 +76,9 @@ def test_the_consensus_metrics_do_not_change_the_result():
     assert digest_of_slots(merger_of(CODECS["int4"], "rda", consensus=True)) == DIGESTS["int4"][2]
 
 
-def merged_and_expected(deltas, steps=(1, 2, 4), wire="int4", **options):
+def merged_and_expected(deltas, steps=(1, 2, 4), wire="int4", block=None, **options):
     """Return RDA's exact result, and that of the rule's own function on the decoded deltas."""
-    merger = merger_of(CodecConfig(wire=wire, result="fp32"), "rda", **options)
+    merger = merger_of(CodecConfig(wire=wire, block=block, result="fp32"), "rda", **options)
     contributions, decoded = (
         contributions_of(merger, deltas, steps),
         [torch.empty_like(delta) for delta in deltas],
@@ -108,6 +108,11 @@ def test_rda_equals_the_rule_up_to_rounding(scales, steps, wire):
     deltas = [values_of(i) * scale for i, scale in enumerate(scales)]
     deltas[0][-8192:] *= 5  # each expert has its own norm
     merged, expected = merged_and_expected(deltas, steps, wire)
+    torch.testing.assert_close(merged, expected, rtol=0, atol=2e-5 * expected.abs().max().item())
+
+
+def test_rda_equals_the_rule_up_to_rounding_where_blocks_straddle_experts():
+    merged, expected = merged_and_expected([values_of(i) * (i + 1) for i in range(3)], block=10)
     torch.testing.assert_close(merged, expected, rtol=0, atol=2e-5 * expected.abs().max().item())
 
 
