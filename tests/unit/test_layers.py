@@ -1,11 +1,16 @@
 """Imports go downwards only and form no cycle, outer/ stays pure, and commands start without torch."""
 
 import ast
+import sys
+import tomllib
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.version import Version
 
 from torchtitan_diloco._compat import MOVED
 
@@ -199,6 +204,24 @@ def test_the_package_uses_no_released_alias():
         for i in items
         if {i.name, i.name.rpartition(".")[0]} & aliases
     ] == []
+
+
+def declared_requirements() -> dict[str, Requirement]:
+    lines = tomllib.loads((ROOT.parent / "pyproject.toml").read_text())["project"]["dependencies"]
+    return {each.name.replace("-", "_"): each for each in map(Requirement, lines)}
+
+
+def test_every_imported_package_is_declared():
+    """Each of them is imported under the name of its distribution."""
+    imported = {item.name.partition(".")[0] for items in IMPORTS.values() for item in items}
+    assert imported - {PACKAGE, *sys.stdlib_module_names} - declared_requirements().keys() == set()
+
+
+@pytest.mark.parametrize("name", ["h11", "uvicorn"])
+def test_packages_whose_private_state_the_hub_uses_are_capped_at_the_tested_version(name):
+    (limit,) = (each.version for each in declared_requirements()[name].specifier if each.operator == "<")
+    assert Version(limit).major == 0, "the limit admits minor versions that do not exist yet"
+    assert Version(version(name)) < Version(limit)
 
 
 def test_benchmarks_do_not_import_tests():
