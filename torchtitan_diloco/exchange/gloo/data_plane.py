@@ -35,6 +35,8 @@ def serve_store(host: str, port: int, timeout: timedelta) -> tuple[dist.TCPStore
     # A socket of our own, which the store takes over: TCPStore by itself listens on every interface.
     listener = bind(host, port)
     port = listener.getsockname()[1]
+    # PyTorch 2.16 has only libuv, and warns about this argument.
+    older_backend: dict[str, Any] = {"use_libuv": False} if torch.__version__ < "2.16" else {}
     store = dist.TCPStore(
         host,
         port,
@@ -42,7 +44,7 @@ def serve_store(host: str, port: int, timeout: timedelta) -> tuple[dist.TCPStore
         wait_for_workers=False,
         master_listen_fd=listener.detach(),
         timeout=timeout,
-        use_libuv=False,
+        **older_backend,
     )
     return store, f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
