@@ -1,6 +1,7 @@
 """Obtain the model record from a joining island, for the hub's milestones."""
 
 import logging
+from functools import partial
 
 from torchtitan_diloco.checkpoint.model_record import MAX_PACKED_BYTES, ModelRecord
 from torchtitan_diloco.hub.storage.store import Store
@@ -33,11 +34,15 @@ class RecordUploads:
         if ranges := upload.missing():
             return {MODEL_RECORD: ranges}
         self._received[island] = self._coming.pop(island)[0]
+        self._store.writes.submit(partial(self._keep, island, upload))
+        return {}
+
+    def _keep(self, island: int, upload: Upload) -> None:
+        """Unpack a record for the store. That can take seconds, so it must not run on the event loop."""
         try:
             self._store.keep_record(ModelRecord.unpack(bytes(upload.room(0, upload.nbytes))))
         except ValueError as error:  # training does not depend on it
             logger.warning("the model record of island %d cannot be read: %s", island, error)
-        return {}
 
     def of(self, member: Member) -> Upload | None:
         """Return the buffer for the member's record, if that was requested."""
