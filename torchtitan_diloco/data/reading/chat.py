@@ -24,6 +24,7 @@ from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig, TrainingConfig, ValidationConfig
 from torchtitan_diloco.config.schema.titan_names import CHAT
 from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folder
+from torchtitan_diloco.data.atomic import exclusive
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.chat_template import (
     ChatTemplate,
@@ -33,6 +34,7 @@ from torchtitan_diloco.data.reading.chat_template import (
 )
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError, unwritable
+from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.titan.utils import tokenizer_class
 
 logger = logging.getLogger(__name__)
@@ -148,25 +150,41 @@ def open_conversations(file: ChatFile, config: RunConfig) -> "Conversations":
 
 
 def _copy(file: ChatFile, folder: Path) -> Path:
-    """Return a copy that is named after its content, so that all ranks share it. Raises OSError or UserError."""
-    from torchtitan_diloco.data.stamp import Stamp  # slow: imports Arrow
+    """Return the copy that all ranks of the job share. Raises OSError or UserError.
 
+    The first rank records which copy it has taken, so that an edit during start-up reaches none of the others.
+    """
     section = file.setting.partition(".")[0]
+    job = os.environ.get(INCARNATION, "") if os.environ.get("WORLD_SIZE", "1") != "1" else ""
+    choice = folder / f"{section}.job"
     with file.open() as original:
-        target = folder / f"{section}-{hashed(Path(file.path))[1]}.jsonl"
-
-        def write() -> dict[str, Any]:
-            if not target.exists():
-                write_whole(target, iter(partial(original.read, PIECE), b""))
-            return {}
-
-        if not target.exists():
-            folder.mkdir(parents=True, exist_ok=True)
-            Stamp(target, []).get(write, force=True)  # one rank copies, and the others wait
+        folder.mkdir(parents=True, exist_ok=True)
+        with exclusive(choice):
+            chooser, _, name = (choice.read_text(errors="replace") if choice.exists() else "").rpartition(" ")
+            if not (job and chooser == job and (folder / name).is_file()):
+                name = _copy_named_by_content(original, Path(file.path), folder / section).name
+                write_whole(choice, [f"{job} {name}".encode()])
+    target = folder / name
     if os.environ.get("RANK", "0") == "0":  # which holds the island's lease
         for stale in {*folder.glob(f"{section}-*")} - {target}:
             stale.unlink(missing_ok=True)
     return target
+
+
+def _copy_named_by_content(original: BinaryIO, path: Path, stem: Path) -> Path:
+    """Copy the open file ``path`` unless it has a copy already. Raises OSError."""
+    if (existing := Path(f"{stem}-{hashed(path)[1]}.jsonl")).exists():
+        return existing
+    content = xxhash.xxh3_128()  # of what is copied, since the file may change meanwhile
+
+    def pieces() -> Iterator[bytes]:
+        while piece := original.read(PIECE):
+            content.update(piece)
+            yield piece
+
+    target = lambda: Path(f"{stem}-{content.hexdigest()}.jsonl")
+    write_whole(stem, pieces(), final=target)
+    return target()
 
 
 class Conversations:
