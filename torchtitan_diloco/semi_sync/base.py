@@ -63,6 +63,7 @@ class Setup:
             island's steps that survives.
         pack_record: Returns the packed model record, which a hub adds to its milestones.
         losses: Lets the guard judge the island's progress by its loss.
+        cooldown_start: With ``training.cooldown_tokens``, the merged tokens at which the learning rate begins to decay.
     """
 
     config: SemiSyncConfig
@@ -95,6 +96,7 @@ class Setup:
     on_rollback: Callable[[Sequence[Rollback], int], None] = lambda rollbacks, step: None
     pack_record: Callable[[], bytes] = bytes
     losses: Losses | None = None
+    cooldown_start: int = 0
 
     @property
     def judges_loss(self) -> bool:

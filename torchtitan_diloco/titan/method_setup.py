@@ -74,6 +74,7 @@ def build_setup(
         background=built_in and transport.shards_payloads,
         rewarm_steps=rewarm_steps,
         tokens=config.token_budget,
+        cooldown_start=config.cooldown_start,
         step_tokens=trainer.tokens_per_step,
         rollback_rewarm_steps=DEFAULT_STEPS if config.island.rewarm_steps is None else rewarm_steps,
         replica=Replica(

@@ -50,6 +50,8 @@ class IslandTrainerConfig(Trainer.Config):
     """Inject the faults requested by the file `inject` in the island's folder."""
     token_budget: int | None = None
     """End the run when this many tokens are merged (training.tokens)."""
+    cooldown_start: Annotated[int, tyro.conf.Suppress] = 0
+    """The merged tokens at which the cooldown of training.cooldown_tokens begins; 0 without one."""
     site: Annotated[str, tyro.conf.Suppress] = ""
     """The island's site, for display."""
     agreement: Annotated[dict[str, Any], tyro.conf.Suppress] = field(default_factory=dict)
