@@ -34,11 +34,14 @@ def trainer_config(resolved: Resolved) -> Any:
     from torchtitan_diloco.titan.held_out_loader import HeldOutLoader
     from torchtitan_diloco.titan.metrics import IslandMetrics
     from torchtitan_diloco.titan.model import run_model
+    from torchtitan_diloco.titan.model_check import check_outer_plugin
     from torchtitan_diloco.titan.translate import trainer_config as translate
     from torchtitan_diloco.titan.validation import IslandValidator
     from torchtitan_diloco.trainer import DiLoCoTrainer
 
     config = with_cooldown(resolved.config)
+    cooldown = config.training.cooldown_tokens
+    check_outer_plugin(config)
     config.training.chat_encoding = chat_encoding(config)
     is_chat = not config.data.sources and chat_file(config.training) is not None
     shared = agreement(config)
@@ -82,6 +85,7 @@ def trainer_config(resolved: Resolved) -> Any:
         run_name=config.job.name,
         site=next((table.site for table in config.islands if table.id == config.island.id), ""),
         token_budget=config.training.tokens,
+        cooldown_start=(config.training.tokens or 0) - cooldown if cooldown else 0,
         freeze=config.model.freeze,
         shared_data=config.data.shared,
         pace_step_seconds=config.debug.pace_step_seconds,

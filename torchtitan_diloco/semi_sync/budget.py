@@ -96,4 +96,8 @@ class BudgetTracker:
             tokens = max(tokens + sum(own) // len(own), tokens * step * clock.fragments // sent_at)
         else:
             tokens += max(own) * self._setup.config.num_islands
+        if start := self._setup.cooldown_start:
+            # The island's schedule was built for its own file's cooldown, which another site may have lengthened.
+            tokens = start + (tokens - start) * (self._configured - start) // max(1, self.tokens - start)
+            return schedule_step(self._setup.steps, tokens, self._configured)
         return schedule_step(self._setup.steps, tokens, self.tokens)

@@ -8,11 +8,13 @@ from typing import Any
 
 from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.checkpoint.commit_marker import Files
-from torchtitan_diloco.checkpoint.model_record import TOKENIZER, ModelRecord, describe_changes
+from torchtitan_diloco.checkpoint.model_record import TOKENIZER, ModelRecord, describe_changes, resumed_record
 from torchtitan_diloco.config.schema.fields import as_data
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.preparing.tokenizer import read_tokenizer_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.identity import Identity, changed, identity_in
+from torchtitan_diloco.outer.registry import OUTER, SHIPPED
 from torchtitan_diloco.titan.identity import tokenizer_identity
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 
@@ -53,6 +55,23 @@ def check_resume(now: ModelRecord, folder: Path, files: Files) -> None:
             "their exports have the new files",
             ", ".join(names),
             folder.name,
+        )
+
+
+def check_outer_plugin(config: RunConfig) -> None:
+    """Raise UserError if the island would resume the state of one outer optimizer with a plug-in of another name.
+
+    The checkpoint shows only the names of the state tensors, which plug-ins often share. A hub compares the setting itself.
+    """
+    name = config.semi_sync.outer.name
+    if name in SHIPPED[OUTER] or config.transport.traits.uses_hub or config.island.amend:
+        return
+    record = resumed_record(config)
+    saved = record.settings.get("semi_sync", {}).get("outer", {}).get("name", name) if record else name
+    if saved != name:
+        raise UserError(
+            f'{OUTER}: the island\'s checkpoint holds the state of another outer optimizer, "{saved}", and not of '
+            f'"{name}"; set {OUTER} back, or set island.amend = true if the plug-in was only renamed'
         )
 
 
