@@ -122,7 +122,12 @@ def require_replayable(config: RunConfig, islands: list[int]) -> None:
     if Path(run).resolve() == Path(config.job.dump_folder, config.job.name).resolve():
         raise UserError(f"--replay: {run} is this run's own folder; give the replay another --job.name")
     for island in islands:
-        read_tape(run, island)
+        if (step := read_tape(run, island)[0]["step"]) and not config.checkpoint.initial_load_path:
+            raise UserError(
+                f"--replay: island {island} of {run} began at step {step}. If that run began from a checkpoint, give the "
+                "same checkpoint.initial_load_path. A run that an island joined late cannot be replayed; record it "
+                "again with a larger semi_sync.sync_every, so that all islands join before the first slot"
+            )
     if (recorded := recorded_islands(run)) != islands:
         raise UserError(
             f"--replay: {run} had islands {recorded}, not {islands}; give --islands {len(recorded)}"

@@ -10,7 +10,8 @@ import shutil
 import socket
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from typing import Any
 from torchtitan_diloco import __version__
 from torchtitan_diloco.durable import lock_file, write_whole
 from torchtitan_diloco.errors import UserError, unwritable
-from torchtitan_diloco.observe.reading import read_island, read_state
+from torchtitan_diloco.observe.reading import EventTail, read_island, read_state
 
 logger = logging.getLogger(__name__)
 
@@ -31,6 +32,8 @@ HUB_STATE = "syncer"
 
 # Minimum disk space for the metadata, logs and events of a run's first minutes.
 _PROBE_BYTES = 1 << 20
+_TAKING_PART = frozenset({"join", "inner", "round", "drain", "end"})
+"""The events of an island that has accepted its settings."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -170,6 +173,24 @@ class RunFolder:
         except OSError as error:
             self.abandon()
             raise unwritable(self.path, error) from None
+
+    @contextmanager
+    def restored_if_refused(self) -> Iterator[None]:
+        """Put config.toml and run.json back if the block raises UserError before any island has taken part in the run.
+
+        Commands such as `export` read these files, so they must not describe settings that the islands have refused.
+        """
+        began = self._now()
+        files = {path: path.read_bytes() for path in (self.path / CONFIG, self.path / RUN) if path.is_file()}
+        try:
+            yield
+        except UserError:
+            with suppress(OSError):  # the refusal is what the user needs to see
+                logs = (EventTail(file).read() for file in self.path.glob("island-*/events.jsonl"))
+                if not any(e["event"] in _TAKING_PART and e["t"] >= began for events in logs for e in events):
+                    for path, content in files.items():
+                        write_whole(path, [content])
+            raise
 
     def abandon(self) -> None:
         """Abort before launch: remove the files and folders this object created, then unlock."""

@@ -3,6 +3,7 @@
 import os
 import time
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
@@ -45,6 +46,7 @@ from torchtitan_diloco.launcher.signals import StopRequests, stop_requests
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S, Island, Phase, Supervisor
 from torchtitan_diloco.net.alert_receivers import WEBHOOK, receivers_of
 from torchtitan_diloco.observe.reading import anchor_agreement
+from torchtitan_diloco.observe.rollback_requests import has_pending_request, requested_rollbacks
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.outer.slots import own_steps
@@ -165,10 +167,11 @@ def launch(request: Request, edges: Dependencies) -> int:
         folder.abandon()
         raise
     try:
-        run_id = _prepare_folder(folder, request, decision, data, edges.console)
-        if line := describe(gpus):
-            say(edges.console, line)
-        return _supervise(folder.path, request, run_id, edges, gpus)
+        with folder.restored_if_refused() if decision.plan is Plan.CONTINUE else nullcontext():
+            run_id = _prepare_folder(folder, request, decision, data, edges.console)
+            if line := describe(gpus):
+                say(edges.console, line)
+            return _supervise(folder.path, request, run_id, edges, gpus)
     finally:
         sweep(spared=callers_children)
         folder.close()
@@ -327,7 +330,14 @@ def _supervise(
 
 
 def _island(config: RunConfig, number: int, ranks: int, folder: Path) -> Island:
-    return Island(number, ranks, folder, folder / for_island(config, number).checkpoint.folder)
+    own = for_island(config, number)
+    island = Island(number, ranks, folder, folder / own.checkpoint.folder)
+    if has_pending_request(folder) and (rollbacks := requested_rollbacks(folder.parent)):
+        # The events show the discarded history until the island has followed the rollback.
+        step = own_steps(rollbacks[-1].step, config.semi_sync.sync_every, own.island.own_sync_every)
+        island.figures.current_step = min(step, island.figures.current_step)
+        island.figures.last_loss = island.figures.slot = None
+    return island
 
 
 def _last_steps(config: RunConfig, ranks: Mapping[int, int]) -> dict[int, int]:

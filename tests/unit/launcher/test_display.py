@@ -1,6 +1,7 @@
 """Text of the progress and summary tables."""
 
 import io
+import json
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -9,11 +10,14 @@ import pytest
 from rich.console import Console
 
 from benchmarks.harness.event_logs import EventLog
+from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.launcher.display import View, print_closing
+from torchtitan_diloco.launcher.launch import _island
 from torchtitan_diloco.launcher.supervisor import Island, Phase
 from torchtitan_diloco.observe.reading import anchor_agreement
 from torchtitan_diloco.observe.summary.folder import read_folders
 from torchtitan_diloco.observe.views.status import run_status
+from torchtitan_diloco.outer.rollback import Rollback, to_json
 
 
 @pytest.mark.parametrize(
@@ -101,3 +105,19 @@ def test_run_prints_the_stall_share_and_the_tokens_of_status(tmp_path: Path) -> 
     print_closing(console, islands, anchor_agreement({}), tmp_path)
     assert out.getvalue().count(f" {row['stall_share']:.1%}") == 2 and row["stall_share"] == 6 / 71
     assert f" {row['tokens']:,} " in out.getvalue()
+
+
+def test_a_rolled_back_run_starts_at_the_step_of_the_rollback(tmp_path: Path) -> None:
+    (folder := tmp_path / "island-0").mkdir()
+    inner = {"t": 1, "event": "inner", "step": 40, "incarnation": "old", "loss": 9.0}
+    (folder / "events.jsonl").write_text(json.dumps(inner) + "\n")
+
+    def shown() -> str:
+        island = _island(RunConfig(), 0, 1, folder)
+        return View(Console(), [island], header="", steps={0: 50})._line(island)
+
+    assert "step 40/50, loss 9.0000" in shown()
+    (request := tmp_path / "rollbacks/1").mkdir(parents=True)
+    rollbacks = to_json([Rollback(1, 10, 2, "lineage", (1, 1), {})])
+    (request / "outer.json").write_text(json.dumps({"outer": {"rollbacks": rollbacks}}))
+    assert "step 10/50, loss -" in shown()

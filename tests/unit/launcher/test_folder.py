@@ -249,3 +249,25 @@ def test_a_run_whose_plugin_is_missing_is_not_continued_with_another_optimizer(t
     (tmp_path / "run" / "island-0" / "checkpoint" / "step-4").mkdir(parents=True)
     with pytest.raises(UserError, match=r'semi_sync\.outer\.name was "lion"'):
         decide(folder, load_config(tmp_path / "now.toml").config, fresh=False)
+
+
+@pytest.mark.parametrize("event, kept", [("start", "earlier"), ("join", "edited")])
+def test_settings_that_the_islands_refuse_do_not_replace_the_earlier_ones(
+    tmp_path: Path, event: str, kept: str
+) -> None:
+    folder = RunFolder(tmp_path, now=lambda: 100.0)
+    folder.write("earlier", {"name": "earlier"})
+    (tmp_path / "island-0").mkdir()
+    events = [{"t": 99.0, "event": "join", "step": 0}, {"t": 101.0, "event": event, "step": 0}]
+    (tmp_path / "island-0/events.jsonl").write_text("".join(json.dumps(each) + "\n" for each in events))
+
+    def launch() -> None:
+        with folder.restored_if_refused():
+            folder.write("edited", {"name": "edited"})
+            raise UserError("another model")
+
+    with pytest.raises(UserError, match="another model"):
+        launch()
+    folder.close()
+    assert (tmp_path / "config.toml").read_text() == kept
+    assert json.loads((tmp_path / "run.json").read_text()) == {"name": kept}

@@ -64,3 +64,16 @@ def test_only_a_resumed_replay_is_told_to_start_fresh(tmp_path: Path, recorded: 
         ReplayGateway(loop, None, step)
     message = str(caught.value)
     assert ("--fresh" in message, "joined late" in message) == (step > 0, step == 0)
+
+
+def test_the_tape_of_a_late_joiner_is_refused_before_any_island_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for island, step in enumerate((0, 24)):
+        (folder := tmp_path / f"island-{island}").mkdir()
+        lines = [json.dumps({"kind": kind, "turn": 0, "step": step}) for kind in ("start", "end")]
+        (folder / "tape.jsonl").write_text("\n".join(lines))
+    with pytest.raises(UserError, match=r"island 1 of .* began at step 24.* joined late"):
+        main([str(QUICKSTART), *DECOUPLED.split(), "--replay", str(tmp_path)])
+    assert not (tmp_path / "outputs").exists()
