@@ -57,6 +57,8 @@ class Submit:
     """Number of jobs to submit. They run one after the other."""
     add: bool = False
     """Extend the chain of an island that already has queued jobs."""
+    if_missing: bool = False
+    """Submit nothing and exit with 0 if the island has queued or running jobs, or has finished."""
     rejoin: bool = False
     """Submit an island even though it has finished. Use this after its run was rolled back at another site."""
     dry_run: bool = False
@@ -122,6 +124,10 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     """Validate and submit an island's jobs, and return the exit code. Raises as `main` does."""
     if options.chain < 1:
         raise UserError(f"--chain {options.chain}: give a number above 0")
+    if options.add and options.if_missing:
+        raise UserError(
+            "--if-missing leaves a queued chain as it is, and --add extends it; give only one of the two"
+        )
     resolved = load_config(options.file, overrides).with_model()
     run = resolved.config
     for warning in (*held_out_warnings(run), *initial_load_warnings(run)):
@@ -192,25 +198,47 @@ def site_of(options: Submit, config: RunConfig) -> str:
     return name
 
 
+def why_finished(config: RunConfig, folder: Path) -> str:
+    """Say that the island in ``folder`` has finished and how to continue it; "" if it has more to train."""
+    state, steps = read_state(folder), config.training.steps
+    if (
+        state is None
+        or state.state != "done"
+        or config.checkpoint.load_step >= 0
+        or has_pending_request(folder)
+    ):
+        return ""
+    island = f"island {config.island.id} of {config.job.name}"
+    if tokens := with_cooldown(config).training.tokens:
+        spent, _ = read_island(folder).budget or (0, 0)
+        if spent >= tokens:
+            return (
+                f"training.tokens = {tokens}: {island} has finished its budget of {spent:,} tokens; give more tokens "
+                "to continue, or another job.name"
+            )
+    elif state.step >= steps:
+        return (
+            f"training.steps = {steps}: {island} has finished, at step {state.step}; give more steps to continue, or "
+            "another job.name"
+        )
+    return ""
+
+
 def start(job: Job, script: str, options: Submit) -> None:
     """Submit the chain and print its job ids. Raise UserError if no job could be submitted."""
     folder = Path(folders_of(job.config)[0])
-    state, steps = read_state(folder), job.config.training.steps
-    goes_back = options.rejoin or job.config.checkpoint.load_step >= 0 or has_pending_request(folder)
-    is_done = state and state.state == "done" and not goes_back
-    if is_done and (tokens := with_cooldown(job.config).training.tokens):
-        spent, _ = read_island(folder).budget or (0, 0)
-        if spent >= tokens:
-            raise UserError(
-                f"training.tokens = {tokens}: island {job.config.island.id} of {job.config.job.name} has finished its "
-                f"budget of {spent:,} tokens; give more tokens to continue, or another job.name"
-            )
-    elif state and is_done and state.step >= steps:
-        raise UserError(
-            f"training.steps = {steps}: island {job.config.island.id} of {job.config.job.name} has finished, at step "
-            f"{state.step}; give more steps to continue, or another job.name"
-        )
+    if not options.rejoin and (finished := why_finished(job.config, folder)):
+        if not options.if_missing:
+            raise UserError(finished)
+        print(f"island {job.config.island.id} of {job.config.job.name} has finished; nothing was submitted")
+        return
     there = [str(queued.number) for queued in client.queued() if queued.name == job.name]
+    if there and options.if_missing:
+        print(
+            f"island {job.config.island.id} of {job.config.job.name} has jobs already ({', '.join(there)}); nothing "
+            "was submitted"
+        )
+        return
     if there and not options.add:
         raise UserError(
             f"island {job.config.island.id} of {job.config.job.name} has jobs already ({', '.join(there)}): --add makes its "

@@ -71,6 +71,21 @@ def test_a_chain_is_so_many_jobs_of_one_name(slurm: Call) -> None:
     assert Path("outputs/run/island-0/logs").is_dir()
 
 
+def test_if_missing_submits_only_for_an_unfinished_island_without_jobs(slurm: Call) -> None:
+    command = ("submit", "--site", "leonardo", "run.toml", "--slurm.account", "mine", "--if-missing")
+    assert slurm(*command)[0] == 0 and submitted() == 1
+    for state in ("PENDING", "RUNNING"):
+        queue(f"7 run 0 {state}")
+        assert slurm(*command)[:2] == (0, "island 0 of run has jobs already (7); nothing was submitted\n")
+    code, _, errors = slurm(*command, "--add")
+    assert code == 2 and "only one of the two" in errors
+    queue("9 run 1 PENDING")
+    Path("outputs/run/island-0/state.json").write_text(json.dumps({"state": "done", "step": 50}))
+    said = "island 0 of run has finished; nothing was submitted\n"
+    assert slurm(*command, "--training.steps", "50")[:2] == (0, said) and submitted() == 1
+    assert slurm(*command, "--training.steps", "60")[0] == 0 and submitted() == 2
+
+
 def test_an_island_that_has_jobs_gets_more_only_when_that_is_meant(slurm: Call) -> None:
     queue("7 run 0 RUNNING", "8 run 0 PENDING", "9 run 1 PENDING")
     arguments = ("submit", "--site", "leonardo", "run.toml", "--slurm.account", "mine")
