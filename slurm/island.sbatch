@@ -78,10 +78,11 @@ compile_cache() (
 
 # run_node TRAINER_ARGUMENTS: run preflight and torchrun. Ranks ignore warnings until the trainer installs its handlers.
 run_node() {
-    local code heartbeats=''
+    local code heartbeats='' is_host=0
     trap 'warned=1' USR1 TERM
     export SLURM_JOB_NUM_NODES=$step_nodes
     resolve "$SLURMD_NODENAME" || exit 2
+    [ "$SLURMD_NODENAME" != "$rendezvous_node" ] || is_host=1 # not SLURM_NODEID: a step orders its nodes in its own way
     # Exit code 75 means a faulty node. Other problems are logged and left to the trainer.
     "$python" -m torchtitan_diloco preflight "$2" --island "$4" --leave-out "$bad_nodes" "${@:5}"
     [ $? != 75 ] || exit 1
@@ -95,7 +96,7 @@ run_node() {
         TORCHTITAN_DILOCO_HEARTBEATS=$heartbeats exec "$python" -m torch.distributed.run \
             --nnodes "$step_nodes" --nproc-per-node "$ranks" --max-restarts 0 \
             --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" --rdzv-endpoint "$rendezvous" --local-addr "$address" \
-            --rdzv-conf "is_host=$((SLURM_NODEID == 0)),read_timeout=600" --signals-to-handle SIGINT \
+            --rdzv-conf "is_host=$is_host,read_timeout=600" --signals-to-handle SIGINT \
             -m torchtitan_diloco.train "$@"
     ) &
     wait_for $! signal_ranks
@@ -127,7 +128,7 @@ launch() {
     local node list port=$((10000 + (SLURM_JOB_ID + launches) % 10000))
     resolve "$1" || exit 2
     while (: >"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do port=$((port + 1)); done # taken, by another job on this node
-    export rendezvous=$address:$port step_nodes=$#
+    export rendezvous=$address:$port rendezvous_node=$1 step_nodes=$#
     export island python ranks suffix caches keep_caches restore_cache folder bad_nodes warned
     launched='' responding=''
     # `slurm drain` writes the stop file first, because signals are lost while Slurm prepares a job.

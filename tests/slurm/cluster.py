@@ -75,6 +75,7 @@ class Cluster:
     """A running Slurm. speed: how much faster than the true clock the controller's runs, and with it all time limits.
 
     node: what a node has; partitions: of slurm.conf. inside: makes a command one that runs in the cluster's own network.
+    dynamic: the first node by name registers itself, which makes it the last one in Slurm's own order.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class Cluster:
         node: str = NODE,
         partitions: str = PARTITION,
         inside: Callable[[Sequence[str]], Sequence[str]] = list,
+        dynamic: bool = False,
     ) -> None:
         self.folder = folder
         self.conf = folder / "slurm.conf"
@@ -96,6 +98,9 @@ class Cluster:
         port, *ports = (free_port() for _ in range(3))
         self.nodes = [f"127.77.{port % 256}.{11 + i}" for i in range(2)]
         nodes = [f"NodeName={node} Port={port}" for node, port in zip(self.nodes, ports, strict=True)]
+        self._registration = {self.nodes[0]: ("-Z", "--conf", node)} if dynamic else {}
+        if dynamic:
+            nodes[0] = f"MaxNodeCount=4\nTreeWidth=65533\nSlurmdPort={ports[0]}"
         for name in ("state", "spool"):
             (folder / name).mkdir(parents=True)
         self.conf.write_text(
@@ -143,7 +148,7 @@ class Cluster:
     def start_node(self, node: str) -> None:
         """Its slurmd, after `kill_node` or `stop`."""
         (self.folder / "spool" / node).mkdir(exist_ok=True)
-        self._daemon(node, "slurmd", "-D", "-f", str(self.conf), "-N", node)
+        self._daemon(node, "slurmd", "-D", "-f", str(self.conf), "-N", node, *self._registration.get(node, ()))
 
     def kill_node(self, node: str) -> None:
         """kill -9 of its slurmd. What runs there lives on, out of Slurm's reach."""
