@@ -189,11 +189,24 @@ cancel_successors() {
     [ ${#successors[@]} = 0 ] || { scancel "${successors[@]}" && log "cancelled the pending jobs: ${successors[*]}"; }
 }
 
+# update_job JOB FIELD=VALUE...: ExcNodeList adds to the nodes that the job excludes, whereas scontrol would replace them.
+update_job() {
+    local change excluded changes=()
+    for change in "${@:2}"; do
+        if [[ $change == ExcNodeList=* ]]; then
+            squeue -h -j "$1" -o %x | read -r excluded || continue
+            [[ $excluded == '' || $excluded == '(null)' ]] || change+=,$excluded
+        fi
+        changes+=("$change")
+    done
+    [ ${#changes[@]} != 0 ] && scontrol update JobId="$1" "${changes[@]}"
+}
+
 # update_successors DESCRIPTION FIELD=VALUE
 update_successors() {
     local job
     find_successors
-    for job in "${successors[@]}"; do scontrol update JobId="$job" "$2" && log "job $job $1"; done
+    for job in "${successors[@]}"; do update_job "$job" "$2" && log "job $job $1"; done
 }
 
 # give_up EXIT_CODE REASON: write the stop file and cancel the chain.
@@ -217,7 +230,7 @@ requeue_job() {
     scontrol requeue "$SLURM_JOB_ID" && for _ in {1..60}; do [ -n "$terminated" ] || { sleep 1; } 2>/dev/null; done
     [ -n "$terminated" ] || { log "the job cannot requeue itself here"; return; }
     log "requeued${2:+, with ${*:2}}"
-    [ $# = 1 ] || scontrol update JobId="$SLURM_JOB_ID" "${@:2}" # accepted for a completing job, not a running one
+    [ $# = 1 ] || update_job "$SLURM_JOB_ID" "${@:2}" # accepted for a completing job, not a running one
     exit "$1"
 }
 

@@ -40,7 +40,7 @@ COMMANDS = {
 if [ "$1" = requeue ]; then [ -z "${NO_REQUEUE:-}" ] || exit 1; kill -TERM $PPID; fi""",
     "squeue": """
 case "$*" in *%E*) printf '40124 singleton(unfulfilled)\\n40130 (null)\\n';; *%A) echo "${RUNS:-}";;
-    *) echo "${END:-}";; esac""",
+    *%x) echo "${EXCLUDED:-}";; *) echo "${END:-}";; esac""",
     "scancel": "",
     "sleep": 'exec /bin/sleep "0.0$1"',
     "getent": """case $2 in n7*) echo "${N7:-10.0.0.7}  STREAM";; n8*) echo "10.0.0.8  STREAM";; *) exit 2;; esac""",

@@ -148,7 +148,9 @@ class Cluster:
     def start_node(self, node: str) -> None:
         """Its slurmd, after `kill_node` or `stop`."""
         (self.folder / "spool" / node).mkdir(exist_ok=True)
-        self._daemon(node, "slurmd", "-D", "-f", str(self.conf), "-N", node, *self._registration.get(node, ()))
+        self._daemon(
+            node, "slurmd", "-D", "-f", str(self.conf), "-N", node, *self._registration.get(node, ())
+        )
 
     def kill_node(self, node: str) -> None:
         """kill -9 of its slurmd. What runs there lives on, out of Slurm's reach."""

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.slurm.login_node import LoginNode
+from tests.slurm.login_node import ALONE, LoginNode
 
 DAMAGED = """#!/bin/bash
 [ -e {mark} ] || echo "$SLURMD_NODENAME" >{mark}
@@ -99,3 +99,25 @@ def test_a_node_with_a_damaged_gpu_is_left_out_by_the_jobs_that_follow(
     assert cluster.job(second)["NodeList"] != node
     login.slurm("cancel", "--run", "damaged")
     (login.folder / "outputs" / "bad-nodes" / node).unlink()
+
+
+def test_a_faulty_node_and_a_node_that_the_user_avoids_are_both_excluded(
+    login: LoginNode, tmp_path: Path
+) -> None:
+    smi = tmp_path / "nvidia-smi"
+    smi.write_text(DAMAGED.format(mark=tmp_path / "mark"))
+    smi.chmod(0o755)
+    cluster, run = login.cluster, login.run("avoided")
+    avoided, faulty = cluster.nodes
+    settings = (
+        "--slurm.setup",
+        f'["export PATH={tmp_path}:$PATH"]',
+        f"--slurm.directives=--exclude={avoided}",
+    )
+    first, second = login.submit("avoided", *settings, chain=2)
+    assert run.end_of(first) == ("FAILED", "1:0")
+    assert cluster.job(second)["ExcNodeList"] == f"{faulty},{avoided}"
+    login.slurm("cancel", "avoided")
+    script = login.slurm("submit", "trial.toml", "--site=trial", "--island=0", "--dry-run", *ALONE, *settings)
+    (login.folder / "outputs" / "bad-nodes" / faulty).unlink()
+    assert f"#SBATCH --exclude={avoided},{faulty}\n\n" in script

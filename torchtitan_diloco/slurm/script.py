@@ -33,6 +33,7 @@ LOG = (
     "",
 )
 COMMON = "# ---- From here on the same in every job"
+EXCLUDE = re.compile(r"""(?<!\S)(?:--exclude?(?:=|\s+)|-x\s*)("[^"]*"|'[^']*'|\S+)""")
 MODULE = re.compile(r"\b(module|ml)\s")
 LOAD_MODULE_SYSTEM = (
     "type module >/dev/null 2>&1 || . /etc/profile # some sites define it only in login shells"
@@ -177,13 +178,35 @@ def directives(job: Job) -> Iterator[str]:
         yield f"--mem={site.mem}"
     if site.exclusive:
         yield "--exclusive"
-    if bad := left_out(folder_of(job.config)):
-        yield f"--exclude={','.join(bad)}"
     whole_s = seconds(job.time) or 4 * site.signal_margin_s
     yield f"--signal=B:USR1@{min(site.signal_margin_s, whole_s // 4)}"  # capped, or a short job would drain at startup
     yield from ["--requeue"] if job.wanted.requeue else ["--no-requeue", "--dependency=singleton"]
     yield from site.directives
     yield from job.wanted.directives
+    yield from _exclusions(job)
+
+
+def _exclusions(job: Job) -> Iterator[str]:
+    """Yield one ``--exclude`` for the faulty nodes and the lists of all directives, since sbatch keeps only the last."""
+    options = (*job.site.directives, *job.wanted.directives)
+    lists = [found.strip("'\"") for option in options for found in EXCLUDE.findall(option)]
+    faulty = left_out(folder_of(job.config))
+    if faulty or len(lists) > 1:
+        nodes = [*(node for given in lists for node in _nodes_in(given)), *faulty]
+        yield f"--exclude={','.join(dict.fromkeys(filter(None, nodes)))}"
+
+
+def _nodes_in(given: str) -> list[str]:
+    """Split the value of ``--exclude``. As for sbatch, a value with a slash names a file. Raises UserError."""
+    if "/" not in given:
+        return given.split()
+    try:
+        return re.sub(r"#.*", "", Path(given).read_text(errors="replace")).split()
+    except OSError as error:
+        raise UserError(
+            f"slurm.directives: --exclude names the file {given}, which cannot be read ({error.strerror}); correct "
+            "the path, or list the nodes themselves"
+        ) from None
 
 
 def launch(job: Job) -> Iterator[str]:

@@ -210,6 +210,13 @@ def test_a_broken_node_ends_a_job_that_needs_it_and_later_jobs_leave_it_out(job:
     assert preflight.endswith("preflight trial.toml --island 0 --leave-out outputs/bad-nodes")
 
 
+@pytest.mark.ci
+def test_a_broken_node_is_added_to_those_that_a_job_excludes_already(job: FakeSlurm) -> None:
+    job.run(rank="exit 1", BROKEN="n8", EXCLUDED="m[1-2]", script=requeueing(job))
+    updates = [call for call in job.calls("scontrol") if "ExcNodeList" in call]
+    assert updates == [f"update JobId={number} ExcNodeList=n8,m[1-2]" for number in (40124, 40123)]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "holder, squeue, over",

@@ -95,6 +95,33 @@ def test_nodes_that_were_found_broken_are_left_out_for_a_week(render: Render) ->
     assert "--exclude=" not in render("leonardo")
 
 
+@pytest.mark.parametrize(
+    "option",
+    [
+        "--exclude=a[1,3],b",
+        "--exclude a[1,3],b",
+        "-xa[1,3],b",
+        "--nice=5 -x 'a[1,3],b'",
+        "--exclude=./avoided",
+    ],
+)
+def test_the_last_exclude_has_the_nodes_of_the_site_the_user_and_preflight(
+    render: Render, option: str
+) -> None:
+    Path("avoided").write_text("# slow\na[1,3] # since May\n\nb\n")
+    Path("sites").mkdir()
+    Path("sites/leonardo.toml").write_text('directives = ["--exclude=old", "--exclusive"]')
+    nodes.note(nodes.folder_of(RunConfig()), "faulty", "GPU 2: damaged memory")
+    options = re.findall(r"^#SBATCH (.*)", render("leonardo", f"--slurm.directives={option}"), re.MULTILINE)
+    assert options[-1] == "--exclude=old,a[1,3],b,faulty"
+
+
+def test_a_missing_file_of_excluded_nodes_is_named(render: Render, capsys) -> None:
+    options = ["--slurm.directives=--exclude=a", "--slurm.directives=--exclude=./absent"]
+    assert dispatch(["slurm", "submit", "run.toml", "--site=leonardo", "--dry-run", *options]) == 2
+    assert "slurm.directives: --exclude names the file ./absent" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("site", site_names())
 def test_the_script_of_every_site_is_bash_for_sbatch(render: Render, site: str) -> None:
     script = render(site, "--slurm.image", "an image", "--job.name", "it's 100 % mine")
