@@ -32,8 +32,16 @@ class Rejected(UserError):
     """The guard has rejected too many of this island's deltas. The other islands can continue."""
 
 
+class HubRefusal(UserError):
+    """The hub rejects this island, or the island distrusts the hub. The settings of either one may be wrong."""
+
+
 class Resumable(Exception):
     """Stopped early with durable state (walltime, drain); commands exit 75."""
+
+
+class HubUnavailable(Resumable):
+    """The hub has been down or unreachable, or has rejected a member, for as long as the island may wait."""
 
 
 class RunEnded(Resumable):

@@ -3,7 +3,10 @@
 import ssl
 from pathlib import Path
 
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Unanswered, UserError
+
+OUT_OF_DATE = {9: "is not valid yet", 10: "has expired"}
+"""OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED."""
 
 
 def check_certificate(cert: str, key: str) -> None:
@@ -61,9 +64,17 @@ def client_context(ca_file: str, setting: str = "transport.ca_file") -> ssl.SSLC
 def distrust(
     error: BaseException | None, url: str, ca_file: str, setting: str = "transport.ca_file"
 ) -> UserError | None:
-    """Return a user-facing message if a request failed certificate verification, which retrying cannot fix."""
+    """Return a user-facing message if a request failed certificate verification.
+
+    The error is `Unanswered` if the certificate is only out of date, which needs no change on the client.
+    """
     while error is not None:
         if isinstance(error, ssl.SSLCertVerificationError):
+            if fault := OUT_OF_DATE.get(error.verify_code):
+                return Unanswered(
+                    f"the certificate of {url} {fault}; run `torchtitan-diloco hub renew` on the hub's host, and "
+                    "check the clocks of both machines"
+                )
             checked = ca_file or "the system's authorities"
             return UserError(
                 f"{setting}: the certificate of {url} failed verification against {checked} "

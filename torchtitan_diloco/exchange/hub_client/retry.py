@@ -1,14 +1,14 @@
 """Retry policy for requests that the hub rejects.
 
-A joining island exits immediately, because its settings need correcting. For an island that was accepted earlier the hub
-must have changed, so the island waits for an operator to restore it.
+A joining island exits immediately, because its settings may need correcting; its Slurm job decides whether to try again.
+For an island that was accepted earlier the hub must have changed, so the island waits for an operator to restore it.
 """
 
 import logging
 import time
 from collections.abc import Callable
 
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import HubRefusal, HubUnavailable, UserError
 from torchtitan_diloco.net.errors import OTHER_RUN, RequestError
 
 logger = logging.getLogger(__name__)
@@ -41,13 +41,15 @@ class RetryPolicy:
     def hear(self, refusal: RequestError, member: bool) -> str:
         """Record a rejection and return the status to display while retrying.
 
-        Raises UserError if retrying cannot help, and Resumable when a member times out.
+        Raises UserError if retrying cannot help, and HubUnavailable when a member times out.
         """
         if refusal.kind in ("stranger", "gone", "busy"):
             return str(refusal)
         sentence = self._sentence(refusal)
-        if refusal.kind == "unseated" or not member:
+        if refusal.kind == "unseated":
             raise UserError(sentence) from refusal
+        if not member:
+            raise HubRefusal(sentence) from refusal
         advice = REVOKED if refusal.kind == "forbidden" else "; restart the hub with its previous settings"
         self._last_rejection = f"{sentence}. The hub accepted this island earlier{advice}"
         if self._since is None:
@@ -62,12 +64,12 @@ class RetryPolicy:
     def beside(self, why: str) -> str:
         """Return the status to display while the hub is unreachable or throttling after wrong tokens.
 
-        Raises Resumable as ``hear`` does: an outage does not reset the rejection timeout.
+        Raises HubUnavailable as ``hear`` does: an outage does not reset the rejection timeout.
         """
         if self._since is None:
             return why
         if self._now() - self._since > self._patience_s:
-            raise Resumable(
+            raise HubUnavailable(
                 f"waited {self._patience_s:g} s (lighthouse.patience_s) for the hub: {self._last_rejection}"
             )
         return f"{why}; before that, {self._last_rejection}" if why else self._last_rejection
