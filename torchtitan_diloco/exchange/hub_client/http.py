@@ -11,6 +11,7 @@ import torch
 import xxhash
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.errors import Unanswered
 from torchtitan_diloco.net.auth_tokens import read_token
 from torchtitan_diloco.net.chunks import Chunks, Unreachable
 from torchtitan_diloco.net.errors import OTHER_RUN, Kind, RequestError
@@ -208,6 +209,8 @@ class HubLink:
             drop_tracebacks(error)
             self._leave(at)
             if mistake := distrust(error, url, self._ca_file):
+                if isinstance(mistake, Unanswered):  # a running hub follows `hub renew`
+                    raise Unreachable(str(mistake)) from error
                 raise RequestError("untrusted", str(mistake)) from error
             raise Unreachable(f"{route_to(url)}: {str(error) or type(error).__name__}") from error
         epoch = response.headers.get(EPOCH, "")

@@ -10,7 +10,7 @@ from typing import TypeVar
 import numpy as np
 import torch
 
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import HubUnavailable, Resumable, UserError
 from torchtitan_diloco.exchange.deadline import Deadline
 from torchtitan_diloco.exchange.hub_client.connection import Connection
 from torchtitan_diloco.exchange.hub_client.shutdown import notify_leave
@@ -136,7 +136,7 @@ class Session:
             except Unreachable as error:
                 why = self._connection.retry_policy.beside(str(error))
                 if deadline is not None and deadline.expired:
-                    raise Resumable(
+                    raise HubUnavailable(
                         f"waited {self._connection.patience_s:g} s (lighthouse.patience_s) for the hub: {error}"
                     ) from error
             except RequestError as error:
