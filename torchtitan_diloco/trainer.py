@@ -19,7 +19,7 @@ from typing import Any
 import torch
 
 from torchtitan_diloco import semi_sync
-from torchtitan_diloco.errors import Rejected, Resumable, RunEnded
+from torchtitan_diloco.errors import HubUnavailable, Rejected, Resumable, RunEnded
 from torchtitan_diloco.island import frozen
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.island.bad_steps import StepSkipper
@@ -31,6 +31,7 @@ from torchtitan_diloco.island.muon import choose_products, create_stage_groups
 from torchtitan_diloco.island.slow_ranks import SlowRankWatch
 from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, Trace
 from torchtitan_diloco.observe.logs import without_message
+from torchtitan_diloco.observe.reading import HUB
 from torchtitan_diloco.outer.identity import as_settings
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.global_model import global_model
@@ -349,6 +350,7 @@ class DiLoCoTrainer(Trainer):
         """Request a drain for ``why``, unless a rank already has a drain reason. Call on all ranks."""
         if not self.group.any(self.drain.is_set()):
             self.drain.request(str(why))
+            self.trace.cause = HUB if isinstance(why, HubUnavailable) else ""
 
     def _end_without_training(self, reason: str) -> None:
         """Report the island as done, which ends its Slurm chain, although it lacks the final model."""

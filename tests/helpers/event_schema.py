@@ -113,6 +113,7 @@ STATE = {
     "state": lambda v: v in ("running", "done", "resume", "fatal"),
     "reason": lambda v: isinstance(v, str),
     "phase": lambda v: isinstance(v, str),
+    "cause": lambda v: v in ("", "hub"),
     "step": WHOLE,
     "island": WHOLE,
     "incarnation": TEXT,

@@ -39,6 +39,8 @@ class Trace:
         self.island = island
         self.incarnation = incarnation
         self.step = 0
+        self.cause = ""
+        """Written with the state. See ``IslandState.cause``."""
         self.listener: Callable[[dict[str, Any]], None] = lambda event: None
         self.observers: list[Callable[[dict[str, Any]], None]] = []
         self._file = None
@@ -83,6 +85,7 @@ class Trace:
                 "state": state,
                 "reason": reason,
                 "phase": phase,
+                "cause": self.cause,
                 "step": self.step,
                 "island": self.island,
                 "incarnation": self.incarnation,

@@ -85,12 +85,15 @@ class IslandState:
     """Epoch seconds of the writing."""
     phase: str = ""
     """Where the island stopped; "guard" after too many rejected deltas."""
+    cause: str = ""
+    """`HUB` if the hub was down or refused the island. It is not a phase, because queued job scripts act on those."""
 
 
 UNMERGED = "unmerged"
 """The phase of an island that left because its work was no longer merged, although that of this launch once was."""
 NEVER_MERGED = "never merged"
 """The phase of an island that left because none of this launch's work was merged."""
+HUB = "hub"
 
 
 def read_state(island_folder: str | Path) -> IslandState | None:
@@ -108,6 +111,7 @@ def read_state(island_folder: str | Path) -> IslandState | None:
         incarnation=str(raw.get("incarnation") or ""),
         t=float(raw.get("t") or 0.0),
         phase=str(raw.get("phase") or ""),
+        cause=str(raw.get("cause") or ""),
     )
 
 
