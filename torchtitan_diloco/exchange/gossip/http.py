@@ -11,7 +11,7 @@ import httpx
 import xxhash
 
 from torchtitan_diloco.config.schema.diloco import LighthouseConfig, TransportConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import HubRefusal, UserError
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
@@ -41,7 +41,8 @@ class HttpMailbox(Mailbox):
         self._heartbeats: dict[int, threading.Thread] = {}
         self._duplicate_since: float | None = None
         self._turns: dict[int, int] = {}  # from the last reply
-        self._rejection = self._last_error = ""
+        self._rejection: UserError | None = None
+        self._last_error = ""
 
     @abstractmethod
     def _request(self, island: int, method: str, path: str, **arguments: Any) -> httpx.Response:
@@ -56,7 +57,7 @@ class HttpMailbox(Mailbox):
 
     def outage(self) -> str:
         if self._rejection:
-            raise UserError(self._rejection)
+            raise self._rejection
         return "" if self._duplicate_since is None else "another incarnation of this island is still listed"
 
     def close(self, phase: str) -> None:
@@ -92,7 +93,7 @@ class HttpMailbox(Mailbox):
             self._turns = {int(i): int(turn) for i, turn in dict(reply).get("turns", {}).items()}
             self._on_reply({one["island"]: Status.from_json(one) for one in reply["islands"]})
         except RequestError as error:
-            self._rejection = f"transport.urls: the hub does not relay for this island: {error}"
+            self._rejection = HubRefusal(f"transport.urls: the hub does not relay for this island: {error}")
         except (Unreachable, ValueError, KeyError, TypeError) as error:
             self._last_error = str(error)
 
@@ -100,10 +101,10 @@ class HttpMailbox(Mailbox):
         """Handle the statuses that a remote inbox lists."""
         me, now = self.status, time.monotonic()
         if statuses.get(me.island, me).member == me.member:
-            self._duplicate_since, self._rejection = None, ""
+            self._duplicate_since, self._rejection = None, None
             return
         since = self._duplicate_since = self._duplicate_since or now
         if now - since > DUPLICATE_TIMEOUTS * self.lighthouse.heartbeat_timeout_s:
-            self._rejection = (
+            self._rejection = UserError(
                 f"island.id: another process is running as island {me.island}; stop it or change the id"
             )

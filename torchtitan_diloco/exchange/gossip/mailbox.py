@@ -51,6 +51,10 @@ class Mailbox(ABC):
         """Return why the other islands cannot see this one, or "". Raises UserError if that is permanent."""
         return ""
 
+    def is_hub_down(self) -> bool:
+        """Return whether the messages go through a hub that does not respond."""
+        return False
+
     def offline_too_long(self) -> str:
         """Return why the island should save and leave rather than train on alone, or ""."""
         return ""

@@ -58,9 +58,12 @@ class RelayMailbox(HttpMailbox):
             return ""
         return f"no response from {self._link.url} for {silent_s:.0f} s (island.offline_timeout_s)"
 
+    def is_hub_down(self) -> bool:
+        return not self.statuses()
+
     def outage(self) -> str:
         silent = f"the hub does not respond ({self._last_error or self._link.url})"
-        return super().outage() or ("" if self.statuses() else silent)
+        return super().outage() or (silent if self.is_hub_down() else "")
 
     def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
         key = key_of(peer, turn, topic)

@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Callable
 
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import HubUnavailable, Resumable, UserError
 from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 from torchtitan_diloco.exchange.gossip.state_transfer import fetch_state
 from torchtitan_diloco.exchange.transport import Heal
@@ -129,7 +129,8 @@ class GossipMembership:
                 if time.monotonic() > deadline:
                     if not self.obstacle:
                         break
-                    raise Resumable(f"the run did not start within lighthouse.patience_s: {self.obstacle}")
+                    stop = HubUnavailable if mailbox.is_hub_down() else Resumable
+                    raise stop(f"the run did not start within lighthouse.patience_s: {self.obstacle}")
         finally:
             self.obstacle = ""
         candidates = self._members() or [mailbox.status, *mailbox.peers().values()]
