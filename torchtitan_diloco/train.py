@@ -21,7 +21,7 @@ from torchtitan_diloco.address import interface_between_nodes
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
 from torchtitan_diloco.config.timeouts import stuck_limit_s, timeouts
-from torchtitan_diloco.errors import Rejected, Unanswered, UserError, may_pass
+from torchtitan_diloco.errors import HubRefusal, Rejected, Unanswered, UserError, may_pass
 from torchtitan_diloco.island.accelerator import UnusableAccelerator, require_allocated_gpus
 from torchtitan_diloco.island.lifecycle.failures import classify_failure
 from torchtitan_diloco.island.lifecycle.lease import Lease, LeaseHeld
@@ -29,7 +29,7 @@ from torchtitan_diloco.island.lifecycle.watchdog import watched
 from torchtitan_diloco.net.reachability import await_lighthouse
 from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.observe.logs import hush_clients
-from torchtitan_diloco.observe.reading import read_state
+from torchtitan_diloco.observe.reading import HUB, read_state
 from torchtitan_diloco.observe.stacks import StackWriter
 from torchtitan_diloco.preflight.toolchain import explain_failure
 from torchtitan_diloco.process import die_with_parent, quick_imports
@@ -130,6 +130,7 @@ def report(error: Exception, resolved: Resolved | None, kind: str, message: str)
                 os.environ[INCARNATION],
             )
             trace.event("error", kind=kind, message=message)
+            trace.cause = HUB if isinstance(error, HubRefusal) else ""
             if isinstance(error, Unanswered):
                 trace.state("resume", message, "membership wait")
             elif isinstance(error, Rejected):

@@ -15,7 +15,14 @@ import psutil
 from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 from torchtitan_diloco.launcher.processes import Child
 from torchtitan_diloco.launcher.signals import StopRequests
-from torchtitan_diloco.observe.reading import EventTail, IslandFigures, IslandState, read_state
+from torchtitan_diloco.observe.reading import (
+    NEVER_MERGED,
+    UNMERGED,
+    EventTail,
+    IslandFigures,
+    IslandState,
+    read_state,
+)
 
 TICK_S = 0.1
 FIRST_RESTART_DELAY_S = 1.0
@@ -75,6 +82,8 @@ class Island:
     """Earliest restart time."""
     returns: bool = False
     """Whether to restart after a drain, as the next job of a Slurm chain would."""
+    unmerged_exits: int = 0
+    """Exits for want of a merge since the latest merge. Unlike ``failures``, new steps do not reset the count."""
     tail: EventTail = field(init=False)
 
     def __post_init__(self) -> None:
@@ -273,6 +282,8 @@ class Supervisor:
             # The final step is saved, so a crash during teardown is only reported.
             exit_note = f", then ended with {_ending(code)}, see {island.child.log}" if code else ""
             self._notify(f"island {island.number} is done at step {island.figures.step}{exit_note}")
+        elif state and state.phase in (UNMERGED, NEVER_MERGED) and not self.draining:
+            self._left_unmerged(island, has_merged=state.phase == UNMERGED)
         elif reported == "resume" and (code == 0 or self.draining):
             back = island.returns and not self.draining
             island.phase, island.returns = Phase.RESTARTING if back else Phase.RESUME, False
@@ -291,6 +302,25 @@ class Supervisor:
             )
         else:
             self._failed(island, code)
+
+    def _left_unmerged(self, island: Island, has_merged: bool) -> None:
+        island.unmerged_exits = 1 if has_merged else island.unmerged_exits + 1
+        left = f"island {island.number} left: {island.reason}"
+        if island.unmerged_exits > self._max_restarts:
+            island.phase = Phase.RESUME
+            self._notify(
+                f"{left}; not restarted after {self._max_restarts} restarts without a merge; {island.remains}"
+            )
+        else:
+            delay = self._restart_later(island, island.unmerged_exits)
+            self._notify(f"{left}; starting it again in {delay:.0f} s")
+
+    def _restart_later(self, island: Island, attempt: int) -> float:
+        """Schedule a restart with backoff, and return its delay in seconds."""
+        delay: float = min(LONGEST_RESTART_DELAY_S, FIRST_RESTART_DELAY_S * 2 ** (attempt - 1))
+        island.phase = Phase.RESTARTING
+        island.restart_at = self._now() + delay
+        return delay
 
     def _failed(self, island: Island, code: int) -> None:
         assert island.child is not None
@@ -313,9 +343,7 @@ class Supervisor:
                 f"island {island.number} {island.reason}, {island.failures} times without progress: not restarted; {tail}"
             )
             return
-        delay = min(LONGEST_RESTART_DELAY_S, FIRST_RESTART_DELAY_S * 2 ** (island.failures - 1))
-        island.phase = Phase.RESTARTING
-        island.restart_at = self._now() + delay
+        delay = self._restart_later(island, island.failures)
         self._notify(f"island {island.number} {island.reason}; starting it again in {delay:.0f} s; {tail}")
 
     def _start(self, island: Island) -> None:

@@ -1,14 +1,17 @@
 """Count the jobs of a chain that have left no new checkpoint, in the island's ``starts`` file.
 
-Each job appends ``STEP JOB``, with the step of the checkpoint that it began at. A later ``waited JOB [SECONDS [hub]]`` takes
-that line back. The job scripts of earlier releases read and write the same lines.
+Each job appends ``STEP JOB``, with the step of the checkpoint that it began at. A later ``waited JOB [SECONDS [hub [COUNT]]]``
+takes that line back. COUNT is the number of waits for the hub so far, which a checkpoint of unmerged work must not reset.
+The job scripts of earlier releases read and write the same lines.
 """
 
 from dataclasses import dataclass
 from pathlib import Path
 
+from torchtitan_diloco.observe.reading import HUB
+
 STARTS = "starts"
-WAITED, HUB = "waited", "hub"
+WAITED = "waited"
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,14 +37,14 @@ def read_progress(folder: Path, checkpoints: Path, job: str) -> Progress:
     step = max((int(name) for name in names if name.isdecimal()), default=0)
     jobs = waited_s = hub_waits = 0
     for line in (folder / STARTS).read_text(errors="replace").splitlines():
-        first, writer, seconds, cause, *_ = *line.split(), "", "", "", ""
+        first, writer, seconds, cause, count, *_ = *line.split(), "", "", "", "", ""
         if first == str(step):
             jobs += 1
         elif first == WAITED:
             jobs = max(0, jobs - 1)
             if writer == job:
                 waited_s += int(seconds) if seconds.isdecimal() else 0
-                hub_waits += cause == HUB
+                hub_waits = int(count) if count.isdecimal() else hub_waits + (cause == HUB)
         elif first:
             jobs = waited_s = hub_waits = 0
     return Progress(step, jobs, waited_s, hub_waits)

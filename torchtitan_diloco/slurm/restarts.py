@@ -49,9 +49,14 @@ class RestartPolicy:
             )
         if not lost_node and restarts >= self.max_restarts:
             return f"{restarts} restarts have left no new checkpoint (slurm.restarts = {self.max_restarts})"
-        if left_s < min(MIN_LEFT_S, walltime_s / 4):
+        if not has_time(left_s, walltime_s):
             return f"only {max(0, left_s):.0f} s of walltime are left"
         return Restart(nodes, PAUSES_S[min(restarts, len(PAUSES_S) - 1)])
+
+
+def has_time(left_s: float, walltime_s: float) -> bool:
+    """Return whether the rest of a job is worth another launch."""
+    return left_s >= min(MIN_LEFT_S, walltime_s / 4)
 
 
 def node_counts(config: RunConfig, nodes: int, ranks: int) -> tuple[int, ...]:

@@ -5,23 +5,20 @@ Python may exist only inside the job's container, and Slurm's commands only outs
 """
 
 import json
-import re
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXIT_USAGE
 from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED
-from torchtitan_diloco.observe.reading import IslandState, read_state
+from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.nodes import left_out
-from torchtitan_diloco.slurm.progress import HUB, STARTS, WAITED, Progress, read_progress, record
-from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice
+from torchtitan_diloco.slurm.progress import STARTS, WAITED, Progress, read_progress, record
+from torchtitan_diloco.slurm.restarts import Restart, RestartPolicy, batch_notice, has_time
 
 Command = tuple[str, ...]
 """A function of the job script, or a shell builtin, and its arguments."""
 
-HUB_DOWN = re.compile(r"\(lighthouse\.patience_s\) for the hub: |the hub does not respond")
-"""The reasons in ``state.json`` of an island that could not reach its hub."""
 MAX_HUB_WAITS = 50
 """Requeues of one job while the hub is down. They span five days, and keep a wrong address from costing more."""
 MIN_WAIT_S = 600
@@ -68,6 +65,7 @@ class JobState:
         healthy: Nodes that have neither failed preflight nor stopped responding.
         launches, launched_at, launch_step: The number of steps so far, and the time and checkpoint of the latest.
         restarts: Restarts since the latest new checkpoint.
+        hub_waits: ``Progress.hub_waits`` at the latest launch.
         seen: Modification time of the lease and of each node's file in ``bad-nodes``, to detect changes without a clock.
     """
 
@@ -82,6 +80,7 @@ class JobState:
     launched_at: int = 0
     launch_step: int = 0
     restarts: int = 0
+    hub_waits: int = 0
     has_faulty_node: bool = False
     waits_for_hub: bool = False
     seen: dict[str, int] = field(default_factory=dict)
@@ -141,6 +140,16 @@ class Supervisor:
             self._after_crash()
         elif island.state == "done":
             self._end_chain(EXIT_DONE, "the island has finished")
+        elif island.phase == UNMERGED:
+            self._after_unmerged(island)
+        elif island.phase == NEVER_MERGED:
+            self._after_hub_wait("none of the island's work was merged", island)
+        elif island.cause == HUB and island.state == "resume":
+            self._after_hub_wait("the hub is down or unreachable", island)
+        elif (
+            island.cause == HUB and self._progress().step
+        ):  # without a checkpoint, its own settings are suspect
+            self._after_hub_wait("the island has trained in this run, but now cannot join it", island)
         elif island.state == "fatal" and not self._may_pass(island):
             self._give_up(EXIT_USAGE, island.reason)
         elif island.state == "fatal":
@@ -167,25 +176,37 @@ class Supervisor:
             return
         self._do("log", f"ended at step {step} without having saved anything newer")
         healthy_before, faulty = len(state.healthy), self._exclude_failed_nodes()
+        if not self._restart(lost_node=len(state.healthy) < healthy_before):
+            self._end_job(EXIT_FAILED, found_faulty_node=faulty)
+
+    def _after_unmerged(self, island: IslandState) -> None:
+        """Restart an island whose work was merged for a while, since the fault may be in its own processes."""
+        self._do("log", f"ended at step {self._progress().step}: {island.reason}")
+        if not self._restart(lost_node=False):
+            self._after_hub_wait("the island's work is no longer merged", island)
+
+    def _restart(self, lost_node: bool) -> bool:
+        """Launch the island again in this job, and return whether that is allowed."""
+        state, step = self._state, self._progress().step
         if step != state.launch_step:
             state.restarts = 0
-        if not (facts.warned or self._stop.exists()):
-            lost_node = len(state.healthy) < healthy_before
-            restart = RestartPolicy(tuple(state.node_counts), state.max_restarts).after_crash(
-                healthy=len(state.healthy),
-                lost_node=lost_node,
-                restarts=state.restarts,
-                left_s=self._left_s,
-                walltime_s=self._walltime_s,
-            )
-            if isinstance(restart, Restart):
-                state.restarts += not lost_node
-                self._do("log", f"restarting in this job from step {step} in {restart.pause_s} s")
-                self._do("pause", restart.pause_s)
-                self._launch(restart.nodes, step, restore_cache=step != state.launch_step or lost_node)
-                return
+        if self._facts.warned or self._stop.exists():
+            return False
+        restart = RestartPolicy(tuple(state.node_counts), state.max_restarts).after_crash(
+            healthy=len(state.healthy),
+            lost_node=lost_node,
+            restarts=state.restarts,
+            left_s=self._left_s,
+            walltime_s=self._walltime_s,
+        )
+        if not isinstance(restart, Restart):
             self._do("log", f"not restarting in this job: {restart}")
-        self._end_job(EXIT_FAILED, found_faulty_node=faulty)
+            return False
+        state.restarts += not lost_node
+        self._do("log", f"restarting in this job from step {step} in {restart.pause_s} s")
+        self._do("pause", restart.pause_s)
+        self._launch(restart.nodes, step, restore_cache=step != state.launch_step or lost_node)
+        return True
 
     def _exclude_failed_nodes(self) -> bool:
         """Stop using nodes that have died or failed preflight, and return whether any has failed preflight.
@@ -208,40 +229,50 @@ class Supervisor:
         return bool(faulty)
 
     def _after_wait(self, island: IslandState) -> None:
-        """Requeue a job that has only waited, so that it does not use up the chain."""
-        facts, hub_is_down = self._facts, HUB_DOWN.search(island.reason)
-        waited = (0, HUB) if hub_is_down else (max(facts.elapsed_s, MIN_WAIT_S),)
-        record(self._folder, WAITED, facts.job, *waited)
+        """Requeue a job that has only waited for other islands, so that it does not use up the chain."""
+        facts = self._facts
+        record(self._folder, WAITED, facts.job, max(facts.elapsed_s, MIN_WAIT_S))
         progress = self._progress()
-        why = "the hub is down or unreachable" if hub_is_down else "the island could not join the run"
-        self._do("log", f"ended at step {progress.step}; {why}: {island.reason}")
+        self._do("log", f"ended at step {progress.step}; the island could not join the run: {island.reason}")
         if self._stop.exists():
             self._do("cancel_successors")
-        elif facts.warned or (not hub_is_down and progress.waited_s >= self._walltime_s):
+        elif facts.warned or progress.waited_s >= self._walltime_s:
             self._do("log", "this job has waited for its whole walltime, or was asked to end")
-        elif not hub_is_down:
-            self._requeue(EXIT_RESUMABLE, 10 if facts.elapsed_s < MIN_WAIT_S else 0)
-        elif progress.hub_waits > MAX_HUB_WAITS:
-            self._do(
-                "log", f"the hub was down at {progress.hub_waits} starts of this island; check transport.urls"
-            )
         else:
-            self._requeue(EXIT_RESUMABLE, 10 << min(progress.hub_waits - 1, 4))
+            self._requeue(EXIT_RESUMABLE, 10 if facts.elapsed_s < MIN_WAIT_S else 0)
+        self._do("exit", EXIT_RESUMABLE)
+
+    def _after_hub_wait(self, why: str, island: IslandState) -> None:
+        """Give up the nodes, but not the job, while the hub or the route to it needs a repair."""
+        waits = self._state.hub_waits + 1
+        record(self._folder, WAITED, self._facts.job, 0, HUB, waits)
+        self._do("log", f"ended at step {self._progress().step}; {why}: {island.reason}")
+        if waits > MAX_HUB_WAITS and not self._stop.exists():
+            self._do("log", f"the hub was of no use at {waits} starts of this island; check transport.urls")
+            self._do("exit", EXIT_RESUMABLE)
+        elif self._must_end():
+            self._end_job(EXIT_RESUMABLE)
+        else:
+            self._requeue(EXIT_RESUMABLE, 10 << min(waits - 1, 4))
+            # A refusal takes only seconds. Without a pause, the attempts would use up one job after the other.
+            pause_s = self._walltime_s // MAX_HUB_WAITS - (self._facts.now - self._state.launched_at)
+            self._do("log", "waiting for the hub in this job")
+            self._do("pause", max(0, min(pause_s, self._left_s // 2)))
             self._set(launched="")
             self._state.waits_for_hub = True
-            return
-        self._do("exit", EXIT_RESUMABLE)
 
     def _wait_in_job(self) -> None:
         """Try the hub again in this allocation, because Slurm has refused the requeue."""
         self._state.waits_for_hub, progress = False, self._progress()
-        if self._facts.warned:
-            self._do("exit", EXIT_RESUMABLE)
+        if self._must_end():
+            self._end_job(EXIT_RESUMABLE)
             return
-        self._do("log", "waiting for the hub in this job")
         self._count_start(progress)
         size = next(count for count in self._state.node_counts if count <= len(self._state.healthy))
         self._launch(size, progress.step, restore_cache=True)
+
+    def _must_end(self) -> bool:
+        return self._facts.warned or self._stop.exists() or not has_time(self._left_s, self._walltime_s)
 
     def _end_job(self, code: int, reason: str = "", found_faulty_node: bool = False) -> None:
         """End this job, and arrange for the next one."""
@@ -273,6 +304,7 @@ class Supervisor:
         facts, state = self._facts, self._state
         state.launched_at = max(facts.now, state.launched_at + 1)  # incarnations must differ
         state.launch_step = step
+        state.hub_waits = self._progress().hub_waits
         notice = batch_notice(state.batch_effect, size, state.node_counts[0])
         if notice:
             self._do("log", notice)
