@@ -134,6 +134,8 @@ launch() {
     # `slurm drain` writes the stop file first, because signals are lost while Slurm prepares a job.
     [[ -z $warned && ! -e $folder/stop ]] || { log "asked to stop before the launch"; return; }
     launched=1
+    unset DILOCO_JOBS_LEFT
+    if [ -z "$requeue" ] && find_successors; then export DILOCO_JOBS_LEFT=${#successors[@]}; fi
     printf -v list %s, "$@"
     exec_step $# "${list%,}" bash -O lastpipe -c "$node_functions; run_node \"\$@\"" node "${trainer[@]}" &
     wait_for $! signal_srun && return
@@ -175,13 +177,14 @@ watch_batch_host() {
 
 # ---- The chain -------------------------------------------------------------------------------------------------------
 
-# Set `successors` to the island's pending jobs that depend on this one.
+# Set `successors` to the island's pending jobs that depend on this one. Fails if Slurm does not answer.
 find_successors() {
     local job dependency
     successors=()
     squeue -h -t PENDING -u "$SLURM_JOB_USER" -n "$SLURM_JOB_NAME" -o '%A %E' 2>/dev/null | while read -r job dependency; do
         [[ $dependency != *singleton* ]] || successors+=("$job")
     done
+    return "${PIPESTATUS[0]}"
 }
 
 cancel_successors() {
@@ -209,10 +212,20 @@ update_successors() {
     for job in "${successors[@]}"; do update_job "$job" "$2" && log "job $job $1"; done
 }
 
+# record_error MESSAGE: append an `error` event, which `status` shows. Python may be what does not work.
+record_error() {
+    local torn='' text=${1//\\/\\\\}
+    text=${text//\"/\\\"}
+    tail -c 1 "$folder/events.jsonl" 2>/dev/null | read -r torn
+    printf '%s{"t": %(%s)T, "event": "error", "island": %d, "incarnation": "%s", "step": 0, "kind": "config", "message": "%s"}\n' \
+        "${torn:+$'\n'}" -1 "$island" "${TORCHTITAN_DILOCO_INCARNATION:-$SLURM_JOB_ID}" "${text//[[:cntrl:]]/ }" >>"$folder/events.jsonl"
+}
+
 # give_up EXIT_CODE REASON: write the stop file and cancel the chain.
 give_up() {
     log "stopping the chain: $2"
     if [ -n "$folder" ] && printf '%s\n' "$2" >>"$folder/stop"; then
+        record_error "the job chain was cancelled, and needs \`slurm submit\` again: $2"
         log "fix the cause and resubmit with \`torchtitan-diloco slurm submit\`, or remove $folder/stop first"
     fi
     cancel_successors
