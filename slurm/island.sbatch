@@ -61,13 +61,34 @@ resolve() {
     [[ $address != 127.0.* ]] || hostname -I | read -r address _
 }
 
+# signal_children SIGNAL PID. Try both ways: an image may lack pkill, and a kernel may lack the children file.
+signal_children() {
+    local children
+    pkill "-$1" -P "$2" || { read -r -a children <"/proc/$2/task/$2/children"; kill "-$1" "${children[@]}"; }
+} 2>/dev/null
+
+# limit_start_up SECONDS SIGNAL PID [HEARTBEATS]: end the process with SIGNAL, and kill its children, unless it exits in time
+# or a rank puts its file in the folder HEARTBEATS. A rank does so once it has built its trainer, before it loads a checkpoint,
+# waits or compiles. Python cannot do this, because its own files may be what hangs. Counting ignores a suspension of the job.
+limit_start_up() (
+    trap '' USR1 USR2 TERM
+    {
+        for ((second = 0; second < $1; second++)); do
+            sleep 1
+            kill -0 "$3" || exit
+            for file in ${4:+"$4"/*}; do [ ! -e "$file" ] || exit; done
+        done
+        [ -z "${4:-}" ] || { touch "$folder/dump" & sleep 5; } # the ranks write their stacks
+        kill -STOP "$3"
+        signal_children KILL "$3"
+        kill "-$2" "$3"
+        kill -CONT "$3"
+    } &>/dev/null &
+)
+
 # ---- On each node, inside the container ------------------------------------------------------------------------------
 
-# Try both ways: an image may lack pkill, and a kernel may lack the children file.
-signal_ranks() {
-    local children
-    pkill -USR1 -P "$1" || { read -r -a children <"/proc/$1/task/$1/children"; kill -USR1 "${children[@]}"; }
-} 2>/dev/null
+signal_ranks() { signal_children USR1 "$1"; }
 
 # compile_cache restore|save: copy this node's compiled kernels from or to the island's folder.
 compile_cache() (
@@ -83,12 +104,14 @@ run_node() {
     export SLURM_JOB_NUM_NODES=$step_nodes
     resolve "$SLURMD_NODENAME" || exit 2
     [ "$SLURMD_NODENAME" != "$rendezvous_node" ] || is_host=1 # not SLURM_NODEID: a step orders its nodes in its own way
+    { mktemp -d || mktemp -d -p /tmp; } 2>/dev/null | read -r heartbeats
+    [[ -z $heartbeats || $start_up_s == 0 ]] || limit_start_up "$start_up_s" ALRM $$ "$heartbeats"
     # Exit code 75 means a faulty node. Other problems are logged and left to the trainer.
     "$python" -m torchtitan_diloco preflight "$2" --island "$4" --leave-out "$bad_nodes" "${@:5}"
-    [ $? != 75 ] || exit 1
+    [ $? != 75 ] || { rm -rf ${heartbeats:+"$heartbeats"}; exit 1; }
     [ -z "$caches" ] || { rm -rf "$caches"; mkdir -p "$caches"; } # a killed step leaves them behind
     [ -z "$restore_cache" ] || compile_cache restore
-    if { mktemp -d || mktemp -d -p /tmp; } 2>/dev/null | read -r heartbeats; then
+    if [ -n "$heartbeats" ]; then
         (trap '' USR1 TERM; exec "$python" -m torchtitan_diloco.observe.heartbeats "$heartbeats") &
     fi
     (
@@ -106,7 +129,7 @@ run_node() {
     exit "$code"
 }
 
-node_functions=$(declare -f log wait_for resolve signal_ranks compile_cache run_node)
+node_functions=$(declare -f log wait_for resolve signal_children limit_start_up signal_ranks compile_cache run_node)
 
 # ---- Steps -----------------------------------------------------------------------------------------------------------
 
@@ -129,7 +152,7 @@ launch() {
     resolve "$1" || exit 2
     while (: >"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do port=$((port + 1)); done # taken, by another job on this node
     export rendezvous=$address:$port rendezvous_node=$1 step_nodes=$#
-    export island python ranks suffix caches keep_caches restore_cache folder bad_nodes warned
+    export island python ranks suffix caches keep_caches restore_cache folder bad_nodes start_up_s warned
     launched='' responding=''
     # `slurm drain` writes the stop file first, because signals are lost while Slurm prepares a job.
     [[ -z $warned && ! -e $folder/stop ]] || { log "asked to stop before the launch"; return; }
@@ -138,7 +161,9 @@ launch() {
     if [ -z "$requeue" ] && find_successors; then export DILOCO_JOBS_LEFT=${#successors[@]}; fi
     printf -v list %s, "$@"
     exec_step $# "${list%,}" bash -O lastpipe -c "$node_functions; run_node \"\$@\"" node "${trainer[@]}" &
-    wait_for $! signal_srun && return
+    wait_for $! signal_srun
+    step_code=$?
+    [ "$step_code" != 0 ] || return
     [[ -z $warned && $nodes == *$'\n'* ]] || return
     # Slurm takes minutes to notice a dead node. A node gets one minute.
     for node in $nodes; do
@@ -266,9 +291,10 @@ ask_supervisor() {
     set -- "$python" -m torchtitan_diloco.slurm.decide job="$SLURM_JOB_ID" cluster="${SLURM_CLUSTER_NAME:-}" \
         batch_host="$SLURMD_NODENAME" nodes="$nodes" responding="$responding" ranks="$ranks" elapsed="$SECONDS" \
         end="$end ${SLURM_JOB_END_TIME:-}" launched="$launched" warned="$warned" terminated="$terminated" \
-        drained="$drained" tries="$tries" requeue="$requeue" state="$job_state" -- "${trainer[@]}"
+        drained="$drained" tries="$tries" requeue="$requeue" code="$step_code" state="$job_state" -- "${trainer[@]}"
     (
         trap '' USR1 USR2 TERM
+        limit_start_up 1800 KILL "$BASHPID"
         case " ${srun[*]}" in
             *' --container'* | *' --environment'*) # only srun can enter the image, and it must not label the answer's lines
                 unset SLURM_LABELIO
@@ -278,6 +304,7 @@ ask_supervisor() {
             *) exec "${container[@]}" "$@" ;;
         esac
     ) </dev/null | read -r -d '' commands
+    supervisor_code=${PIPESTATUS[0]}
     [[ $commands == *$'<diloco-commands>\n'*$'\n</diloco-commands>'* ]] || return
     commands=${commands#*<diloco-commands>}
     commands=${commands%</diloco-commands>*}
@@ -290,14 +317,15 @@ end_unsupervised() {
         [[ -z $requeue || -n $drained ]] || requeue_job 75
         exit 75
     fi
+    [ "$supervisor_code" != 137 ] || wait_for_files "$python hangs, or was killed" # so its path is not wrong
     if [ -n "$folder" ] && echo "$SLURM_JOB_ID" >>"$folder/python-failures"; then mapfile failures <"$folder/python-failures"; fi
     ((${#failures[@]} >= tries)) || wait_for_files "$problem"
     rm -f "$folder/python-failures"
     give_up 2 "$problem; check slurm.python, slurm.image and slurm.setup, and that torchtitan_diloco there is 0.4 or newer"
 }
 
-warned='' terminated='' drained='' launched='' responding='' watcher=''
-job_state='' limit_begins='' launches=0 restore_cache='' bad_nodes='' # set by the supervisor
+warned='' terminated='' drained='' launched='' responding='' watcher='' step_code=0
+job_state='' limit_begins='' launches=0 restore_cache='' bad_nodes='' start_up_s=0 # set by the supervisor
 trainer=(--job.config_file "$config" --island.id "$island" "${settings[@]}")
 trap 'warned=1' USR1              # from Slurm, before the limit
 trap 'warned=1 terminated=1' TERM # cancelled, preempted, or at the limit

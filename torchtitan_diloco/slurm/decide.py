@@ -16,7 +16,7 @@ from pathlib import Path
 from torchtitan_diloco.config.load import load_config, take_config_file
 from torchtitan_diloco.errors import EXIT_USAGE, UserError, may_pass
 from torchtitan_diloco.slurm.folders import folders_of
-from torchtitan_diloco.slurm.restarts import batch_effect, min_nodes_problem, node_counts
+from torchtitan_diloco.slurm.restarts import batch_effect, min_nodes_problem, node_counts, start_up_limit_s
 from torchtitan_diloco.slurm.supervisor import Command, Facts, JobState, Supervisor
 
 BEGIN, END = "<diloco-commands>", "</diloco-commands>"
@@ -35,6 +35,7 @@ def decide(values: Mapping[str, str], trainer: Sequence[str], now: int) -> list[
         elapsed_s=int(values["elapsed"]),
         end=next((int(end) for end in values["end"].split() if end.isdecimal()), None),
         launched=bool(values["launched"]),
+        step_code=int(values.get("code", "0")),  # not in the scripts of 0.4
         warned=bool(values["warned"]),
         terminated=bool(values["terminated"]),
         drained=bool(values["drained"]),
@@ -70,6 +71,7 @@ def _first_state(
         max_restarts=config.slurm.restarts,
         batch_effect=batch_effect(config),
         healthy=list(nodes),
+        start_up_s=start_up_limit_s(config),
     )
     problem = min_nodes_problem(config, len(nodes), ranks)
     return state, [("log", f"warning: {problem}")] if problem else []

@@ -1,14 +1,21 @@
 """Decide whether a crashed island restarts inside its job, and on how many nodes."""
 
+import math
+import os
 from dataclasses import dataclass
 
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.timeouts import stuck_limit_s
 from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
+from torchtitan_diloco.data.manifest import FILE_NAME
+from torchtitan_diloco.data.reading.checks import unverified_corpora
 
 PAUSES_S = (5, 30, 120)
 """Seconds before consecutive restarts, in which GPUs release their memory and a short outage can pass."""
 MIN_LEFT_S = 900
 """Walltime that a restart needs to load, compile and save. A job shorter than an hour needs a quarter of its time."""
+START_UP_FACTOR = 6
+"""A start-up may take this many times as long as a stalled step. Imports from a parallel file system can take minutes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +64,22 @@ class RestartPolicy:
 def has_time(left_s: float, walltime_s: float) -> bool:
     """Return whether the rest of a job is worth another launch."""
     return left_s >= min(MIN_LEFT_S, walltime_s / 4)
+
+
+def start_up_limit_s(config: RunConfig) -> int:
+    """Return the seconds that a node has for preflight, the imports and building the trainer; 0 means no limit.
+
+    There is none for a job that has to prepare or verify a corpus, which can take hours.
+    """
+    stuck_s = stuck_limit_s(config.island.stuck_after_s, config.comm.train_timeout_seconds)
+    prepared = (os.path.join(source.path, FILE_NAME) for source in config.data.sources if source.prepare_from)
+    if (
+        not 0 < stuck_s < math.inf
+        or not all(map(os.path.exists, prepared))
+        or any(unverified_corpora(config))
+    ):
+        return 0
+    return math.ceil(max(START_UP_FACTOR * stuck_s, 2 * config.comm.init_timeout_seconds))
 
 
 def node_counts(config: RunConfig, nodes: int, ranks: int) -> tuple[int, ...]:

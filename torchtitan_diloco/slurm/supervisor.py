@@ -5,12 +5,13 @@ Python may exist only inside the job's container, and Slurm's commands only outs
 """
 
 import json
+import signal
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, EXIT_USAGE
-from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED
+from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED, Trace
 from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, UNMERGED, IslandState, read_state
 from torchtitan_diloco.slurm.nodes import left_out
 from torchtitan_diloco.slurm.progress import STARTS, WAITED, Progress, read_progress, record
@@ -25,6 +26,8 @@ MIN_WAIT_S = 600
 """A wait for other islands counts as at least this long, which limits the number of requeues."""
 LIMIT_S = 60
 """SIGTERM this close to the end of the walltime means the time limit, and not a cancellation or preemption."""
+HUNG_START_UP = 128 + signal.SIGALRM
+"""Exit code of a step that the script has ended because it did not start in time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,7 +38,7 @@ class Facts:
         nodes: The allocation, without the nodes that Slurm has removed from it.
         responding: The nodes that could run a task after a failed step; empty if they were not tested.
         end: End of the walltime, if known.
-        launched: Whether a step has run since the previous call.
+        launched: Whether a step has run since the previous call. ``step_code`` is its exit code.
         warned: Whether any signal has asked the job to end. ``terminated`` is SIGTERM, and ``drained`` SIGUSR2.
         tries, requeue: ``slurm.tries`` and ``slurm.requeue``.
     """
@@ -49,6 +52,7 @@ class Facts:
     elapsed_s: int = 0
     end: int | None = None
     launched: bool = False
+    step_code: int = 0
     warned: bool = False
     terminated: bool = False
     drained: bool = False
@@ -63,6 +67,7 @@ class JobState:
     Attributes:
         batch_effect: See `restarts.batch_effect`.
         healthy: Nodes that have neither failed preflight nor stopped responding.
+        start_up_s: See `restarts.start_up_limit_s`.
         launches, launched_at, launch_step: The number of steps so far, and the time and checkpoint of the latest.
         restarts: Restarts since the latest new checkpoint.
         hub_waits: ``Progress.hub_waits`` at the latest launch.
@@ -75,6 +80,7 @@ class JobState:
     max_restarts: int
     batch_effect: str
     healthy: list[str]
+    start_up_s: int = 0
     end: int | None = None
     launches: int = 0
     launched_at: int = 0
@@ -174,10 +180,24 @@ class Supervisor:
             self._do("log", "refused: another job trains this island")
             self._do("exit", EXIT_USAGE)
             return
+        if facts.step_code == HUNG_START_UP:
+            self._report_hung_start_up(step)
         self._do("log", f"ended at step {step} without having saved anything newer")
         healthy_before, faulty = len(state.healthy), self._exclude_failed_nodes()
         if not self._restart(lost_node=len(state.healthy) < healthy_before):
             self._end_job(EXIT_FAILED, found_faulty_node=faulty)
+
+    def _report_hung_start_up(self, step: int) -> None:
+        """Write the `error` event that the island could not write itself."""
+        message = (
+            f"the start-up did not finish within {self._state.start_up_s} s, so the job has ended it; check the file "
+            f"systems and {self._folder}/logs/stacks-rank-*.txt, or raise island.stuck_after_s if it is only slow"
+        )
+        self._do("log", f"error: {message}")
+        trace = Trace(self._folder, int(self._folder.name.removeprefix("island-")), self._incarnation())
+        trace.step = step
+        trace.event("error", kind="stuck", message=message)
+        trace.close()
 
     def _after_unmerged(self, island: IslandState) -> None:
         """Restart an island whose work was merged for a while, since the fault may be in its own processes."""
@@ -323,6 +343,7 @@ class Supervisor:
             bad_nodes=self._bad_nodes,
             restore_cache="yes" if restore_cache else "",
             launches=state.launches,
+            start_up_s=state.start_up_s,
         )
         state.launches += 1
         self._do("launch", *state.healthy[:size])
