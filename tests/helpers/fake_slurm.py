@@ -1,7 +1,7 @@
 """Fake Slurm commands and a fake Python, for testing ``slurm/island.sbatch`` and the scripts rendered from it.
 
 Each call is logged as a line in ``calls``. srun starts its task locally, once per node. The task's torchrun starts one
-rank, which runs the bash snippet in RANK. In that snippet, ``state WORD [REASON [INCARNATION [PHASE]]]`` writes the
+rank, which runs the bash snippet in RANK. In that snippet, ``state WORD [REASON [INCARNATION [PHASE [CAUSE]]]]`` writes the
 island's state.json. The supervisor and the compile cache are real, and ``sleep`` is a hundred times as fast.
 """
 
@@ -39,6 +39,7 @@ COMMANDS = {
     "scontrol": """[ "$1 $2" != "show hostnames" ] || printf "${HOSTS-n7\\nn8}"
 if [ "$1" = requeue ]; then [ -z "${NO_REQUEUE:-}" ] || exit 1; kill -TERM $PPID; fi""",
     "squeue": """
+[ -z "${NO_QUEUE:-}" ] || exit 1
 case "$*" in *%E*) printf '40124 singleton(unfulfilled)\\n40130 (null)\\n';; *%A) echo "${RUNS:-}";;
     *%x) echo "${EXCLUDED:-}";; *) echo "${END:-}";; esac""",
     "scancel": "",
@@ -67,8 +68,8 @@ fi
 [ "$SLURM_NODEID" = 0 ] || exit 0
 bash -c 'state() {
     printf "{\\n \\"state\\": \\"%s\\",\\n \\"reason\\": \\"%s\\",\\n" "$1" "$2" >"$FOLDER/state.json"
-    printf " \\"incarnation\\": \\"%s\\",\\n \\"phase\\": \\"%s\\"\\n}\\n" \\
-        "${3-$TORCHTITAN_DILOCO_INCARNATION}" "$4" >>"$FOLDER/state.json"; }
+    printf " \\"incarnation\\": \\"%s\\",\\n \\"phase\\": \\"%s\\",\\n \\"cause\\": \\"%s\\"\\n}\\n" \\
+        "${3-$TORCHTITAN_DILOCO_INCARNATION}" "$4" "$5" >>"$FOLDER/state.json"; }
 saved() { mkdir -p "$FOLDER/checkpoint/step-$1"; touch "$FOLDER/checkpoint/step-$1/complete.json"; }
 '"$RANK" & wait $!""",
 }

@@ -172,7 +172,7 @@ class Cluster:
     def state(self, node: str) -> str:
         """Of a node, as `scontrol` has it: with a * while it does not answer."""
         found = re.search(r"State=(\S+)", self("scontrol", "-o", "show", "node", node, check=False))
-        return found[1] if found else ""
+        return re.sub(r"\+DYNAMIC\w*", "", found[1]) if found else ""
 
     def _daemon(self, name: str, *command: str, **environment: str) -> None:
         with open(self.folder / f"{command[0]}.out", "ab") as out:

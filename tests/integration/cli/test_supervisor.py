@@ -13,6 +13,8 @@ from torchtitan_diloco.cli.run import parse_ranks
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import StopRequests
 from torchtitan_diloco.launcher.supervisor import Island, Phase, Supervisor
+from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.observe.reading import NEVER_MERGED, UNMERGED
 
 
 class DyingChild:
@@ -89,6 +91,27 @@ def test_progress_resets_the_restart_count(tmp_path: Path) -> None:
     island, starts = supervise(tmp_path, max_restarts=2, progress_at_start={2, 4})
     assert len(starts) == 6, "start 2 and start 4 got further, then two restarts in vain"
     assert island.phase is Phase.FAILED
+
+
+@pytest.mark.parametrize(
+    "phases",
+    [[NEVER_MERGED] * 3, [NEVER_MERGED, NEVER_MERGED, UNMERGED, UNMERGED, NEVER_MERGED, NEVER_MERGED]],
+)
+def test_an_unmerged_island_is_restarted_until_the_limit_although_it_trains(tmp_path: Path, phases) -> None:
+    island, ahead = Island(0, 1, tmp_path), list(phases)
+
+    def start(island: Island) -> DyingChild:
+        trace = Trace(tmp_path, 0, island.incarnation)
+        trace.step = island.restarts + 1
+        trace.event("inner", loss=1.0)
+        trace.state("resume", "no merge for an hour", ahead.pop(0))
+        trace.close()
+        return DyingChild()
+
+    said = said_of(island, start, max_restarts=2)
+    assert ahead == [] and island.phase is Phase.RESUME
+    assert said[0] == "island 0 left: no merge for an hour; starting it again in 1 s"
+    assert "not restarted after 2 restarts without a merge" in said[-1]
 
 
 def test_repeating_steps_that_were_reached_before_is_no_progress(tmp_path: Path) -> None:

@@ -4,16 +4,18 @@ import re
 import ssl
 import subprocess
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
 from benchmarks.harness.hub_islands import HubIsland, together
 from torchtitan_diloco.config.schema.diloco import TransportConfig
-from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.errors import HubUnavailable, Resumable, UserError
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.hub.setup import certificates as issuing
 from torchtitan_diloco.net.tls import check_certificate, client_context
 
 
@@ -57,6 +59,20 @@ def test_a_certificate_that_does_not_convince_ends_the_island_at_once(
     message = str(refused.value)
     assert message.startswith(f"transport.ca_file: the certificate of {hub.url} failed verification against ")
     assert "\n" not in message
+
+
+@pytest.mark.parametrize("begins, ends, fault", [(-2, -1, "has expired"), (1, 2, "is not valid yet")])
+def test_a_certificate_that_is_out_of_date_counts_as_an_outage(
+    make_hub, tmp_path: Path, monkeypatch, begins: int, ends: int, fault: str
+) -> None:
+    authority = issuing.new_authority()
+    monkeypatch.setattr(issuing, "CLOCK_SKEW", timedelta(days=-begins))
+    issued = issuing.issue(authority, ["127.0.0.1"], days=ends)
+    (tmp_path / "ca.pem").write_bytes(authority.certificate_pem)
+    (tmp_path / "hub.pem").write_bytes(issued.certificate_pem + issued.key_pem)
+    hub = make_hub(cert=str(tmp_path / "hub.pem"))
+    with pytest.raises(HubUnavailable, match=f"{fault}; run `torchtitan-diloco hub renew`"):
+        island(hub.url, str(tmp_path / "ca.pem"), patience_s=0.1).join()
 
 
 def test_https_to_a_hub_without_a_certificate_waits_for_one(make_hub, certificates) -> None:

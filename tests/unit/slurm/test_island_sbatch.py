@@ -11,8 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.event_schema import problems
 from tests.helpers.fake_slurm import REPO, FakeSlurm, options
 from tests.helpers.timeouts import HANG_S, until
+from torchtitan_diloco.observe.reading import EventTail
+from torchtitan_diloco.observe.summary.folder import read_folders
 
 SCRIPT = REPO / "slurm" / "island.sbatch"
 LISTENS = "exec listens"
@@ -118,11 +121,12 @@ def test_the_island_continues_on_the_other_node(job: FakeSlurm, fault: dict[str,
 
 @pytest.mark.ci
 def test_without_the_hub_a_job_requeues_or_else_waits_in_its_allocation(job: FakeSlurm) -> None:
-    down = 'state resume "the hub does not respond" "$TORCHTITAN_DILOCO_INCARNATION" "membership wait"'
+    down = 'state resume "the hub does not respond" "$TORCHTITAN_DILOCO_INCARNATION" "membership wait" hub'
     code, said = job.run(rank=down)
     assert code == 75 and "the hub is down" in said and job.calls("scancel") == []
     assert job.calls("scontrol")[-2:] == ["requeue 40123", "update JobId=40123 StartTime=now+10minutes"]
-    code, said = job.run(rank=f"if [ -e up ]; then state done; else touch up; {down}; fi", NO_REQUEUE="1")
+    rank = f"if [ -e up ]; then state done; else touch up; {down}; fi"
+    code, said = job.run(rank=rank, NO_REQUEUE="1", SLURM_JOB_END_TIME=f"{time.time() + 900:.0f}")
     assert code == 0 and "waiting for the hub in this job" in said
 
 
@@ -145,6 +149,46 @@ def test_a_python_that_never_starts_ends_the_chain(job: FakeSlurm) -> None:
     script.write_text(SCRIPT.read_text().replace("\nfolder=''", f"\nfolder={job.island}"))
     assert [job.run(script=str(script), PYTHON="/no/python")[0] for _ in range(3)] == [1, 1, 2]
     assert "check slurm.python" in (job.island / "stop").read_text() and job.calls("scancel") == ["40124"]
+    summary = read_folders(job.island.parent).islands[0].summary
+    assert summary.state == "failed" and "chain was cancelled" in summary.reason
+    assert "check slurm.python" in summary.reason
+
+
+@pytest.mark.slow
+def test_a_python_that_hangs_is_waited_for_in_the_queue(job: FakeSlurm) -> None:
+    job.island.mkdir(parents=True)
+    (job.folder / "bin" / "python").write_text("#!/bin/bash\nexec /bin/sleep 1000")
+    script = job.folder / "job.sbatch"
+    text = (
+        SCRIPT.read_text().replace("\nfolder=''", f"\nfolder={job.island}").replace("\ntries=3", "\ntries=1")
+    )
+    script.write_text(text.replace("limit_start_up 1800", "limit_start_up 10"))
+    code, said = job.run(script=str(script))
+    assert code == 1 and "python hangs" in said and job.calls("scancel") == []
+    assert job.calls("scontrol")[-1] == "update JobId=40123 StartTime=now+10minutes"
+
+
+@pytest.mark.ci
+def test_a_start_up_that_hangs_is_restarted_but_a_built_trainer_has_no_limit(job: FakeSlurm) -> None:
+    """The limit is 60 s, which the fake ``sleep`` shortens. The second launch outlasts it."""
+    rank = (
+        "[ -e hung ] || { touch hung; while kill -0 $PPID; do /bin/sleep 0.1; done; exit; }; "
+        'touch "$TORCHTITAN_DILOCO_HEARTBEATS/$$"; for _ in {1..200}; do sleep 1; done; state done'
+    )
+    limits = "--island.stuck_after_s 10 --comm.train_timeout_seconds 5 --comm.init_timeout_seconds 5"
+    code, said = job.run("trial.toml", "0", *limits.split(), rank=rank, HOSTS="n7")
+    assert code == 0 and said.count("restarting in this job") == 1, said
+    (event,) = EventTail(job.island / "events.jsonl").read()
+    assert event["kind"] == "stuck" and "did not finish within 60 s" in event["message"]
+    assert (job.island / "dump").exists()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("how, left", [("chain", "1"), ("requeue", "unset"), ("no answer", "unset")])
+def test_the_island_is_told_how_many_jobs_are_left(job: FakeSlurm, how: str, left: str) -> None:
+    settings = {"chain": {}, "requeue": {"script": requeueing(job)}, "no answer": {"NO_QUEUE": "1"}}[how]
+    job.run(rank='state done "${DILOCO_JOBS_LEFT-unset}"', DILOCO_JOBS_LEFT="9", **settings)
+    assert job.state()["reason"] == left
 
 
 @pytest.mark.ci
@@ -195,9 +239,14 @@ def test_a_warning_may_come_at_any_moment(job: FakeSlurm) -> None:
 
 
 def test_a_reason_is_text_and_never_a_command(job: FakeSlurm) -> None:
+    job.island.mkdir(parents=True)
+    (job.island / "events.jsonl").write_text('{"t": 1, "ev')  # torn by a kill
     job.run(rank=r"""state fatal '\"a\" is\nno C:\\new $(>MARK) </diloco-commands>'""")
     assert (job.island / "stop").read_text() == '"a" is\nno C:\\new $(>MARK) </diloco-commands>\n'
     assert not (job.folder / "MARK").exists()
+    (event,) = EventTail(job.island / "events.jsonl").read()
+    assert event["message"].endswith(': "a" is no C:\\new $(>MARK) </diloco-commands>')
+    assert problems([event]) == []
 
 
 def test_a_broken_node_ends_a_job_that_needs_it_and_later_jobs_leave_it_out(job: FakeSlurm) -> None:

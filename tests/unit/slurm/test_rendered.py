@@ -3,6 +3,7 @@
 To write the golden files anew after a change on purpose: WRITE_GOLDEN=1 pytest tests/unit/slurm/test_rendered.py
 """
 
+import json
 import os
 import re
 import subprocess
@@ -112,7 +113,8 @@ def test_the_last_exclude_has_the_nodes_of_the_site_the_user_and_preflight(
     Path("sites").mkdir()
     Path("sites/leonardo.toml").write_text('directives = ["--exclude=old", "--exclusive"]')
     nodes.note(nodes.folder_of(RunConfig()), "faulty", "GPU 2: damaged memory")
-    options = re.findall(r"^#SBATCH (.*)", render("leonardo", f"--slurm.directives={option}"), re.MULTILINE)
+    script = render("leonardo", "--slurm.directives", json.dumps([option]))
+    options = re.findall(r"^#SBATCH (.*)", script, re.MULTILINE)
     assert options[-1] == "--exclude=old,a[1,3],b,faulty"
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,9 @@ import pytest
 from tests.helpers.fake_slurm import RUN
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, RESTARTED, Trace
+from torchtitan_diloco.observe.reading import HUB, NEVER_MERGED, UNMERGED
 from torchtitan_diloco.slurm import nodes
 from torchtitan_diloco.slurm.decide import decide
 from torchtitan_diloco.slurm.restarts import node_counts
@@ -55,13 +58,21 @@ class Job:
         return self.end("running", saved=saved, after_s=after_s, **values)
 
     def end(
-        self, state: str, reason: str = "", phase: str = "", saved: int = 0, after_s: int = 60, **values: str
+        self,
+        state: str,
+        reason: str = "",
+        phase: str = "",
+        saved: int = 0,
+        after_s: int = 60,
+        cause: str = "",
+        **values: str,
     ) -> "Job":
         assert "launch" in self.answer, self.answer
         if saved:
             (ISLAND / f"checkpoint/step-{saved}").mkdir(parents=True)
             (ISLAND / f"checkpoint/step-{saved}/complete.json").touch()
         trace = Trace(ISLAND, 0, self.environment[INCARNATION])
+        trace.cause = cause
         trace.state(state, reason, phase)
         trace.close()
         self._elapsed_s += after_s
@@ -264,15 +275,97 @@ def test_an_island_that_trained_before_it_had_to_wait_has_not_only_waited() -> N
 def test_a_job_outlasts_days_without_the_hub_however_short_it_is() -> None:
     minutes = []
     for _ in range(MAX_HUB_WAITS):
-        job = Job(end=str(BEGIN + 900)).wait(HUB_DOWN, after_s=600)
+        job = Job(end=str(BEGIN + 900)).wait(HUB_DOWN, after_s=600, cause=HUB)
         assert "the hub is down" in job.log and HUB_DOWN in job.log
         minutes.append(
             int(job.answer["requeue_job"][1].removeprefix("StartTime=now+").removesuffix("minutes"))
         )
     assert minutes[:6] == [10, 20, 40, 80, 160, 160] and sum(minutes) > 5 * 24 * 60
-    job = Job().wait(HUB_DOWN)
+    job = Job().wait(HUB_DOWN, cause=HUB)
     assert "requeue_job" not in job.answer and "check transport.urls" in job.log
-    assert "requeue_job" in Job(job="8").wait(HUB_DOWN).answer
+    assert "requeue_job" in Job(job="8").wait(HUB_DOWN, cause=HUB).answer
+
+
+def delay(job: Job) -> int:
+    """Return the minutes by which the job has put itself off."""
+    assert job.answer["requeue_job"][0] == "75" and "give_up" not in job.answer
+    return int(job.answer["requeue_job"][1].removeprefix("StartTime=now+").removesuffix("minutes"))
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [
+        {"phase": "membership wait", "cause": HUB},
+        {"phase": "offer", "cause": HUB, "saved": 9},
+        {"phase": NEVER_MERGED, "saved": 9},
+    ],
+)
+def test_an_unmerged_island_is_restarted_and_then_gives_up_its_nodes(ending: dict) -> None:
+    job = Job(tries="1").end("resume", "no merge", UNMERGED, saved=5)
+    assert job.answer["launch"] == [*"abcd"] and "requeue_job" not in job.answer
+    assert delay(job.end("resume", "still none", **ending)) == 10
+    assert "launch" in Job(tries="1").answer
+
+
+def test_an_unmerged_island_that_may_not_restart_is_requeued_unless_its_time_is_up() -> None:
+    assert delay(once().end("resume", "no merge", UNMERGED, saved=5)) == 10
+    answer = Job().end("resume", "no merge", UNMERGED, saved=6, after_s=DAY - 600).answer
+    assert answer["exit"] == ["75"] and not {"launch", "requeue_job"} & answer.keys()
+
+
+@pytest.mark.ci
+def test_checkpoints_of_unmerged_work_do_not_lift_the_limit_on_requeues() -> None:
+    steps = range(1, MAX_HUB_WAITS + 1)
+    minutes = [delay(Job().end("resume", "no merge", NEVER_MERGED, saved=step)) for step in steps]
+    assert minutes[:6] == [10, 20, 40, 80, 160, 160]
+    answer = Job().end("resume", "no merge", NEVER_MERGED, saved=99).answer
+    assert answer["exit"] == ["75"] and not {"requeue_job", "give_up", "cancel_successors"} & answer.keys()
+
+
+def test_the_delays_start_over_once_work_has_been_merged() -> None:
+    assert [delay(Job().end("resume", "", NEVER_MERGED, saved=step)) for step in (1, 2)] == [10, 20]
+    job = Job().end("resume", "", UNMERGED, saved=3)
+    assert delay(job.end("resume", "", NEVER_MERGED, saved=4)) == 10
+
+
+def test_a_refusal_by_the_hub_cancels_the_chain_only_of_an_island_that_never_trained() -> None:
+    assert Job().end("fatal", "wrong token", cause=HUB).answer["give_up"] == ["2", "wrong token"]
+    Job().end("resume", "the time is up", "inner step", saved=5)
+    assert [delay(Job().end("fatal", "wrong token", cause=HUB)) for _ in range(4)] == [10, 20, 40, 80]
+    assert "give_up" in Job().end("fatal", "out of memory").answer
+
+
+def test_a_job_that_cannot_requeue_spreads_its_attempts_over_its_walltime() -> None:
+    job = Job().wait(HUB_DOWN, cause=HUB, after_s=28)
+    assert list(job.answer).index("requeue_job") < list(job.answer).index("pause")
+    assert job.answer["pause"] == [str(DAY // MAX_HUB_WAITS - 28)]
+
+
+def test_a_job_that_requeues_itself_continues_if_its_time_ends_while_the_hub_is_down() -> None:
+    assert Job(requeue="yes").wait(HUB_DOWN, cause=HUB, warned="1").answer["requeue_job"] == ["75"]
+
+
+@pytest.mark.parametrize(
+    "settings, limit_s",
+    [
+        ("", 1800),
+        ("--comm.train_timeout_seconds 300", 3600),
+        ("--comm.init_timeout_seconds 2000", 4000),
+        ("--island.stuck_after_s 0", 0),
+        ('--data.sources [{"path":"new","prepare_from":"bundled:kjv"}]', 0),
+    ],
+)
+def test_the_limit_of_a_start_up_follows_the_timeouts(settings: str, limit_s: int) -> None:
+    assert Job(*settings.split()).environment["start_up_s"] == str(limit_s)
+
+
+@pytest.mark.ci
+def test_a_start_up_that_must_verify_a_corpus_has_no_limit() -> None:
+    Path("text.txt").write_text("In the beginning was the word. " * 100)
+    prepare([Path("text.txt")], "bundled:bpe2048", 64, Path("original"))
+    shutil.copytree("original", "corpus", copy_function=shutil.copy)
+    assert Job().environment["start_up_s"] == "0"
+    assert Job("--data.sources", '[{"path":"original"}]').environment["start_up_s"] == "1800"
 
 
 def test_a_job_that_is_refused_leaves_the_other_chain_alone() -> None:
