@@ -1,8 +1,8 @@
 """Count the jobs of a chain that have left no new checkpoint, in the island's ``starts`` file.
 
 Each job appends ``STEP JOB``, with the step of the checkpoint that it began at. A later line
-``waited JOB [SECONDS [hub [COUNT]]]`` takes that one back. COUNT is the number of waits for the hub so far, which a checkpoint
-of unmerged work must not reset. The job scripts of earlier releases read and write the same lines.
+``waited JOB [SECONDS [hub [COUNT]]]`` takes that one back. COUNT is the number of waits for the hub so far, which a
+checkpoint of unmerged work must not reset. The job scripts of earlier releases read and write the same lines.
 """
 
 from dataclasses import dataclass
