@@ -15,7 +15,7 @@ from tests.helpers import tiny
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import train
 from torchtitan_diloco.observe.events import INCARNATION
-from torchtitan_diloco.observe.reading import read_state
+from torchtitan_diloco.observe.reading import HUB, read_state
 
 QUICKSTART = Path(__file__).parents[2] / "train_configs" / "quickstart.toml"
 
@@ -71,6 +71,38 @@ def test_a_trainer_reports_its_error_and_whether_a_restart_may_help(
     assert json.loads((folder / "state.json").read_text())["phase"] == phase
     assert (wrong[0] if phase else "lighthouse.address") in state.reason
     assert f"error: {state.reason}\n" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "method",
+    [pytest.param("decoupled", marks=pytest.mark.ci), pytest.param("gossip", marks=pytest.mark.slow)],
+)
+def test_a_trainer_records_that_its_hub_is_down(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    """A job requeues itself by the cause, and the script of an earlier release by the phase."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(INCARNATION, "first")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.setattr(train, "die_with_parent", lambda: None)
+    monkeypatch.setattr(train, "end", sys.exit)
+    Path("text.txt").write_text("In the beginning was the word. " * 2000)
+    with socket.socket() as closed, tiny.single_rank(), pytest.raises(SystemExit):
+        closed.bind(("127.0.0.1", 0))
+        settings = {
+            "job.name": "trial",
+            "data.sources": '[{"path": "corpus", "prepare_from": "text.txt"}]',
+            "validation.enable": "false",
+            "semi_sync.method": method,
+            "transport.kind": "hub",
+            "transport.urls": f'["http://127.0.0.1:{closed.getsockname()[1]}"]',
+            "lighthouse.patience_s": "1",
+        }
+        train.main(
+            ["--job.config_file", str(QUICKSTART), *(f"--{key}={value}" for key, value in settings.items())]
+        )
+    state = read_state(tmp_path / "outputs" / "trial" / "island-0")
+    assert (state.state, state.phase, state.cause) == ("resume", "membership wait", HUB), state
 
 
 @pytest.mark.parametrize(
