@@ -87,7 +87,7 @@ def test_a_trainer_records_that_its_hub_is_down(
     monkeypatch.setattr(train, "die_with_parent", lambda: None)
     monkeypatch.setattr(train, "end", sys.exit)
     Path("text.txt").write_text("In the beginning was the word. " * 2000)
-    with socket.socket() as closed, tiny.single_rank(), pytest.raises(SystemExit):
+    with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         settings = {
             "job.name": "trial",
@@ -98,9 +98,9 @@ def test_a_trainer_records_that_its_hub_is_down(
             "transport.urls": f'["http://127.0.0.1:{closed.getsockname()[1]}"]',
             "lighthouse.patience_s": "1",
         }
-        train.main(
-            ["--job.config_file", str(QUICKSTART), *(f"--{key}={value}" for key, value in settings.items())]
-        )
+        words = [f"--{key}={value}" for key, value in settings.items()]
+        with tiny.single_rank(), pytest.raises(SystemExit):
+            train.main(["--job.config_file", str(QUICKSTART), *words])
     state = read_state(tmp_path / "outputs" / "trial" / "island-0")
     assert (state.state, state.phase, state.cause) == ("resume", "membership wait", HUB), state
 
