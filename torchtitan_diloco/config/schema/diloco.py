@@ -201,6 +201,9 @@ class SyncerConfig:
     """Time without a heartbeat before an island is evicted and slots continue without it."""
     hang_timeout_s: float = 600.0
     """Time without training loop activity before an island is evicted, even if it sends heartbeats."""
+    freeze_timeout_s: float = 120.0
+    """Time after which `hub serve --restart` replaces a hub that is suspended or whose event loop is blocked; 0 = never.
+    Loading, saving and merging do not count."""
     wait_s: float | None = None
     """How long a slot waits for stragglers after the first island is ready; absent = the longer of one hour and two sync
     intervals of the slowest straggler (H x its measured step time). Also the timeout for a stalled upload (absent = one

@@ -229,6 +229,7 @@ RANGES: dict[str, Range] = {
     "syncer.result_log_size": POSITIVE,
     "syncer.heartbeat_timeout_s": SECONDS,
     "syncer.hang_timeout_s": SECONDS,
+    "syncer.freeze_timeout_s": Range(lambda v: v == 0 or 2 <= v <= LONGEST_S, f"0, or from 2 to {LONGEST_S}"),
     "syncer.wait_s": SECONDS,
     "syncer.spools": Range(lambda v: all(v) and len(set(v)) == len(v), "folders, each named once"),
     "syncer.spool_timeout_s": SECONDS,
@@ -239,6 +240,7 @@ RANGES: dict[str, Range] = {
     "syncer.worker_urls": URLS,
     "milestones.interval": AT_LEAST_0,
     "milestones.keep": _least(2, 0),
+    "alerts.ping_interval_s": SECONDS,
     "alerts.timeout_s": SECONDS,
     "walltime.end": Range(
         lambda v: not v or epoch_seconds(v) is not None,
@@ -329,7 +331,7 @@ def broken_ranges(config: RunConfig) -> Iterator[tuple[str, str]]:
         for message in broken_range(get(config, key), allowed):
             yield key, message
     for key, path in path_items(config):
-        if key == "alerts.webhook_file" and "://" in path:  # the message must not quote it
+        if key.startswith("alerts.") and "://" in path:  # the message must not quote it
             yield (
                 key,
                 "must name a file, not the URL, which is a secret; write the URL to a file with mode 600",

@@ -198,6 +198,8 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
         )
     if c.alerts.has_receiver and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
         found.append("[alerts]: this run has no hub, so alerts are sent only if `run` starts it")
+    if c.alerts.ping_file and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
+        found.append("alerts.ping_file: has no effect unless `hub serve` reads this file")
     found += held_out_warnings(c)
     found += _expert_notes(c)
     found += merging_notes(c)
