@@ -205,6 +205,7 @@ class FileStore(Store):
             raise unwritable(folder, error, "hub.dir") from None
         disk = disk or DiskPolicy()
         self._milestones = HubMilestones(folder, self._parts, disk.milestone_interval, disk.milestones_kept)
+        self._had_milestones = bool(self.milestones())
         self._step: int | None = None  # of the next manifest
         self._versions = -1  # committed versions in the last save that was asked for
         self._generation = 0  # of that save, and so of the journal's next line
@@ -270,6 +271,10 @@ class FileStore(Store):
         """Raises UserError naming the file that is damaged."""
         manifest = self._folder / "state.json"
         if not manifest.exists():
+            if self._lines or self.milestones():
+                logger.warning(
+                    "the hub has lost its state: %s is missing; waiting for an island to upload it", manifest
+                )
             return None  # the islands will bootstrap the run from their own state
         try:
             data = _checked(manifest.read_bytes())
@@ -387,6 +392,15 @@ class FileStore(Store):
         versions, self._generation = sum(held.version for held in run.state.states), run.state.generation
         if not at_once and self._versions >= 0 and 0 <= versions - self._versions < self._every:
             return
+        if self._versions < 0 < versions:
+            logger.warning(
+                "the hub has lost its state, or hub.dir has changed: it continues from an island's state at slot %d, "
+                "with %s",
+                run.state.slot,
+                "the milestones in its folder"
+                if self._had_milestones
+                else "no earlier milestone to roll back to",
+            )
         self._versions = versions
         files = {}
         with self._condition:
