@@ -11,7 +11,7 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -131,13 +131,18 @@ def milestones(folder: Path) -> list[Milestone]:
     return found
 
 
-def set_aside_after(folder: Path, step: int, slot: int | None = None) -> list[Path]:
-    """Move the milestones past ``step``, or past ``slot``, to ``DISCARDED``, and return their new paths. Raises OSError."""
+def set_aside_after(
+    folder: Path, step: int, slot: int | None = None, spare: Collection[Path] = ()
+) -> list[Path]:
+    """Move the milestones past ``step``, or past ``slot``, to ``DISCARDED``, and return their new paths. Raises OSError.
+
+    Those in ``spare`` stay.
+    """
     later = {path for path in _named(folder) if step_of(path) > step}
     if slot is not None:
         later |= {one.path for one in milestones(folder) if one.outer and one.outer["slot"] > slot}
     moved = []
-    for path in sorted(later, key=step_of, reverse=True):
+    for path in sorted(later.difference(spare), key=step_of, reverse=True):
         (folder / DISCARDED).mkdir(exist_ok=True)
         target, count = folder / DISCARDED / path.name, 0
         while target.exists():

@@ -10,7 +10,7 @@ from torchtitan_diloco.checkpoint.rollbacks import DISCARDED
 from torchtitan_diloco.durable import sync
 from torchtitan_diloco.hub.storage.ownership import JOURNAL, STATE
 from torchtitan_diloco.hub.storage.tensor_files import TensorFiles
-from torchtitan_diloco.outer.rollback import Rollback
+from torchtitan_diloco.outer.rollback import Rollback, generation_of
 
 
 def keep_state(folder: Path, parts: TensorFiles, generation: int) -> None:
@@ -36,6 +36,15 @@ def keep_state(folder: Path, parts: TensorFiles, generation: int) -> None:
 
 
 def discard_milestones(folder: Path, rollbacks: Sequence[Rollback]) -> None:
-    """Move aside the hub's milestones that the rollbacks discard. Raises OSError."""
+    """Move aside the hub's milestones that the rollbacks discard. Raises OSError.
+
+    A hub that was restored from a backup learns of earlier rollbacks only now, and keeps the milestones made since.
+    """
+    kept = folder / milestones.FOLDER
     for rollback in rollbacks:
-        milestones.set_aside_after(folder / milestones.FOLDER, rollback.step, rollback.slot)
+        newer = [
+            each.path
+            for each in milestones.milestones(kept)
+            if each.outer and generation_of(each.outer) >= rollback.generation
+        ]
+        milestones.set_aside_after(kept, rollback.step, rollback.slot, spare=newer)
