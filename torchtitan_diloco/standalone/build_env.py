@@ -135,6 +135,16 @@ def python() -> str:
     return os.environ.get("PYTHON") or sys.executable
 
 
+def require_python() -> None:
+    """Raise UsageError if the chosen interpreter is too old for the package."""
+    try:
+        call(python(), "-c", "import sys; sys.exit(sys.version_info < (3, 11))")
+    except subprocess.CalledProcessError:
+        raise UsageError(
+            f"{python()} is older than Python 3.11; load a newer one's module, or set PYTHON"
+        ) from None
+
+
 def torch_index() -> str:
     """Return the index of the chosen PyTorch build, or "" for the default build."""
     extra = [url for url in os.environ.get("PIP_EXTRA_INDEX_URL", "").split() if TORCH_BUILD.search(url)]
@@ -180,6 +190,7 @@ def pin_torch(source: Source, folder: Path, options: Sequence[str] = ()) -> List
 
 def wheels(name: str, *packages: str) -> None:
     source, folder = Source(), Path(name)
+    require_python()
     folder.mkdir(parents=True, exist_ok=True)
     if source.metadata:
         source.repack(folder)
@@ -205,12 +216,7 @@ def install(folder: str, venv: str, *packages: str) -> None:
             f"{folder} has no wheel of {PACKAGE}; give the folder that `build-env wheels` has filled"
         )
     torch_wheels(Path(folder))
-    try:
-        call(python(), "-c", "import sys; sys.exit(sys.version_info < (3, 11))")
-    except subprocess.CalledProcessError:
-        raise UsageError(
-            f"{python()} is older than Python 3.11; load a newer one's module, or set PYTHON"
-        ) from None
+    require_python()
     call(python(), "-m", "venv", venv)
     interpreter = os.path.abspath(os.path.join(venv, "bin", "python"))
     call(interpreter, "-m", "pip", "install", "--no-index", "--find-links", folder, PACKAGE, *packages)
@@ -247,6 +253,7 @@ def gpu_platform() -> str:
 
 
 def here() -> None:
+    require_python()
     source, before = Source(), gpu_platform()
     with tempfile.TemporaryDirectory() as download:
         pinned = pin_torch(source, Path(download))

@@ -14,6 +14,7 @@ import argparse
 import contextlib
 import os
 import re
+import shlex
 import signal
 import socket
 import sys
@@ -31,6 +32,9 @@ HEADER_LIMIT = 1 << 16
 CONNECT_TIMEOUT_S = 30.0
 PROBE_TIMEOUT_S = 5.0
 LOG_FILE, ADDRESS_FILE = "forward.log", "forward.address"
+RESTART_FILE = "restart-forward.sh"
+PYTHON_VARIABLES = ("LD_LIBRARY_PATH", "PYTHONHOME")
+"""An interpreter from an environment module may need these."""
 
 Address = Tuple[str, int]
 
@@ -156,7 +160,12 @@ def supervise(listener: socket.socket, hubs: Set[Address], announcement: str) ->
     signal.signal(signal.SIGCHLD, lambda *_: None)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
     while True:
-        child = os.fork()
+        try:
+            child = os.fork()
+        except OSError:  # the site's limit on processes or memory
+            if signal.sigtimedwait(stops, 1):
+                return
+            continue
         if child == 0:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             _proxy(listener, hubs, announcement)
@@ -173,11 +182,19 @@ def supervise(listener: socket.socket, hubs: Set[Address], announcement: str) ->
         time.sleep(1)
 
 
-def running_forwarder(hubs: Set[Address]) -> str:
-    """Return the URL in ``ADDRESS_FILE`` if a forwarder answers there and serves all the hubs, or else ""."""
+def recorded_address() -> str:
+    """Return the URL in ``ADDRESS_FILE``, or "" if there is none."""
     try:
         with open(ADDRESS_FILE) as file:
-            url = file.read().strip()
+            return file.read().strip()
+    except (OSError, ValueError):
+        return ""
+
+
+def running_forwarder(hubs: Set[Address]) -> str:
+    """Return the URL in ``ADDRESS_FILE`` if a forwarder answers there and serves all the hubs, or else ""."""
+    url = recorded_address()
+    try:
         address = parse_address(url[len("http://") :])
         for host, port in hubs:
             with socket.create_connection(address, timeout=PROBE_TIMEOUT_S) as proxy:
@@ -191,6 +208,14 @@ def running_forwarder(hubs: Set[Address]) -> str:
 
 def record_address(url: str) -> None:
     """Raises UsageError."""
+    before = recorded_address()
+    if before == url:  # a restart must also work on a full disk
+        return
+    if before:
+        print(
+            f"warning: the forwarder was at {before}; jobs that were given that address cannot reach this one",
+            file=sys.stderr,
+        )
     try:
         with open(ADDRESS_FILE, "w") as file:
             file.write(url + "\n")
@@ -200,7 +225,34 @@ def record_address(url: str) -> None:
         ) from None
 
 
-def detach(announcement: str) -> None:
+def write_restart_script(name: str, arguments: Sequence[str]) -> str:
+    """Write a script that repeats this start, and return the advice to print.
+
+    cron provides neither the working directory nor the variables of the user's shell, so the script sets them.
+    """
+    path = os.path.abspath(name)
+    cron = "*/5 * * * * " + shlex.quote(path).replace("%", r"\%") + " >/dev/null"
+    lines = [
+        "#!/bin/sh",
+        "# Written by `forward --detach`. This crontab line restarts the forwarder after a reboot:",
+        "# " + cron.replace("\n", " "),
+        f"cd {shlex.quote(os.getcwd())} || exit 2",
+        *(f"export {key}={shlex.quote(os.environ[key])}" for key in PYTHON_VARIABLES if key in os.environ),
+        "exec " + " ".join(map(shlex.quote, [sys.executable, os.path.abspath(__file__), *arguments])),
+    ]
+    unfinished = f"{path}.{os.getpid()}"
+    try:
+        with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o700), "wb") as file:
+            file.write(os.fsencode("\n".join(lines) + "\n"))
+        os.replace(unfinished, path)
+    except OSError as error:  # a full disk must not prevent the start
+        with contextlib.suppress(OSError):
+            os.unlink(unfinished)
+        return f"warning: {name}, which restarts the forwarder after a reboot, cannot be written: {error.strerror}"
+    return f"To restart it after a reboot, add this line with `crontab -e` on this node, until the run ends:\n{cron}"
+
+
+def detach(announcement: str, advice: str) -> None:
     """Return in a child process that outlives the terminal. The parent prints the announcement and exits with 0."""
     try:
         log_file = open(LOG_FILE, "a")  # noqa: SIM115
@@ -210,7 +262,7 @@ def detach(announcement: str) -> None:
         ) from None
     child = os.fork()
     if child:
-        print(f"{announcement}; process {child} logs to {LOG_FILE}", flush=True)
+        print(f"{announcement}; process {child} logs to {LOG_FILE}\n{advice}", flush=True)
         os._exit(0)
     os.setsid()
     with open(os.devnull) as nothing, log_file:
@@ -243,7 +295,8 @@ def make_parser() -> argparse.ArgumentParser:
         "--detach",
         action="store_true",
         help=f"Write the address to {ADDRESS_FILE} and continue in the background, logging to {LOG_FILE}. "
-        "Nothing is started if the forwarder at that address still serves these hubs.",
+        "Nothing is started if the forwarder at that address still serves these hubs. "
+        f"Also write {RESTART_FILE}, with which cron can restart the forwarder after a reboot.",
     )
     return parser
 
@@ -279,10 +332,16 @@ def run(argv: Sequence[str]) -> int:
     with listen(options.bind, options.port) as listener:
         host = socket.getfqdn() if options.bind in ("", "0.0.0.0", "::") else options.bind
         host = f"[{host}]" if ":" in host else host
-        url = f"http://{host}:{listener.getsockname()[1]}"
+        port = listener.getsockname()[1]
+        url = f"http://{host}:{port}"
         if options.detach:
             record_address(url)
-            detach(f"the forwarder listens at {url}")
+            # The script names the port, because jobs keep the address that they were given.
+            targets = ",".join(
+                f"[{name}]:{at}" if ":" in name else f"{name}:{at}" for name, at in sorted(hubs)
+            )
+            arguments = ["--detach", f"--bind={options.bind}", f"--port={port}", "--", targets]
+            detach(f"the forwarder listens at {url}", write_restart_script(RESTART_FILE, arguments))
         supervise(listener, hubs, f"HTTPS_PROXY={url}")
     return 0
 

@@ -18,9 +18,11 @@ Parts are copied before their manifests, temporary files (.*) are skipped, and d
 import argparse
 import contextlib
 import fcntl
+import hashlib
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -28,9 +30,10 @@ import sys
 import tempfile
 import threading
 import time
+import traceback
 from functools import partial
 from pathlib import Path
-from typing import IO, Callable, Dict, Iterable, List, Optional, Sequence, Tuple, Union
+from typing import IO, Callable, Dict, Iterable, List, NoReturn, Optional, Sequence, Tuple, Union
 
 USAGE = """torchtitan-diloco mirror [options] REMOTE FOLDER
        scripts/spool_mirror.sh [options] REMOTE FOLDER"""
@@ -49,6 +52,17 @@ ALERT_S = 600.0
 REMOTE_FILE = ".mirror.remote"
 """Names the remote of the folder's latest mirror."""
 LOG_FILE = "mirror.log"
+OLDEST_RCLONE = (1, 57)
+"""The first release with `hashsum sha256`."""
+RESTART_S = 1.0
+LONGEST_RESTART_S = 60.0
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+VARIABLES = ("PATH", "LD_LIBRARY_PATH", "PYTHONHOME", "XDG_CONFIG_HOME", "SSL_CERT_FILE", "SSL_CERT_DIR")
+"""With these, a restarted mirror finds the same programs and configuration."""
+RCLONE_VARIABLE = re.compile(
+    r"(RCLONE|AWS|AZURE|OS)_\w+|GOOGLE_APPLICATION_CREDENTIALS|(https?|no)_proxy|(HTTPS?|NO)_PROXY", re.ASCII
+)
+"""The variables that rclone and its object stores read. They can hold keys."""
 
 RCLONE_REMOTE = re.compile(r"rclone:(\w[\w.+@ -]*):[^\x00-\x1f]+")
 RATE = re.compile(r"([0-9]+(?:\.[0-9]+)?)(?:([kmg])(?:ib)?)?", re.IGNORECASE)
@@ -183,13 +197,43 @@ class Rclone:
         self.steps: List[Step] = [self._exchange]
 
     def check_access(self) -> None:
-        """Raises UsageError if the remote cannot be listed."""
+        """Send a small file to the remote and back with the commands of a round. Raises UsageError with the remedy."""
+        name = f"{self._pushed}/.check"  # no mirror takes this for a file of the spool
+        content = os.urandom(64)
+        problem = "a temporary file cannot be written; free some space, or set TMPDIR"
         try:
-            self._list_remote()
+            with tempfile.TemporaryDirectory(prefix="mirror-check-") as scratch:
+                sent = Path(scratch, "sent")
+                received = Path(scratch, "received")
+                (sent / name).parent.mkdir(parents=True)
+                (sent / name).write_bytes(content)
+                problem = f"{self._remote} cannot be listed; check `rclone config`, and that the keys have the right to list"
+                self._list_objects()
+                problem = (
+                    f"{self._remote} takes no upload; it needs a bucket, and the right to write and to read"
+                )
+                self._upload(sent, [name])
+                try:
+                    problem = f"{self._remote} does not list an upload; give the keys the right to list"
+                    if (self._list_objects() or {}).get(name) != len(content):
+                        raise UsageError(problem)
+                    problem = f"{self._remote} allows no download; give the keys the right to read"
+                    self._copy(self._remote, str(received), [name])
+                    if (received / name).read_bytes() != content:
+                        raise UsageError(f"{self._remote} has altered a file; use another store")
+                    problem = "rclone cannot compute SHA-256; install version {}.{} or newer".format(
+                        *OLDEST_RCLONE
+                    )
+                    if self._digests(received, [name]) != {name: hashlib.sha256(content).hexdigest()}:
+                        raise UsageError(f"{problem}, and check the RCLONE_ variables")
+                except BaseException:
+                    with contextlib.suppress(TransferError, OSError):
+                        self._delete([name])
+                    raise
+                problem = f"{self._remote} allows no deletion; give the keys the right to delete"
+                self._delete([name])
         except (TransferError, OSError) as error:
-            raise UsageError(
-                f"{self._remote} cannot be listed; check it in `rclone config` ({error})"
-            ) from None
+            raise UsageError(f"{problem} ({error})") from None
 
     def _exchange(self) -> None:
         """Pull and push. A failure in one direction, such as a full disk, does not hold up the other."""
@@ -215,7 +259,7 @@ class Rclone:
     def _push(self, listing: Sizes) -> None:
         there = below(self._pushed, listing)
         list_source = partial(self._list_folder, self._pushed)
-        upload = partial(self._copy, str(self._folder), self._remote)
+        upload = partial(self._upload, self._folder)
         source = self._copy_missing(list_source(), there, list_source, upload)
         self._delete(sorted(there.keys() - source.keys()))
 
@@ -262,10 +306,13 @@ class Rclone:
         present = [name for name in names if (self._staging / name).exists()]
         if not present:
             return {}
-        # Hashing here would use up the CPU time that a login node allows this process.
-        output = self._rclone(["hashsum", "sha256", "--files-from-raw=-", "--", str(self._staging)], present)
-        digests = {line[66:]: line[:64] for line in output.decode().splitlines()}
+        digests = self._digests(self._staging, present)
         return {name: DIGEST.findall(name) in ([], [digests.get(name)]) for name in present}
+
+    def _digests(self, folder: Path, names: List[str]) -> Dict[str, str]:
+        """Let rclone hash the files. Hashing here would use up the CPU time that a login node allows this process."""
+        output = self._rclone(["hashsum", "sha256", "--files-from-raw=-", "--", str(folder)], names)
+        return {line[66:]: line[:64] for line in output.decode().splitlines()}
 
     def _deliver(self, names: Iterable[str]) -> None:
         """Move downloads into the spool, and delete the others."""
@@ -274,24 +321,34 @@ class Rclone:
             (self._staging / name).replace(self._folder / name)
         shutil.rmtree(str(self._staging), ignore_errors=True)
 
-    def _copy(self, source: str, target: str, names: List[str]) -> None:
-        self._rclone(
-            ["copy", "--files-from-raw=-", "--no-traverse", "--no-check-dest", "--", source, target], names
-        )
+    def _upload(self, folder: Path, names: List[str]) -> None:
+        """Let rclone create a bucket only if it is missing. By default each upload tries to, which few keys may."""
+        try:
+            self._copy(str(folder), self._remote, names, "--s3-no-check-bucket")
+        except TransferError as error:
+            if "NoSuchBucket" not in str(error):
+                raise
+            self._copy(str(folder), self._remote, names)
+
+    def _copy(self, source: str, target: str, names: List[str], *options: str) -> None:
+        command = ["copy", "--files-from-raw=-", "--no-traverse", "--no-check-dest", *options]
+        self._rclone([*command, "--", source, target], names)
 
     def _delete(self, names: List[str]) -> None:
         if names:
             self._rclone(["delete", "--files-from-raw=-", "--", self._remote], names)
 
     def _list_remote(self) -> Optional[Sizes]:
-        """Return None if the remote folder does not exist yet."""
+        """List the spool's files. Return None if the remote folder does not exist yet."""
+        objects = self._list_objects()
+        return objects and {name: size for name, size in objects.items() if SPOOL_FILE.fullmatch(name)}
+
+    def _list_objects(self) -> Optional[Sizes]:
         try:
             output = self._rclone(
                 ["lsjson", "-R", "--files-only", "--no-modtime", "--no-mimetype", "--", self._remote]
             )
-            return {
-                f["Path"]: f["Size"] for f in json.loads(output.decode()) if SPOOL_FILE.fullmatch(f["Path"])
-            }
+            return {entry["Path"]: entry["Size"] for entry in json.loads(output.decode())}
         except ValueError:
             raise TransferError(1, "rclone's listing is not JSON; check the RCLONE_ variables") from None
         except TransferError as error:
@@ -349,6 +406,14 @@ def check_program(remote: str, bwlimit: str) -> None:
         raise UsageError(f"{program} is not installed; install it, or add its folder to PATH")
     try:
         if match:
+            version = re.match(rb"rclone v([0-9]+)\.([0-9]+)", call(["rclone", "version"]))
+            if version and (int(version[1]), int(version[2])) < OLDEST_RCLONE:
+                raise UsageError(
+                    "{} cannot compute SHA-256; put version {}.{} or newer first in PATH. It is a single file from "
+                    "https://rclone.org/downloads/, and needs no root".format(
+                        version[0].decode(), *OLDEST_RCLONE
+                    )
+                )
             names = call(["rclone", "--ask-password=false", "listremotes"]).decode().lower().splitlines()
             if match[1].lower() + ":" not in names:
                 raise UsageError(f"rclone has no remote named {match[1]!r}; set it up with `rclone config`")
@@ -373,6 +438,13 @@ def lock(folder: Path) -> IO[str]:
     except OSError:
         log(f"warning: the file system of {folder} has no flock; start only one mirror there")
     return file
+
+
+def latest_remote(folder: Path) -> str:
+    try:
+        return os.fsdecode((folder / REMOTE_FILE).read_bytes())
+    except OSError:
+        return ""
 
 
 def attempt(step: Step, retries: int, wait_s: float) -> None:
@@ -444,8 +516,9 @@ def make_parser() -> argparse.ArgumentParser:
     add(
         "--detach",
         action="store_true",
-        help=f"Check the settings and a bucket's keys, and then continue in the background, logging to {LOG_FILE}. "
-        "Nothing is started if this mirror is already running.",
+        help="Check the settings, send a test file to a bucket and back, and then continue in the background, "
+        f"logging to {LOG_FILE}. The mirror returns after a crash, and cron can restart it after a reboot with the "
+        "script restart-mirror-FOLDER.sh. Nothing is started if this mirror is already running.",
     )
     add("--every", default="10", metavar="SECONDS", help="Delay between two rounds. (default: %(default)s)")
     add(
@@ -519,7 +592,103 @@ def _stop_at_eof() -> None:
     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
 
-def detach(announcement: str) -> None:
+def _stop_on_signals() -> List[int]:
+    """Make the stop signals raise ``Stopped``, and return them. Those that are ignored, as under nohup, stay so."""
+    numbers = [n for n in STOP_SIGNALS if n == signal.SIGTERM or signal.getsignal(n) != signal.SIG_IGN]
+    for number in numbers:
+        signal.signal(number, _stop)
+    return [int(number) for number in numbers]
+
+
+def _work(rounds: Callable[[], int], stops: List[int]) -> NoReturn:
+    """The forked process, which never returns to the supervisor's code."""
+    try:
+        os.setpgid(0, 0)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, stops)
+        rounds()
+    except Exception:  # noqa: BLE001 - logged, and the supervisor starts another process
+        log(traceback.format_exc())
+    finally:
+        os._exit(1)
+
+
+def supervise(rounds: Callable[[], int], stops: List[int]) -> NoReturn:
+    """Keep ``rounds`` running in a child process, until one of the signals ``stops`` raises ``Stopped``."""
+    delay_s = RESTART_S
+    while True:
+        began = time.monotonic()
+        try:
+            status = _run_child(rounds, stops)
+            problem = f"by signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else "with an error"
+        except OSError as error:  # the site's limit on processes or memory
+            problem = f"at its start ({error.strerror})"
+        if time.monotonic() - began > LONGEST_RESTART_S:
+            delay_s = RESTART_S
+        log(f"the mirror ended {problem}; starting it again in {delay_s:g} s")
+        time.sleep(delay_s)
+        delay_s = min(2 * delay_s, LONGEST_RESTART_S)
+
+
+def _run_child(rounds: Callable[[], int], stops: List[int]) -> int:
+    """Return the child's wait status. Raises OSError or Stopped."""
+    child = 0
+    signal.pthread_sigmask(signal.SIG_BLOCK, stops)  # until the child's id is known
+    try:
+        child = os.fork()
+        if child == 0:
+            _work(rounds, stops)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, stops)
+        return os.waitpid(child, 0)[1]
+    except Stopped:
+        with contextlib.suppress(OSError):
+            os.kill(child, signal.SIGTERM)
+            os.waitpid(child, 0)
+        raise
+    finally:
+        if child:  # the transfer of a killed mirror would race with the next one's
+            with contextlib.suppress(OSError):
+                os.killpg(child, signal.SIGKILL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, stops)
+
+
+def write_restart_script(name: str, arguments: Sequence[str], variables: Sequence[str]) -> str:
+    """Write a script that repeats this start, and return the advice to print.
+
+    cron provides neither the working directory nor the variables of the user's shell, so the script sets them.
+    """
+    path = os.path.abspath(name)
+    cron = "*/5 * * * * " + shlex.quote(path).replace("%", r"\%") + " >/dev/null"
+    lines = [
+        "#!/bin/sh",
+        "# Written by `mirror --detach`. This crontab line restarts the mirror after a reboot:",
+        "# " + cron.replace("\n", " "),
+        f"cd {shlex.quote(os.getcwd())} || exit 2",
+        *(f"export {key}={shlex.quote(os.environ[key])}" for key in variables if key in os.environ),
+        "exec " + " ".join(map(shlex.quote, [sys.executable, os.path.abspath(__file__), *arguments])),
+    ]
+    unfinished = f"{path}.{os.getpid()}"
+    try:
+        with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o700), "wb") as file:
+            file.write(os.fsencode("\n".join(lines) + "\n"))
+        os.replace(unfinished, path)
+    except OSError as error:  # a full disk must not prevent the start
+        with contextlib.suppress(OSError):
+            os.unlink(unfinished)
+        return (
+            f"warning: {name}, which restarts the mirror after a reboot, cannot be written: {error.strerror}"
+        )
+    return f"To restart it after a reboot, add this line with `crontab -e` on this node, until the run ends:\n{cron}"
+
+
+def prepare_restart(argv: Sequence[str], folder: Path, uses_rclone: bool) -> str:
+    """Write the restart script of this folder's mirror, and return the advice to print."""
+    name = "restart-mirror-{}.sh".format(re.sub(r"[^A-Za-z0-9_.-]+", "_", folder.name)[:100])
+    private = sorted(filter(RCLONE_VARIABLE.fullmatch, os.environ)) if uses_rclone else []
+    advice = write_restart_script(name, argv, [*VARIABLES, *private])
+    return f"{name} keeps {', '.join(private)}; only you can read it.\n{advice}" if private else advice
+
+
+def detach(announcement: str, advice: str) -> None:
     """Return in a child process that outlives the terminal. The parent prints the announcement and exits with 0."""
     try:
         log_file = open(LOG_FILE, "a")  # noqa: SIM115
@@ -529,7 +698,7 @@ def detach(announcement: str) -> None:
         ) from None
     child = os.fork()
     if child:
-        print(f"{announcement}; process {child} logs to {LOG_FILE}", flush=True)
+        print(f"{announcement}; process {child} logs to {LOG_FILE}\n{advice}", flush=True)
         os._exit(0)
     os.setsid()
     with open(os.devnull) as nothing, log_file:
@@ -549,25 +718,31 @@ def run(argv: Sequence[str]) -> int:
     try:
         held = lock(folder)
     except BlockingIOError:
-        with contextlib.suppress(OSError):
-            if options.detach and (folder / REMOTE_FILE).read_bytes() == os.fsencode(options.remote):
-                print(f"the mirror of {folder} is still running")
-                return 0
+        if options.detach and latest_remote(folder) == options.remote:
+            print(f"the mirror of {folder} is still running")
+            return 0
         print(f"another mirror of {folder} is running", file=sys.stderr)
         return EXIT_LOCKED
     try:
         with held:
-            with contextlib.suppress(OSError):
-                (folder / REMOTE_FILE).write_bytes(os.fsencode(options.remote))
+            if latest_remote(folder) != options.remote:  # on a full disk, writing would empty the file
+                with contextlib.suppress(OSError):
+                    (folder / REMOTE_FILE).write_bytes(os.fsencode(options.remote))
             if options.detach:
                 if isinstance(transfer, Rclone):
                     transfer.check_access()
-                detach(f"mirroring {options.remote}")
-            for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-                if number == signal.SIGTERM or signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
-                    signal.signal(number, _stop)
+                detach(
+                    f"mirroring {options.remote}", prepare_restart(argv, folder, isinstance(transfer, Rclone))
+                )
+                supervise(partial(mirror, transfer, folder, options), _stop_on_signals())
+            _stop_on_signals()
             if options.until_eof:
                 threading.Thread(target=_stop_at_eof, daemon=True).start()
+            if isinstance(transfer, Rclone) and not options.once:
+                try:
+                    transfer.check_access()
+                except UsageError as error:  # nobody may be there to start it again after an outage
+                    log(f"warning: {error}")
             return mirror(transfer, folder, options)
     except Stopped as stopped:
         outage = read_outage(folder)

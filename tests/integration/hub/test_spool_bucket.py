@@ -1,4 +1,4 @@
-"""A spool through a real S3 server, with a mirror at each end."""
+"""A spool through an S3 server, with a mirror at each end."""
 
 import hashlib
 import os
@@ -17,6 +17,7 @@ from tests.helpers.hub_process import HubProcess
 from tests.helpers.timeouts import HANG_S, until
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
+from torchtitan_diloco.standalone import mirror
 from torchtitan_diloco.standalone.mirror import OUTAGE_FILE
 
 pytestmark = [pytest.mark.timeout(HANG_S), pytest.mark.real_processes]
@@ -64,6 +65,7 @@ def contents(folder: Path) -> set[bytes]:
     return {path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.ci
 def test_files_and_deletions_cross_both_ways_and_other_objects_are_left_alone(once, server, tmp_path):
     site, hub = tmp_path / "site", tmp_path / "hub"
     sent = [
@@ -104,6 +106,7 @@ def test_an_object_that_the_bucket_damaged_or_lost_is_uploaded_again(once, serve
     assert contents(tmp_path / "hub" / "up") == {b"payload"}
 
 
+@pytest.mark.ci
 def test_an_outage_deletes_nothing_and_names_its_cause(once, server, tmp_path):
     publish(tmp_path / "site" / "up", b"payload")
     once("site")
@@ -128,7 +131,8 @@ def test_a_broken_download_never_shows_in_the_spool_and_keeps_its_finished_files
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RCLONE_BUFFER_SIZE", "0")
         with running("--at", "hub", "--bwlimit", "2m", server.remote(), hub, log=log):
-            until(lambda: list(hub.rglob(f"{large}*.partial")) and list(hub.rglob(small)), "the download")
+            has_small = lambda: [path.read_bytes() for path in hub.rglob(small)] == [b"small"]
+            until(lambda: list(hub.rglob(f"{large}*")) and has_small(), "the download")
             inode = next(hub.rglob(small)).stat().st_ino
             os.link(next(hub.rglob(small)), tmp_path / "keeps the inode in use")
             if victim == "server":
@@ -143,9 +147,56 @@ def test_a_broken_download_never_shows_in_the_spool_and_keeps_its_finished_files
 
 def test_wrong_keys_and_an_unknown_remote_are_reported(once, monkeypatch):
     assert "rclone has no remote named 'stor'" in once("hub", remote="rclone:stor:spools/site", code=2)
+    monkeypatch.setenv("RCLONE_CONFIG_STORE_ACCESS_KEY_ID", "a-wrong-key")
     monkeypatch.setenv("RCLONE_CONFIG_STORE_SECRET_ACCESS_KEY", "a-wrong-secret")
     said = once("hub", code=1)
     assert "403" in said and "a-wrong-secret" not in said
+
+
+@pytest.mark.ci
+def test_keys_need_no_right_to_create_a_bucket_and_the_check_leaves_nothing(once, server, tmp_path):
+    server.stop()
+    server.start("create")
+    mirror.Rclone(server.remote(), tmp_path / "site", "site", "").check_access()
+    assert contents(server.objects) == set()
+    publish(tmp_path / "site" / "up", b"payload")
+    once("site")
+    once("hub")
+    assert contents(tmp_path / "hub" / "up") == {b"payload"}
+
+
+def test_keys_that_have_the_right_create_a_missing_bucket(once, server, tmp_path):
+    publish(tmp_path / "site" / "up", b"payload")
+    once("site", remote="rclone:store:new-bucket/site")
+    assert contents(server.objects.with_name("new-bucket")) == {b"payload"}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    "right, remedy",
+    [
+        ("list", "right to list"),
+        ("write", "right to write"),
+        ("read", "to read"),
+        ("delete", "right to delete"),
+    ],
+)
+def test_detach_names_the_missing_right_and_starts_nothing(server, tmp_path, right, remedy):
+    server.stop()
+    server.start(right)
+    command = [sys.executable, "-S", mirror.__file__, "--detach", "--at=site", server.remote(), "site"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=HANG_S)
+    assert done.returncode == 2 and remedy in done.stderr and not (tmp_path / mirror.LOG_FILE).exists()
+
+
+def test_a_mirror_in_the_foreground_logs_the_missing_right_and_keeps_running(server, tmp_path):
+    server.stop()
+    server.start("delete")
+    log = tmp_path / "log"
+    with running("--at", "site", server.remote(), tmp_path / "site", log=log):
+        until(lambda: "right to delete" in log.read_text())
+        publish(tmp_path / "site" / "up", b"payload")
+        until(lambda: b"payload" in contents(server.objects))
 
 
 class Quick(SpoolTransport):

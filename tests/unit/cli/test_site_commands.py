@@ -66,3 +66,28 @@ def test_the_forwarder_takes_addresses_as_transport_urls_has_them(text, address)
 )
 def test_an_object_s_name_cannot_lead_out_of_the_spool(name):
     assert mirror.SPOOL_FILE.fullmatch("up/run/a.bin") and not mirror.SPOOL_FILE.fullmatch(name)
+
+
+@pytest.mark.parametrize(
+    "program, script, words, remedy",
+    [
+        (
+            "rclone",
+            "echo rclone v1.53.3-DEV",
+            "mirror --at site rclone:store:bucket/a spool",
+            "1.57 or newer",
+        ),
+        ("python3.6", "exit 1", "build-env wheels wheels", "older than Python 3.11"),
+        ("python3.6", "exit 1", "build-env here", "older than Python 3.11"),
+    ],
+)
+def test_a_program_that_is_too_old_is_refused_at_once(
+    program, script, words, remedy, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("PYTHON", program)
+    Path(program).write_text(f"#!/bin/sh\n{script}\n")
+    Path(program).chmod(0o700)
+    assert cli.dispatch(words.split()) == 2 and remedy in capsys.readouterr().err
+    assert [path.name for path in tmp_path.iterdir()] == [program]
