@@ -28,6 +28,15 @@ class Webhook(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        """Count a ping."""
+        assert self.path == f"/hooks/{SECRET}"
+        status = self.server.status
+        self.server.requests += 1
+        with suppress(ConnectionError):
+            self.send_response(status)
+            self.end_headers()
+
     def do_POST(self):
         body, hook = json.loads(self.rfile.read(int(self.headers["content-length"]))), self.server
         assert self.path == f"/hooks/{SECRET}" and self.headers["content-type"] == "application/json"

@@ -10,12 +10,12 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, UserError
 from torchtitan_diloco.net.alert_push import ignore_warning, new_message
-from torchtitan_diloco.net.alert_receivers import COMMAND, WEBHOOK, receivers_of
+from torchtitan_diloco.net.alert_receivers import COMMAND, PING, WEBHOOK, check_receivers, ping, receivers_of
 
 
 @dataclass(kw_only=True, slots=True)
 class AlertsOptions:
-    """Send a test message to the webhook and the command in [alerts]. Exits with 1 if one of them fails.
+    """Send a test message to the webhook and the command in [alerts], and a ping. Exits with 1 if one of them fails.
 
     Run it on the machine where the hub or `run` will run. Any setting of FILE can be overridden with --section.key
     value.
@@ -34,14 +34,18 @@ def main(argv: Sequence[str]) -> int:
         raise UserError("alerts: the only subcommand is `test`; run `torchtitan-diloco alerts test FILE`")
     options, overrides = PARSER.parse(argv[1:] if argv[0] == "test" else argv)
     config = load_config(options.file, overrides).config
-    if not config.alerts.has_receiver:
+    if not (config.alerts.has_receiver or config.alerts.ping_file):
         raise UserError(f"{options.file} names no receiver; set {WEBHOOK} or {COMMAND}")
-    require_expanded(config, [WEBHOOK])
+    require_expanded(config, [WEBHOOK, PING])
+    check_receivers(config.alerts)
     if warning := ignore_warning(config.alerts):
         print(f"warning: {warning}", file=sys.stderr)
     message = new_message(config.job.name, "test", f"alerts from {socket.gethostname()} arrive here")
     code = EXIT_DONE
-    for setting, receiver in receivers_of(config.alerts, show_output=True).items():
+    receivers = receivers_of(config.alerts, show_output=True)
+    if config.alerts.ping_file:
+        receivers[PING] = lambda _: ping(config.alerts)
+    for setting, receiver in receivers.items():
         try:
             receiver(message)
             print(f"{setting}: the test message was delivered", flush=True)

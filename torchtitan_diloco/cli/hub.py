@@ -31,7 +31,7 @@ Hosts = Annotated[list[str], tyro.conf.UseAppendAction]
 
 @dataclass(kw_only=True, slots=True)
 class Init:
-    """Write the hub's certificate, tokens and systemd unit, and for each site a folder with its TOML file and commands.
+    """Write the hub's certificate, tokens, systemd unit and backup script, and each site's TOML file and commands.
 
     Run it in the folder from which the hub will start, and again after each edit of the run's file. Existing credentials
     are kept.
@@ -102,7 +102,7 @@ class Serve(SyncerOptions):
     """
 
     restart: bool = False
-    """Start the hub again whenever it ends, unless its first start fails or another hub takes over its folder."""
+    """Start the hub again whenever it ends or freezes, unless its first start fails or another hub takes over its folder."""
     unattended: bool = False
     """Use this for a start at boot. An unusable receiver of alerts is then only a warning, and --restart also repeats a
     first start that fails.
@@ -137,7 +137,7 @@ class Serve(SyncerOptions):
                 push_failure(config, why)
 
         log_to_stderr()
-        return supervise(command, self.port_file, on_failure, self.unattended)
+        return supervise(command, self.port_file, on_failure, self.unattended, config.syncer.freeze_timeout_s)
 
 
 @dataclass(kw_only=True, slots=True)

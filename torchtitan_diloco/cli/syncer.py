@@ -13,6 +13,8 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import Replaced, UserError
+from torchtitan_diloco.hub.heartbeat import Heartbeat
+from torchtitan_diloco.hub.log_repeats import without_repeats
 from torchtitan_diloco.hub.storage.ownership import claim, folder_of
 from torchtitan_diloco.launcher.command import RUN_ID
 from torchtitan_diloco.listening import is_loopback
@@ -53,32 +55,33 @@ def main(argv: Sequence[str]) -> int:
 
 def start(options: SyncerOptions, overrides: Sequence[str], unattended: bool = False) -> None:
     """Serve until a stop signal. Raises as `main` does."""
+    heartbeat = Heartbeat()
     config = load_config(options.file, overrides).config
     require_expanded(config, hub_paths(config))
     log_to_stderr()
     if not options.worker:
         _check_receivers(config, unattended)
-        serve(config, options.port_file, options.resume_together)
+        serve(config, options.port_file, options.resume_together, heartbeat)
     elif options.resume_together:
         raise UserError("--resume-together does not apply to --worker; pass it to the hub instead")
     else:
-        serve_as_worker(config, options.port_file)
+        serve_as_worker(config, options.port_file, heartbeat)
 
 
 def _check_receivers(config: RunConfig, unattended: bool) -> None:
     """Raise UserError for an unusable receiver of alerts, unless nobody is there to repair it."""
     with quick_imports():
-        from torchtitan_diloco.net.alert_receivers import receivers_of
+        from torchtitan_diloco.net.alert_receivers import check_receivers
 
     try:
-        receivers_of(config.alerts)
+        check_receivers(config.alerts)
     except UserError as error:
         if not unattended:
             raise
-        logging.warning("%s; its messages wait until then", error)
+        logging.warning("%s; nothing is sent there until then", error)
 
 
-def serve_as_worker(config: RunConfig, port_file: Path | None) -> None:
+def serve_as_worker(config: RunConfig, port_file: Path | None, heartbeat: Heartbeat | None = None) -> None:
     with quick_imports():
         from torchtitan_diloco.hub.workers.process import WorkerEndpoint, WorkerServer
         from torchtitan_diloco.net.auth_tokens import read_secret
@@ -99,7 +102,10 @@ def serve_as_worker(config: RunConfig, port_file: Path | None) -> None:
         write_port(port_file, server.port)
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: server.stop())
-    server.run()
+    if heartbeat is not None:
+        heartbeat.port = server.port
+    with without_repeats():
+        server.run()
 
 
 def warn_of_readers(host: str, cert: str, url: str) -> None:
@@ -107,10 +113,16 @@ def warn_of_readers(host: str, cert: str, url: str) -> None:
         logging.warning("without hub.cert, tokens and weights travel unencrypted to %s", url)
 
 
-def serve(config: RunConfig, port_file: Path | None, resume_together: bool = False) -> None:
+def serve(
+    config: RunConfig,
+    port_file: Path | None,
+    resume_together: bool = False,
+    heartbeat: Heartbeat | None = None,
+) -> None:
     with quick_imports():
         from torchtitan_diloco.hub.core.timeouts import HOUR_S, WINDOWS, Timeouts
         from torchtitan_diloco.hub.http.auth import Access
+        from torchtitan_diloco.hub.pings import Pings
         from torchtitan_diloco.hub.server import HubServer
         from torchtitan_diloco.hub.spool_mirrors import Mirrors
         from torchtitan_diloco.hub.storage.policy import DiskPolicy
@@ -171,8 +183,13 @@ def serve(config: RunConfig, port_file: Path | None, resume_together: bool = Fal
         write_port(port_file, server.port)
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: server.stop())
+    if heartbeat is not None:
+        heartbeat.port = server.port
+        server.service.beside.append(heartbeat.beat_in_loop)
+    if config.alerts.ping_file:
+        server.service.beside.append(Pings(config.alerts).run)
     try:
-        with mirrors.running():
+        with without_repeats(), mirrors.running():
             server.run()
     except Fenced as fenced:
         raise Replaced(str(fenced)) from None

@@ -1,4 +1,4 @@
-"""`hub serve --restart`: run the hub as a child process, and start it again when it ends."""
+"""`hub serve --restart`: run the hub as a child process, and start it again when it ends or freezes."""
 
 import logging
 import os
@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_USAGE
+from torchtitan_diloco.hub.heartbeat import PIPE, SHOW_STACKS, HeartbeatMonitor
 from torchtitan_diloco.hub.storage.ownership import folder_of
 from torchtitan_diloco.net.port_file import write_port
 from torchtitan_diloco.process import die_with_parent
@@ -24,6 +24,8 @@ EXIT_REPLACED = 3
 FIRST_DELAY_S, LONGEST_DELAY_S = 1.0, 60.0
 STABLE_S = 600.0
 """Running time after which the next delay is the shortest again."""
+KILL_S = 120.0
+"""Time in which a killed hub must have released its memory and ended."""
 POLL_S = 0.1
 
 
@@ -32,14 +34,16 @@ def supervise(
     port_file: Path | None = None,
     on_failure: Callable[[str], None] = lambda why: None,
     unattended: bool = False,
+    freeze_timeout_s: float = 0.0,
 ) -> int:
     """Run the hub until a stop signal, and return the exit code. Main thread only.
 
     Args:
-        command: Given the port on which the hub last listened, or 0, returns a command that accepts ``--port-file``.
+        command: Given the port on which the hub last listened, or 0, returns a command that sends a ``Heartbeat``.
         port_file: Receives the port whenever the hub listens.
         on_failure: Called with the reason when a restart ends before the hub listens, once per outage.
         unattended: Repeat the first start too if it fails.
+        freeze_timeout_s: See ``HeartbeatMonitor``.
     """
     stops: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
@@ -55,14 +59,20 @@ def supervise(
 
     while not stops:
         began = time.monotonic()
-        code = _run_once(command(last_port), lambda: bool(stops), on_listening)
+        try:
+            code, why = _run_once(
+                command(last_port), lambda: bool(stops), on_listening, on_failure, freeze_timeout_s
+            )
+        except OSError as error:  # the host is out of memory, or the environment is being replaced
+            code, why = EXIT_FAILED, f"the hub cannot be started: {error}"
         if stops and code == -signal.SIGTERM:  # it was still importing
             break
         if stops or code == EXIT_REPLACED or not (last_port or unattended):
+            if code not in (EXIT_DONE, EXIT_REPLACED, EXIT_USAGE):  # the hub has explained those itself
+                logger.error("%s", why)
             return code if code >= 0 else EXIT_FAILED
         if time.monotonic() - began >= STABLE_S:
             delay_s = FIRST_DELAY_S
-        why = f"the hub exited with {code}" if code >= 0 else f"the hub was killed by signal {-code}"
         logger.warning("%s; starting it again in %g s", why, delay_s)
         if (ends := ends + 1) == 2:
             on_failure(why)
@@ -84,29 +94,69 @@ def push_failure(config: RunConfig, why: str) -> None:
 
 
 def _run_once(
-    command: Sequence[str], should_stop: Callable[[], bool], on_listening: Callable[[int], None]
-) -> int:
-    """Return the hub's exit code, or its negated signal."""
-    with TemporaryDirectory(prefix="diloco-hub-") as folder:
-        port_file = Path(folder, "port")
+    command: Sequence[str],
+    should_stop: Callable[[], bool],
+    on_listening: Callable[[int], None],
+    on_failure: Callable[[str], None],
+    freeze_timeout_s: float,
+) -> tuple[int, str]:
+    """Return the hub's exit code or its negated signal, and a description of its end. Raises OSError."""
+    reader, writer = os.pipe()
+    with open(reader, "rb"), open(writer, "wb"):
         # In a session of its own, the hub gets one signal for Ctrl-C. A second one could interrupt its save.
         hub = subprocess.Popen(
-            [*command, "--port-file", str(port_file)],
+            command,
             stdin=subprocess.DEVNULL,
+            env=os.environ | {PIPE: str(writer)},
+            pass_fds=[writer],
             start_new_session=True,
             preexec_fn=partial(die_with_parent, signal.SIGTERM, os.getpid()),
         )
         try:
             logger.info("started the hub as process %d", hub.pid)
-            is_listening = False
-            while hub.poll() is None and not should_stop():
-                if not is_listening and port_file.exists():
-                    is_listening = True
-                    on_listening(int(port_file.read_text()))
-                time.sleep(POLL_S)
+            monitor = HeartbeatMonitor(hub.pid, reader, freeze_timeout_s)
+            if frozen := _watch(hub, monitor, should_stop, on_listening):
+                _kill_frozen(hub, frozen, on_failure)
+                return -signal.SIGKILL, "the hub was frozen"
         finally:
             hub.terminate()
             hub.wait()
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(hub.pid, signal.SIGKILL)  # children of a killed hub could hold its ports and locks
-    return hub.returncode
+    code = hub.returncode
+    return code, f"the hub exited with {code}" if code >= 0 else f"the hub was killed by signal {-code}"
+
+
+def _watch(
+    hub: subprocess.Popen[bytes],
+    monitor: HeartbeatMonitor,
+    should_stop: Callable[[], bool],
+    on_listening: Callable[[int], None],
+) -> str:
+    """Wait until the hub ends, and return "", or until it freezes, and return how. It can also freeze while it stops."""
+    is_listening = is_stopping = False
+    while hub.poll() is None:
+        if frozen := monitor.poll():
+            return frozen
+        if monitor.port and not is_listening:
+            is_listening = True
+            on_listening(monitor.port)
+        if should_stop() and not is_stopping:
+            is_stopping = True
+            hub.terminate()
+            hub.send_signal(signal.SIGCONT)  # so that a suspended hub saves too
+        time.sleep(POLL_S)
+    return ""
+
+
+def _kill_frozen(hub: subprocess.Popen[bytes], how: str, on_failure: Callable[[str], None]) -> None:
+    logger.error("the hub %s (hub.freeze_timeout_s); killing process %d", how, hub.pid)
+    hub.send_signal(SHOW_STACKS)
+    time.sleep(5 * POLL_S)
+    hub.kill()
+    try:
+        hub.wait(KILL_S)
+    except subprocess.TimeoutExpired:
+        why = f"process {hub.pid} is frozen and cannot be killed, as when a file system hangs"
+        logger.error("%s", why)
+        on_failure(why)

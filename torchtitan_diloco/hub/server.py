@@ -90,7 +90,7 @@ class HubServer:
             raise
         if hub.run.state is not None:
             logger.info("resuming at slot %d", hub.run.state.slot)
-        service = Service(hub, run_id, self._broken, access, relay)
+        service = self.service = Service(hub, run_id, self._broken, access, relay)
         reader = lambda spool: SpoolReader(spool, service, run_id, spool_timeout_s, self._broken)
 
         def serve_new(spool: Path) -> Coroutine[Any, Any, None]:

@@ -24,6 +24,7 @@ from torchtitan_diloco.observe.views.alerts import alert_line
 from torchtitan_diloco.observe.views.tables import printable
 
 WEBHOOK, COMMAND = "alerts.webhook_file", "alerts.command"
+PING = "alerts.ping_file"
 LONGEST_TEXT = 2000
 """Characters of a message. Chat servers reject or split longer posts."""
 
@@ -77,26 +78,42 @@ def receivers_of(config: AlertsConfig, show_output: bool = False, check: bool = 
     return found
 
 
+def check_receivers(config: AlertsConfig) -> None:
+    """Raise UserError if a receiver of the hub's messages or pings is unusable."""
+    receivers_of(config)
+    if config.ping_file:
+        _read_url(config.ping_file, PING)
+
+
+def ping(config: AlertsConfig) -> None:
+    """Request the URL of ``config.ping_file``. Raises UserError, which never quotes it."""
+    _request(PING, config.ping_file, config.timeout_s)
+
+
 def chat_text(line: str) -> str:
     """Quote a line so that Slack and Mattermost make no formatting, labelled link or mention of it."""
     escaped = html.escape(line, quote=False).replace("```", "'''").replace("@", "@\N{ZERO WIDTH SPACE}")
     return f"```\n{escaped}\n```"
 
 
-def _read_url(path: str) -> str:
-    url = read_private(path, WEBHOOK, "the webhook's URL").removeprefix("\N{BYTE ORDER MARK}").strip()
+def _read_url(path: str, setting: str = WEBHOOK) -> str:
+    url = read_private(path, setting, "the webhook's URL").removeprefix("\N{BYTE ORDER MARK}").strip()
     with suppress(httpx.InvalidURL, ValueError):
         parts = httpx.URL(url)
         if re.fullmatch(r"https?://\S+", url) and parts.host and 0 <= (parts.port or 0) <= 65535:
             return url
     raise UserError(
-        f"{WEBHOOK}: {path} must hold one URL that begins with https:// or http://, and nothing else"
+        f"{setting}: {path} must hold one URL that begins with https:// or http://, and nothing else"
     )
 
 
 def _post(path: str, timeout_s: float, message: Message) -> None:
-    url = _read_url(path)  # for each message, so that the URL can be replaced without a restart
-    body = {"text": chat_text(message.line()), **msgspec.structs.asdict(message)}
+    _request(WEBHOOK, path, timeout_s, {"text": chat_text(message.line()), **msgspec.structs.asdict(message)})
+
+
+def _request(setting: str, path: str, timeout_s: float, body: dict[str, object] | None = None) -> None:
+    """Send ``body`` with POST, or else a GET."""
+    url = _read_url(path, setting)  # for each request, so that the URL can be replaced without a restart
     hush_clients()  # httpx logs the URL of each request
     trusted = (
         ssl.create_default_context() if url.startswith("https") else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -104,7 +121,7 @@ def _post(path: str, timeout_s: float, message: Message) -> None:
     try:
         with (
             make_client([url], {}, trusted, 1, httpx.Timeout(timeout_s)) as client,
-            client.stream("POST", url, json=body) as response,
+            client.stream("POST" if body else "GET", url, json=body) as response,
         ):
             if response.is_success:
                 return
@@ -113,7 +130,7 @@ def _post(path: str, timeout_s: float, message: Message) -> None:
         problem = f"did not answer within {timeout_s:g} s (alerts.timeout_s)"
     except (httpx.HTTPError, httpx.InvalidURL, OSError, ValueError) as error:
         problem = f"cannot be reached ({_cause(error)})"
-    raise UserError(f"{WEBHOOK}: the webhook {problem}; check the URL in {path}, and https_proxy")
+    raise UserError(f"{setting}: the webhook {problem}; check the URL in {path}, and https_proxy")
 
 
 def _cause(error: BaseException) -> str:

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks.harness.hub_islands import RUN, HubIsland
 from tests.helpers.timeouts import HANG_S, port_of, until
-from tests.helpers.webhook import webhook
+from tests.helpers.webhook import SECRET, webhook
 from torchtitan_diloco.cli import dispatch
 
 pytestmark = pytest.mark.real_processes
@@ -69,3 +69,24 @@ def test_a_replaced_hub_is_not_restarted_and_a_hub_ends_with_its_supervisor(serv
     (hub,) = psutil.Process(second.pid).children()
     second.kill()
     until(lambda: not hub.is_running() or hub.status() == psutil.STATUS_ZOMBIE)
+
+
+def test_a_suspended_hub_stops_pinging_and_is_replaced_and_reported(serve, tmp_path):
+    with webhook(tmp_path / "url") as receiver, webhook(tmp_path / "ping") as service:
+        pings = "--alerts.ping_file", "ping", "--alerts.ping_interval_s", "0.2"
+        supervisor, log, url = serve("--alerts.webhook_file", "url", *pings, "--hub.freeze_timeout_s", "5")
+        island = HubIsland(0, [url], islands=1)
+        island.join()
+        island.run(1)
+        until(lambda: service.requests >= 2)
+        (hub,) = psutil.Process(supervisor.pid).children()
+        hub.suspend()
+        before = service.requests
+        until(lambda: "has been frozen" in log.read_text())
+        assert service.requests <= before + 1
+        assert receiver.events(1)[0] == ("raised", "hub_crashed")
+        island.offer(1)
+        assert island.settle(1, HANG_S).status == "committed"
+        until(lambda: ("cleared", "hub_crashed") in receiver.events() and service.requests > before + 1)
+        island.transport.leave("done")
+        assert SECRET not in log.read_text()

@@ -49,6 +49,7 @@ HUB_PATHS = (
     "syncer.mirrors",
     "syncer.worker_secret",
     "alerts.webhook_file",
+    "alerts.ping_file",
 )
 SLURM_PATHS = ("slurm.image", "slurm.python")
 PATHS = (*ISLAND_PATHS, *HUB_PATHS, *SLURM_PATHS, "model.hf_config")
