@@ -5,6 +5,8 @@ import socket
 
 from torchtitan_diloco.errors import UserError
 
+FIRST_UNPRIVILEGED_PORT = 1024
+
 
 def bind(host: str, port: int, setting: str = "") -> socket.socket:
     """Return a listening TCP socket. Port 0 selects a free port.
@@ -22,10 +24,29 @@ def bind(host: str, port: int, setting: str = "") -> socket.socket:
     except OSError as error:
         sock.close()
         setting = setting or (f"island.port = {port}" if port else f"island.advertise = {host}")
-        raise UserError(
-            f"{setting}: cannot listen on {host}:{port} ({error.strerror}); choose another"
-        ) from error
+        is_privileged = isinstance(error, PermissionError) and 0 < port < FIRST_UNPRIVILEGED_PORT
+        remedy = privileged_port_remedy(port) if is_privileged else "choose another"
+        raise UserError(f"{setting}: cannot listen on {host}:{port} ({error.strerror}); {remedy}") from error
     return sock
+
+
+def lacks_privilege(port: int) -> bool:
+    """Return whether this process is not allowed to listen on a port, whether or not that is in use."""
+    if not 0 < port < FIRST_UNPRIVILEGED_PORT:
+        return False
+    try:
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", port))
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
+
+
+def privileged_port_remedy(port: int) -> str:
+    return (
+        f"only root may use ports below {FIRST_UNPRIVILEGED_PORT}, so choose a higher one, to which an administrator can "
+        f"redirect port {port}, or have them set net.ipv4.ip_unprivileged_port_start = {port} in /etc/sysctl.d"
+    )
 
 
 def url_of(host: str, port: int, scheme: str = "http") -> str:

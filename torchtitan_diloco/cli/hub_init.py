@@ -1,8 +1,9 @@
 """`torchtitan-diloco hub init RUN.toml` and `hub add RUN.toml`: prepare the hub and its sites from the run's file."""
 
+import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -10,12 +11,15 @@ from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, path_items
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.setup import unit
+from torchtitan_diloco.hub.setup.backup import BACKUP, backup_script
 from torchtitan_diloco.hub.setup.certificates import Identity
 from torchtitan_diloco.hub.setup.folder import CA_CERT, SITE_TOKEN
 from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
-from torchtitan_diloco.listening import is_loopback
-from torchtitan_diloco.net.alert_receivers import receivers_of
+from torchtitan_diloco.hub.spool_mirrors import uses_rclone
+from torchtitan_diloco.listening import is_loopback, lacks_privilege, privileged_port_remedy
+from torchtitan_diloco.net.alert_receivers import check_receivers
 from torchtitan_diloco.sites.site_folder import COMMANDS, site_folder
+from torchtitan_diloco.standalone.mirror import RCLONE
 
 MAX_ISLANDS = 1024
 DAYS = 365
@@ -34,17 +38,30 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
     revoked = [island for island in islands if folder.is_revoked(island)]
     written = [run.written_paths.get(path, "") for _, path in path_items(config, hub_paths(config))]
     service = unit.unit_name(config.job.name)
-    files = {service: unit.unit_text(config.job.name, file, written)}
+    variables = folder.path / unit.variables_name(config.job.name)
+    private = unit.private_variables(uses_rclone(config.syncer))
+    dropped = [name for name in unit.stored_variables(variables) if name not in os.environ]
+    files = {
+        service: unit.unit_text(config.job.name, file, written, folder.path),
+        variables.name: unit.variables_text(private),
+        BACKUP: backup_script(run, [*folder.credentials, variables]),
+    }
     _write(run, folder, [island for island in islands if island not in revoked], files, hosts, days)
     for island in revoked:
         print(f"Island {island} stays revoked; `hub add` gives it a new token.")
     for warning in _address_warnings(run):
         print(f"warning: {warning}", file=sys.stderr)
     try:
-        receivers_of(config.alerts)
+        check_receivers(config.alerts)
     except UserError as error:
         print(f"warning: {error}", file=sys.stderr)
+    if private:
+        print(f"{variables} keeps {', '.join(private)} for the systemd unit; only you can read it.")
+    backup = shlex.quote(str(folder.path / BACKUP))
+    print(f"Copy the credentials and milestones to another machine regularly: bash {backup} HOST:FOLDER")
     if unit.has_systemd():
+        for warning in _unit_warnings(run, dropped):
+            print(f"warning: {warning}", file=sys.stderr)
         print("Start the hub, or restart it with these settings:\n")
         if not unit.is_lingering():
             print(
@@ -52,6 +69,7 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
             )
         path = shlex.quote(str((folder.path / service).absolute()))
         print(f"  systemctl --user enable {path} && systemctl --user restart {service}")
+        print(f"\nIt logs to {unit.LOG_FILE}.")
     else:
         print("Start the hub:\n")
         print(f"  nohup torchtitan-diloco hub serve {shlex.quote(str(file))} --restart >>hub.log 2>&1 &")
@@ -106,8 +124,21 @@ def _write(
         print(f"warning: {warning}", file=sys.stderr)
 
 
+def _unit_warnings(run: Resolved, dropped: Sequence[str]) -> Iterator[str]:
+    """Describe what works in this shell, but may not under systemd."""
+    if dropped:
+        yield f"the unit no longer sets {', '.join(dropped)}; if the hub needs them, export them and repeat this command"
+    mirrors = run.config.syncer.mirrors
+    if "SSH_AUTH_SOCK" in os.environ and any(
+        ":" in m.remote and not m.remote.startswith(RCLONE) for m in mirrors
+    ):
+        yield "the unit has no ssh agent; for the mirrors, name a key without a passphrase in ~/.ssh/config"
+    if "AWS_SESSION_TOKEN" in os.environ and uses_rclone(run.config.syncer):
+        yield "AWS_SESSION_TOKEN expires, and the unit does not renew it; give rclone lasting keys, or set AWS_PROFILE"
+
+
 def _address_warnings(run: Resolved) -> list[str]:
-    """A tunnel or a reverse proxy can explain either mismatch."""
+    """These are no errors: a tunnel or a reverse proxy can explain a mismatch, and a port can be allowed later."""
     bind, urls = run.config.syncer.bind, [urlsplit(url) for url in run.config.transport.urls]
     host, _, port = bind.rpartition(":")
     found = []
@@ -115,4 +146,9 @@ def _address_warnings(run: Resolved) -> list[str]:
         found.append(f"no address in transport.urls has the port of hub.bind ({bind})")
     if is_loopback(host) and not all(is_loopback(url.hostname or "") for url in urls):
         found.append(f'hub.bind ({bind}) accepts only local connections; "0.0.0.0:{port}" accepts all')
+    for setting, number in (("hub.bind", int(port)), ("hub.worker_port", run.config.syncer.worker_port)):
+        if lacks_privilege(number):
+            found.append(
+                f"{setting}: the hub cannot listen on port {number}; {privileged_port_remedy(number)}"
+            )
     return found

@@ -33,6 +33,10 @@ def spool_of(entry: MirrorConfig, hub_folder: Path) -> Path:
     return hub_folder / "spools" / f"{label}-{hashlib.sha256(remote.encode()).hexdigest()[:8]}"
 
 
+def uses_rclone(syncer: SyncerConfig) -> bool:
+    return any(entry.remote.startswith(mirror.RCLONE) for entry in syncer.mirrors)
+
+
 def failing_mirrors(spools: Iterable[Path], now: float) -> str:
     """Describe the long outages of the spools' mirrors, whoever has started them, or return "". Blocks."""
     outages = filter(None, map(mirror.read_outage, spools))

@@ -30,6 +30,7 @@ FORWARD_PORT = 29520
 SPOOL = "spool"
 SPOOL_PATIENCE_S = 86400.0
 """A spool island's lighthouse.patience_s unless the run's file sets one. A join must outlast a slow mirror."""
+REBOOT = "# The next command prints a line for `crontab -e`, which restarts it after a reboot of this node."
 JOB_SIZE = ("nodes", "ranks", "min_nodes", "time")
 """The [slurm] settings of an island that the other sites get, for `plan`."""
 PRIVATE = ("setup", "env", "srun", "directives", "binds", "proxy", "notes")
@@ -98,8 +99,9 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     name = run.path.name
     chain = "" if config.slurm.requeue else f" --chain {CHAIN}"
     place = f" --site={shlex.quote(site)}" if site else ""
-    submit = f"{PROGRAM} slurm submit {_argument(name)}{place} --island {island}{chain}{options}"
+    submit = f"{PROGRAM} slurm submit {_argument(name)}{place} --island {island}{chain} --if-missing{options}"
     title = f"Island {island} of run {config.job.name}. Type these commands in this folder, on a login node."
+    lines.insert(0, "# Repeat them at any time to start what is missing.")
     folder.route = f"{site}, {folder.route}" if site else folder.route
     folder.files = {
         name: _finished(run, island, written),
@@ -135,6 +137,7 @@ def _spool(run: Resolved, config: RunConfig, remote: str, folder: SiteFolder) ->
             _comment(
                 f"The mirror needs a node that reaches the bucket, and rclone's remote {remote.split(':')[1]}."
             ),
+            REBOOT,
             f"{PROGRAM} mirror --detach {options} {shlex.quote(remote)} {_argument(spool, expand=True)} &&",
         ]
     folder.route = "through a spool"
@@ -174,8 +177,9 @@ def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], str]:
     else:
         # The option replaces the file's lines, so it repeats them.
         options = "".join(f" {shlex.quote(f'--slurm.setup={line}')}" for line in config.slurm.setup)
-        options += f' --slurm.setup="export HTTPS_PROXY=$(cat {ADDRESS_FILE})"'
-    return [*lines, f"{PROGRAM} forward --detach --port {port} {shlex.quote(targets)} &&"], options
+        # Each job reads the file, so that queued jobs follow a forwarder that has moved to another login node.
+        options += f" '--slurm.setup=export HTTPS_PROXY=$(cat {ADDRESS_FILE})'"
+    return [*lines, REBOOT, f"{PROGRAM} forward --detach --port {port} {shlex.quote(targets)} &&"], options
 
 
 def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
@@ -195,6 +199,7 @@ def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
     document.pop("alerts", None)
     document["syncer"] = document.get("syncer", {}) | document.pop("hub", {})
     document["syncer"].pop("mirrors", None)
+    document["syncer"].pop("freeze_timeout_s", None)  # unknown to a site that has not upgraded
     header = (
         f"Written for island {island} by `{PROGRAM} hub init`. Edit {run.path.name} at the hub, and run that command "
         "again."

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 import tomllib
 from contextlib import chdir
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.load import agreement, load_config
+from torchtitan_diloco.hub.setup import unit
 from torchtitan_diloco.hub.setup.certificates import Identity
 from torchtitan_diloco.hub.storage.ownership import claim
 from torchtitan_diloco.net.auth_tokens import require_files
@@ -81,6 +83,7 @@ def typed(island, **environment):
 def run_file(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setenv("RCLONE_CONFIG", str(tmp_path / "rclone.conf"))
     Path("sites").mkdir(0o700)
     Path("sites/own.toml").write_text('accelerator = "none"\n')
     Path("run.toml").write_text(RUN)
@@ -121,7 +124,8 @@ def test_the_commands_of_each_site_make_a_job_script(capsys):
             capsys.readouterr()
             assert dispatch([*each["slurm"], "--dry-run"]) == 0
             scripts.append(capsys.readouterr().out)
-    assert "module load 'a b' $X\nexport HTTPS_PROXY=http://login7.site:29520\n" in scripts[1]
+    assert "module load 'a b' $X\nexport HTTPS_PROXY=$(cat forward.address)\n" in scripts[1]
+    assert all("--if-missing" in each["slurm"] for each in calls)
 
 
 @pytest.mark.parametrize("recipe", ["14b_decoupled", "14b_three_islands"])
@@ -238,8 +242,101 @@ def test_systemd_reads_the_unit_as_it_was_meant(tmp_path, monkeypatch):
         check=True,
     ).stdout
     assert f"WorkingDirectory: {folder}\n" in read and "Environment: STATE=/a b%\n" in read
+    assert f"StandardOutputFileToAppend: {folder}/hub.log\n" in read
+    assert f"EnvironmentFile: -{folder}\\/diloco-hub-run.env\n" in read  # a glob, with the backslash escaped
     # The dump quotes for a shell, and shows the command before systemd turns $$ into $.
     assert r'/a b%h\$\$HOME\"c\\/run.toml" --restart' in read
+
+
+def test_the_unit_gets_rclones_variables_from_a_private_file(monkeypatch, capsys):
+    values = {
+        "RCLONE_CONFIG_PASS": " a\"b'$c`d`\\n%h\nSECRET\\",
+        "AWS_PROFILE": "ours",
+        "https_proxy": "http://a:SECRET@b",
+    }
+    for name, value in values.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(unit, "has_systemd", lambda: True)
+    assert hub("init run.toml") == 0
+    assert [name for name, data in contents().items() if b"SECRET" in data] == ["diloco-hub-run.env"]
+    # systemd.exec(5) gives double quotes in that file the meaning that they have in a POSIX shell.
+    script = '. ./diloco-hub-run.env; printf "%s\\0" ' + " ".join(f'"${name}"' for name in values)
+    read = subprocess.run(["/bin/sh", "-c", script], env={}, capture_output=True, text=True, check=True)
+    assert read.stdout.split("\0")[:-1] == list(values.values())
+    monkeypatch.delenv("AWS_PROFILE")
+    assert hub("init run.toml") == 0
+    said = "".join(capsys.readouterr())
+    assert "no longer sets AWS_PROFILE;" in said and "SECRET" not in said
+
+    edit("rclone:store:spools/two", "host:spool")
+    monkeypatch.setenv("SSH_AUTH_SOCK", "agent")
+    assert hub("init run.toml") == 0 and "no ssh agent" in capsys.readouterr().err
+    assert "RCLONE_CONFIG_PASS" not in Path("diloco-hub-run.env").read_text()
+
+
+@pytest.mark.ci
+@pytest.mark.real_processes
+def test_port_443_without_the_privilege_gets_a_remedy():
+    unprivileged = ["unshare", "--net", "setpriv", "--bounding-set=-net_bind_service"]
+    if not shutil.which("unshare") or subprocess.run([*unprivileged, "true"], capture_output=True).returncode:
+        pytest.skip("a network namespace needs root, unshare and setpriv")
+    edit("29520", "443")
+    script = "from torchtitan_diloco import cli, listening; cli.dispatch(['hub', 'init', 'run.toml'])"
+    script += "; listening.bind('127.0.0.1', 443)"
+    environment = {**os.environ, "PYTHONPATH": str(Path(unit.__file__).parents[3])}
+    done = subprocess.run(
+        [*unprivileged, sys.executable, "-c", script], env=environment, capture_output=True, text=True
+    )
+    remedies = [line for line in done.stderr.splitlines() if "ip_unprivileged_port_start = 443" in line]
+    assert len(remedies) == 2 and remedies[0].startswith("warning: hub.bind") and "UserError" in remedies[1]
+
+
+@pytest.mark.skipif(not shutil.which("rsync"), reason="rsync is not installed (.ci/run installs it)")
+@pytest.mark.parametrize("place", ["inside", "outside", "behind a link"])
+def test_the_backup_follows_the_milestones_and_deletes_nothing_else(place, tmp_path_factory):
+    copy, disk = tmp_path_factory.mktemp("copy"), tmp_path_factory.mktemp("disk")
+    name = "it's [a] *"
+    if place == "behind a link":
+        Path("link").symlink_to(disk)
+    state = {"inside": Path(name), "outside": disk / name, "behind a link": Path("link", name)}[place]
+    copied = copy / name if place == "inside" else copy / "outside" / disk.relative_to("/") / name
+    edit(HUB, f'{HUB}dir = "{state}"\nspools = ["by-hand/*"]\n')
+    assert hub("init run.toml") == 0
+
+    def back_up(*new):
+        for path in new:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.touch()
+        subprocess.run(["bash", "diloco-backup.sh", copy], check=True)
+        return {str(path.relative_to(copied)) for path in copied.rglob("*") if path.is_file()}
+
+    kept = {"milestones/step-1/a", "milestones/step-2/a", "reports/alerts.json"}
+    left = {
+        "state.json",
+        "parts/a",
+        "results/a",
+        "milestones/unfinished-step-3/a",
+        "milestones/discarded/step-9/a",
+    }
+    assert (
+        back_up(*(state / each for each in kept | left), Path("by-hand/a/up/run/a.bin"), copy / "mine")
+        == kept
+    )
+    shutil.rmtree(state / "milestones/step-1")
+    Path("ca.key").unlink()
+    assert back_up() == kept - {"milestones/step-1/a"} and not (copied / "milestones/step-1").exists()
+    shutil.rmtree(state)  # a lost disk must not empty the copy
+    assert back_up() == kept - {"milestones/step-1/a"}
+    assert (copy / "mine").exists() and (copy / "ca.key").exists() and not list(copy.rglob("a.bin"))
+    for wrong in ("", "here", "host:"):
+        assert subprocess.run(["bash", "diloco-backup.sh", wrong], capture_output=True).returncode == 2
+
+
+@pytest.mark.skipif(not shutil.which("rclone"), reason="rclone is not installed (.ci/run installs it)")
+def test_the_backup_includes_rclones_configuration(tmp_path_factory, monkeypatch):
+    file = tmp_path_factory.mktemp("home") / "rclone.conf"
+    monkeypatch.setenv("RCLONE_CONFIG", str(file))
+    assert hub("init run.toml") == 0 and str(file) in Path("diloco-backup.sh").read_text()
 
 
 @pytest.mark.parametrize(

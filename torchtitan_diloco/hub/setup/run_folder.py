@@ -19,6 +19,7 @@ from torchtitan_diloco.hub.setup.folder import (
     KEY,
     ROLE_FILES,
     SITE_TOKEN,
+    SITES,
     TOKENS,
     HubFolder,
     new_token,
@@ -50,6 +51,11 @@ class RunHubFolder(HubFolder):
     def can_issue(self) -> bool:
         """Whether the folder has the key of that CA too, or will."""
         return self.has_authority and (not Path(self._cert).exists() or (self.path / CA_KEY).exists())
+
+    @property
+    def credentials(self) -> list[Path]:
+        """The files and folders beside ``hub.tokens`` that a later `hub init` keeps."""
+        return [self.path / name for name in (CA_CERT, CA_KEY, SITES)]
 
     def is_revoked(self, island: int) -> bool:
         has_table = (self.path / self._table).exists()

@@ -9,13 +9,15 @@ from pathlib import Path
 
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.hub.restarts import EXIT_REPLACED
+from torchtitan_diloco.standalone.mirror import RCLONE_VARIABLE
 
 PROXIES = ("http_proxy", "https_proxy", "all_proxy", "no_proxy")
 VARIABLES = (
     *("PATH", "PYTHONPATH", "PYTHONUTF8", "LD_LIBRARY_PATH", "OMP_NUM_THREADS"),
-    *("XDG_CONFIG_HOME", "RCLONE_CONFIG", "SSL_CERT_FILE", *PROXIES, *map(str.upper, PROXIES)),
+    *("XDG_CONFIG_HOME", "RCLONE_CONFIG", "SSL_CERT_FILE", "SSL_CERT_DIR"),
 )
 """systemd starts a service without the shell's environment, so the unit repeats these."""
+LOG_FILE = "hub.log"
 
 UNIT = """\
 # Written by `torchtitan-diloco hub init`, which replaces it. Make your own changes with `systemctl --user edit`.
@@ -27,6 +29,10 @@ StartLimitIntervalSec=0
 WorkingDirectory={folder}
 ExecStart={command}
 {environment}
+# Variables that can hold secrets are in a file, because `systemctl show` prints those above.
+EnvironmentFile=-{private}
+# A user cannot read the journal where that is volatile. systemd before 240 ignores this line, and uses the journal.
+StandardOutput=append:{log}
 Restart=on-failure
 RestartSec=10
 # Another hub has taken over.
@@ -44,11 +50,45 @@ def unit_name(run: str) -> str:
     return f"diloco-hub-{re.sub(r'[^A-Za-z0-9_.-]+', '_', run)[:200]}.service"
 
 
-def unit_text(run: str, file: Path, written_paths: Iterable[str]) -> str:
+def variables_name(run: str) -> str:
+    return unit_name(run).removesuffix(".service") + ".env"
+
+
+def private_variables(uses_rclone: bool) -> list[str]:
+    """Name the shell's variables that the hub needs and that can hold secrets."""
+    proxies = {*PROXIES, *map(str.upper, PROXIES)}
+    return sorted(
+        name
+        for name in os.environ.keys() - VARIABLES
+        if name in proxies or (uses_rclone and RCLONE_VARIABLE.fullmatch(name))
+    )
+
+
+def variables_text(names: Iterable[str]) -> str:
+    """Return an ``EnvironmentFile`` in the syntax of systemd.exec(5). Raises UserError, which never quotes a value."""
+    lines = ["# Written by `torchtitan-diloco hub init`, which replaces it."]
+    for name in names:
+        if not re.sub(r"[\n\t]", "", os.environ[name]).isprintable():
+            raise UserError(f"systemd cannot pass on ${name}; remove its unprintable character, or unset it")
+        value = re.sub(r'[\\"`$]', r"\\\g<0>", os.environ[name])
+        lines.append(f'{name}="{value}"')
+    return "".join(f"{line}\n" for line in lines)
+
+
+def stored_variables(file: Path) -> list[str]:
+    """Name the variables in a file that ``variables_text`` has made, if that exists."""
+    try:
+        return re.findall(r'^(\w+)="', file.read_text("utf-8", errors="replace"), re.MULTILINE)
+    except OSError:
+        return []
+
+
+def unit_text(run: str, file: Path, written_paths: Iterable[str], folder: Path = Path()) -> str:
     """Return a unit that serves ``file`` from the working directory, with this interpreter.
 
     Args:
         written_paths: Paths of the file before expansion. The unit sets the variables that they use.
+        folder: Where the file ``variables_name`` is.
 
     Raises:
         UserError: A path or a variable has a character that a unit cannot hold.
@@ -63,6 +103,10 @@ def unit_text(run: str, file: Path, written_paths: Iterable[str]) -> str:
             [_quoted(sys.executable), *(_quoted(word).replace("$", "$$") for word in arguments)]
         ),
         environment="\n".join(f"Environment={_quoted(variable)}" for variable in variables),
+        private=_escaped(
+            re.sub(r"[*?[\\]", r"\\\g<0>", os.path.abspath(folder / variables_name(run)))
+        ),  # a glob
+        log=_escaped(os.path.abspath(LOG_FILE)),
         replaced=EXIT_REPLACED,
     )
 
