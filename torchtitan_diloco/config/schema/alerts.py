@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, field
 
+QUEUE_S, STARTUP_S = 86400.0, 3600.0
+
 
 @dataclass(kw_only=True, slots=True)
 class AlertsConfig:
@@ -15,6 +17,10 @@ class AlertsConfig:
     """Kinds of alert that are not sent."""
     timeout_s: float = 30.0
     """Seconds that the webhook or the command may take before the message is sent again."""
+    queue_s: float = QUEUE_S
+    """Seconds that an island may wait for its next job before the hub raises `site_gone`."""
+    startup_s: float = STARTUP_S
+    """Seconds that a running island may load, compile, save or validate without a step before the hub raises `site_gone`."""
 
     @property
     def has_receiver(self) -> bool:

@@ -240,6 +240,8 @@ RANGES: dict[str, Range] = {
     "milestones.interval": AT_LEAST_0,
     "milestones.keep": _least(2, 0),
     "alerts.timeout_s": SECONDS,
+    "alerts.queue_s": SECONDS,
+    "alerts.startup_s": SECONDS,
     "walltime.end": Range(
         lambda v: not v or epoch_seconds(v) is not None,
         'a date and time such as "2026-03-01T18:00:00", or epoch seconds',
