@@ -65,6 +65,10 @@ class PinnedSnapshots:
         self._readers.pop(reader, None)
         self.tidy()
 
+    def is_read_by(self, reader: Member) -> bool:
+        """Whether the reader's snapshot has been offered or read within ``UNREAD_S``."""
+        return reader in self._readers
+
     def tensor(self, key: str, name: str) -> torch.Tensor:
         """Return a tensor of a pinned state. Raises RequestError."""
         return self.pin(key, name).data
