@@ -5,8 +5,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from torchtitan_diloco.outer.amendments import Amendment
-from torchtitan_diloco.outer.budget import other_budget
+from torchtitan_diloco.outer.amendments import TOKENS, Amendment
+from torchtitan_diloco.outer.budget import is_automatic, other_budget
 from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
@@ -51,7 +51,9 @@ class BudgetTracker:
         assert clock.budget is not None
         before, self.tokens = self.tokens, clock.budget.in_effect(amendments).tokens
         self.merged = merged or self.merged
-        if self.tokens not in (before, self._configured) and self._setup.group.is_gateway:
+        # The operator's `amend` replaces the configured budget on purpose, so the files need no edit.
+        is_amended = any(TOKENS in each.changes and not is_automatic(each) for each in amendments)
+        if self.tokens not in (before, self._configured) and not is_amended and self._setup.group.is_gateway:
             logger.warning("%s", other_budget(self._configured, self.tokens))
         if self._last_step != clock.steps:
             self._last_step = clock.steps
@@ -59,9 +61,8 @@ class BudgetTracker:
                 logger.info("the token budget ends at step %d", clock.last_step)
         if self._reported != (self.tokens, self.merged.tokens):
             self._reported = self.tokens, self.merged.tokens
-            self._setup.trace.event(
-                "budget", tokens=self.tokens, merged=self.merged.tokens, configured=self._configured
-            )
+            configured = {} if is_amended else {"configured": self._configured}
+            self._setup.trace.event("budget", tokens=self.tokens, merged=self.merged.tokens, **configured)
 
     def is_covered(self, merged: int, own: int, unmerged: int, fragments: int) -> bool:
         """Estimate whether the work that awaits a merge will spend the budget. Call on the gateway after every result.
