@@ -93,6 +93,11 @@ class Lines:
                     )
                 self._refused = True
 
+    def unwritten(self) -> tuple[int, bytes]:
+        """Return the file's length and the buffered bytes that belong after it. Raises OSError."""
+        with self._lock:
+            return self._path.stat().st_size, self._kept
+
     def close(self) -> None:
         """Close the file. Idempotent."""
         self.write("")

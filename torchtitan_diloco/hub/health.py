@@ -13,7 +13,7 @@ from cryptography import x509
 from torchtitan_diloco import __version__
 from torchtitan_diloco.checkpoint.disk_space import little_space
 from torchtitan_diloco.hub.backlog import Backlog
-from torchtitan_diloco.hub.core.run import HubRun
+from torchtitan_diloco.hub.core.run import REMEMBERED, HubRun
 from torchtitan_diloco.hub.spool_mirrors import failing_mirrors
 from torchtitan_diloco.observe.summary.model import POINTS, HubReport, Outage
 from torchtitan_diloco.observe.summary.stored import load_hub_report, save_hub_report
@@ -26,7 +26,7 @@ EXPIRY_S = 14 * 86400.0
 CRASH_S = 60.0
 """A crash is an alert until the next hub has committed a slot, or has run for this long."""
 NOTICE_S = 3600.0
-"""A dropped amendment is an alert until the next request, or for this long."""
+"""A dropped amendment is an alert until the next request, or for this long. So is the loss of the hub's state."""
 WHILE_RUNNING = ("mirror", "hub_behind")
 """The kinds that a stopped hub's stored report omits. A stop does not end them for the receivers of alerts."""
 PREFIX = "the hub: "
@@ -49,6 +49,9 @@ class HubHealth:
         self._merged_at = None if before.merge_age_s is None else before.at - before.merge_age_s
         self._turn = run.state.turn if run.state else 0
         self._alerts: dict[str, str] = {}
+        self._is_blank = folder is not None and run.state is None  # until an island has uploaded the state
+        self._reset = before.alerts.get("hub_reset", "").removeprefix(PREFIX)
+        self._reset_at = before.at
         self._notice, self._noticed_at = before.alerts.get("amend", "").removeprefix(PREFIX), before.at
         if self._notice:
             run.requests.notify(self._notice)
@@ -72,6 +75,7 @@ class HubHealth:
             ),
             "certificate": self._certificate(),
             "hub_crashed": self._crash() if running else "",
+            "hub_reset": self._lost_state(),
             "amend": self._dropped_amendment(),
             "mirror": failing_mirrors(self._spools(), self._now()),
             "hub_behind": self._backlog.alert if self._backlog else "",
@@ -91,6 +95,24 @@ class HubHealth:
         if (notice := self._run.requests.notice) != self._notice:
             self._notice, self._noticed_at = notice, self._now()
         return notice if self._now() - self._noticed_at < NOTICE_S else ""
+
+    def _lost_state(self) -> str:
+        """Notice that a hub without stored state has taken over a run in progress.
+
+        The list of open alerts was lost with the state, so their receivers must be told not to wait for their ends.
+        """
+        if self._is_blank and (state := self._run.state) is not None:
+            self._is_blank = False
+            merged = state.turn  # before the records, which a commit updates later
+            records = list(self._run.records.values())
+            if len(records) < REMEMBERED and merged > len(records) + 1:
+                self._reset_at = self._now()
+                self._reset = (
+                    f"it started without stored state, and took the run over from an island near slot {state.slot:,}; "
+                    "earlier milestones exist only in backups; all earlier alerts have ended, and those that still hold "
+                    "are raised again"
+                )
+        return self._reset if self._now() - self._reset_at < NOTICE_S else ""
 
     def _crash(self) -> str:
         if self._returned_at is None or self._now() - self._returned_at > CRASH_S:

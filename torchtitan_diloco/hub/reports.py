@@ -13,20 +13,28 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.config.schema.alerts import AlertsConfig
 from torchtitan_diloco.hub.backlog import SAMPLE_S, Backlog
 from torchtitan_diloco.hub.health import HubHealth
 from torchtitan_diloco.hub.http.auth import ISLANDS
 from torchtitan_diloco.hub.http.dashboard import dashboard_routes
 from torchtitan_diloco.hub.http.routes import MESSAGE_LIMIT, Service, member_of
 from torchtitan_diloco.hub.http.status import members_of, status_of
+from torchtitan_diloco.hub.watches import Watches, waiting_bytes
 from torchtitan_diloco.net import spool_files
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_body import body_of
 from torchtitan_diloco.net.inbox import Inbox
 from torchtitan_diloco.net.reports import ROUTE, membership_report, report_folder
 from torchtitan_diloco.observe.summary.model import ACTIVE, UNVERSIONED, HubState, IslandReport, Run
-from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired
-from torchtitan_diloco.observe.summary.stored import Received, load_reports, save_hub_state, save_report
+from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
+from torchtitan_diloco.observe.summary.stored import (
+    Received,
+    load_hub_state,
+    load_reports,
+    save_hub_state,
+    save_report,
+)
 from torchtitan_diloco.observe.views.alerts import different_optimizers
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.budget import AgreedBudget
@@ -37,6 +45,8 @@ logger = logging.getLogger(__name__)
 
 SAVE_S = 5.0
 SCAN_S = 1.0
+REPEAT_S = 600.0
+"""Time before the same warning is logged again."""
 
 
 class Reports:
@@ -51,6 +61,7 @@ class Reports:
         spools: Sequence[Path],
         relay: Inbox | None,
         cert: str = "",
+        limits: AlertsConfig | None = None,
     ) -> None:
         self._service, self._name, self._folder, self._relay = service, name, folder, relay
         self._run_id = run_id
@@ -58,7 +69,11 @@ class Reports:
         self._latest = load_reports(folder) if folder else {}
         self._saved, self._loaded = dict(self._latest), dict(self._latest)
         self._heard: set[Member] = set()  # seen with a heartbeat by this process
-        self._warning = ""
+        self._warned: dict[str, float] = {}
+        self._limits = limits or AlertsConfig()
+        stored = load_hub_state(folder, time.time()) if folder else None
+        self._watches = Watches(service.hub, stored, self._latest, time.time())
+        self._waiting: dict[Member, int] = {}  # bytes that the spools have yet to deliver
         self._backlog = Backlog(service.hub)
         self._health = HubHealth(
             service.hub.run, folder, cert, backlog=self._backlog, spools=lambda: list(self._spools)
@@ -76,7 +91,7 @@ class Reports:
         service.add_route("POST", ROUTE, self._post, ISLANDS)
         service.app.routes.extend(dashboard_routes(read, service.access))
         service.status = self.status
-        service.beside += [self._keep_saving, self._follow_spools, self._sample_backlog]
+        service.beside += [self._keep_saving, self._follow_spools, self._sample_backlog, self._keep_watching]
 
     def run(self) -> Run:
         """Combine the reports with the hub's own knowledge of who is alive."""
@@ -99,8 +114,12 @@ class Reports:
                 report.summary = replace(report.summary, state="silent", reason=reason)
         run.expect()
         run.hub, run.hub_state = self._health.report(), self._state()
+        for island, watch in run.hub_state.watches.items():
+            if (known := run.islands.get(island)) and known.unmerged_s is not None:
+                known.unmerged_s = watch.unmerged_s
         apply_rollbacks(run)
         mark_retired(run)
+        mark_unmerged(run)
         return run
 
     def _state(self) -> HubState:
@@ -108,7 +127,12 @@ class Reports:
         hub = self._service.hub
         islands = {*self._latest.copy(), *(entry.member.island for entry in hub.membership.all())}
         found = HubState(
-            time.time(), retired=sorted(i for i in islands if not self._service.access.admits(i))
+            time.time(),
+            retired=sorted(i for i in islands if not self._service.access.admits(i)),
+            watches=self._watches.current,
+            cycles=self._watches.cycles,
+            queue_s=self._limits.queue_s,
+            startup_s=self._limits.startup_s,
         )
         if (state := hub.run.state) is None:
             return found
@@ -135,6 +159,7 @@ class Reports:
         self._spools = dict.fromkeys(self._spools)  # shutdown may have discarded the result of a scan
         for message in self._scan():
             self._accept_file(message)
+        self._watch()
         self._save(running=False)
 
     def _save(self, running: bool = True) -> None:
@@ -156,8 +181,8 @@ class Reports:
     def _members(self) -> dict[int, dict[str, Any]]:
         return {member["island"]: member for member in members_of(self._service.hub, self._relay)}
 
-    def _accept(self, sender: Member, body: bytes) -> None:
-        """Raises RequestError."""
+    def _accept(self, sender: Member, body: bytes, may_be_late: bool = False) -> None:
+        """Take a report, which ``may_be_late`` if a mirror has carried it. Raises RequestError."""
         try:
             report = msgspec.json.decode(body, type=IslandReport)
         except (ValueError, RecursionError) as error:
@@ -170,6 +195,8 @@ class Reports:
             elif membership_report(member).summary.state in ACTIVE:
                 return  # from a second copy of a live island
         known = self._latest.get(sender.island)
+        if may_be_late and known is not None and _is_older(report, known.report):
+            return
         if known is None or known.report != report:  # a restarted hub reads the spool's files again
             self._latest[sender.island] = Received(time.time(), report)
 
@@ -207,7 +234,7 @@ class Reports:
         try:
             if not message.proven:
                 raise RequestError("forbidden", "it is not signed with this island's token")
-            self._accept(message.member, msgspec.json.encode(message.body))
+            self._accept(message.member, msgspec.json.encode(message.body), may_be_late=True)
         except (RequestError, ValueError, RecursionError) as error:
             self._warn(f"ignoring a report of island {message.member.island}: {error}")
 
@@ -216,17 +243,36 @@ class Reports:
             await asyncio.sleep(SAMPLE_S)
             self._backlog.sample(self._service.is_waiting_for_disk, self._service.downloads > 0)
 
+    async def _keep_watching(self) -> None:
+        while True:
+            await asyncio.sleep(SCAN_S)
+            self._watch()
+
+    def _watch(self) -> None:
+        retired = [i for i in self._watches.islands(self._latest) if not self._service.access.admits(i)]
+        self._watches.look(self._latest, retired, self._waiting)
+
     async def _keep_saving(self) -> None:
         while True:
             await asyncio.sleep(SAVE_S)
             await asyncio.to_thread(self._save)
+            self._waiting = await asyncio.to_thread(waiting_bytes, list(self._spools), self._run_id)
             differences = {a.kind: a.message for a in different_optimizers(self.run()) if a.active}
             self._for_islands = self._health.report().alerts | differences
 
     def _warn(self, text: str) -> None:
-        if text != self._warning:
-            self._warning = text
+        now = time.monotonic()
+        recent = {each: at for each, at in self._warned.items() if now - at < REPEAT_S}
+        if text not in recent:
+            self._warned = recent | {text: now}
             logger.warning("%s", text)
+
+
+def _is_older(report: IslandReport, known: IslandReport) -> bool:
+    """Whether a report precedes another of the same event log."""
+    if report.summary.origin != known.summary.origin:
+        return False
+    return (report.summary.totals.t, report.alive is False) < (known.summary.totals.t, known.alive is False)
 
 
 def _apply_membership(report: IslandReport, member: dict[str, Any]) -> None:
@@ -234,8 +280,13 @@ def _apply_membership(report: IslandReport, member: dict[str, Any]) -> None:
     known, summary = membership_report(member).summary, report.summary
     same = member["incarnation"] == summary.incarnation
     departed = same and summary.state in ACTIVE and known.state not in ACTIVE
-    if departed:
-        report.summary = replace(summary, state=known.state, reason=summary.reason or known.reason)
+    has_exited = report.alive is False
+    if departed and not has_exited and (member["heard_s"] or 0.0) > report.quiet_s + report.delay_s:
+        report.unmerged_s = 0.0  # it has gone on since the hub dropped it; the caller knows for how long
+    elif departed:
+        # Only the last report has the error that ended the island. Any other reason is about an earlier event.
+        reason = summary.reason if has_exited else ""
+        report.summary = replace(summary, state=known.state, reason=reason or known.reason)
     elif not same and known.state in ACTIVE:
         report.summary = replace(summary, state=known.state, reason="")
         report.alive, report.delay_s = True, report.quiet_s

@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 import msgspec
@@ -99,7 +99,9 @@ class AlertPush:
             stored = self._stored
             known = {(each.kind, each.island): each for each in stored.open}
             over = [
-                each for key, each in known.items() if key not in active and not self._is_unsure(each, run)
+                each
+                for key, each in known.items()
+                if key not in active and not self._is_unsure(each, run, active)
             ]
             listed = known.get((AMEND, None))
             if listed and listed.message != plain("; ".join(active.get((AMEND, None), [listed.message]))):
@@ -145,12 +147,18 @@ class AlertPush:
                     self._warn(f"{setting}: the next start sends the {len(queue)} undelivered messages")
             self._file = None  # the next process may own it before a slow delivery ends
 
-    def _is_unsure(self, raised: Message, run: Run) -> bool:
-        """Whether an alert from before the restart may still hold, although the run does not show it."""
+    def _is_unsure(
+        self, raised: Message, run: Run, active: Collection[tuple[str | None, int | None]]
+    ) -> bool:
+        """Whether an alert may still hold, although the run does not show it, as after a restart."""
+        is_unsaved = (raised.kind, raised.island) == ("checkpoint", None)
+        # A hub with a full disk keeps restarting, and each new one has yet to fail at a save.
+        if is_unsaved and ("disk", None) in active:
+            return True
         if raised.id not in self._inherited or self._now() - self._began > RELEARN_S or is_finished(run):
             return False
         is_unheard = any(state_of(report) == "silent" for report in run.islands.values())
-        return raised.kind == "hub_behind" or (is_unheard and raised.kind in OF_RUNNING_ISLANDS)
+        return is_unsaved or raised.kind == "hub_behind" or (is_unheard and raised.kind in OF_RUNNING_ISLANDS)
 
     def _queue(self, messages: Sequence[Message]) -> None:
         for setting, queue in self._stored.queues.items():

@@ -20,6 +20,8 @@ FEWER_NODES = "TORCHTITAN_DILOCO_FEWER_NODES"
 """Environment variable with the message of the `fewer_nodes` alert, set by a Slurm job that has lost nodes."""
 RESTARTED = "TORCHTITAN_DILOCO_RESTARTED"
 """Environment variable that is not empty if this Slurm job has started the island before."""
+JOBS_LEFT = "DILOCO_JOBS_LEFT"
+"""Environment variable with the number of jobs that follow this one in its Slurm chain; unset if that is unknown."""
 
 
 def write_json(path: Path, value: Any) -> None:
@@ -42,11 +44,14 @@ class Trace:
         self.listener: Callable[[dict[str, Any]], None] = lambda event: None
         self.observers: list[Callable[[dict[str, Any]], None]] = []
         self._file = None
+        self.unwritten: Callable[[], tuple[int, bytes]] = lambda: (0, b"")
+        """Returns the events that a full disk has refused so far, also after ``close``; see ``Lines.unwritten``."""
         self._state: dict[str, Any] | None = None  # not yet written to state.json
         self._warned, self._writing = False, Lock()
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
             self._file = Lines(folder / "events.jsonl")
+            self.unwritten = self._file.unwritten
 
     def event(self, event: str, **fields: Any) -> None:
         if self._file is None:

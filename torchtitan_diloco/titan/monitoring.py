@@ -5,8 +5,10 @@ from functools import partial
 from typing import Any
 
 from torchtitan_diloco import __version__
+from torchtitan_diloco.config.parsing.times import epoch_seconds
+from torchtitan_diloco.config.schema.outer import merge_weight
 from torchtitan_diloco.exchange.hub_client.reporter import Reporter
-from torchtitan_diloco.observe.events import Trace
+from torchtitan_diloco.observe.events import JOBS_LEFT, Trace
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 
@@ -23,6 +25,9 @@ def start_fields(config: IslandTrainerConfig) -> dict[str, Any]:
         "fragments": len(config.semi_sync.module_fqns_per_fragment or ()) or config.semi_sync.fragments,
         "optimizer": config.inner_settings,
         "package_version": __version__,
+        "weighting": merge_weight(config.semi_sync.merge, config.semi_sync.outer),
+        "deadline": epoch_seconds(os.environ.get("SLURM_JOB_END_TIME", "")),
+        "jobs_left": int(jobs) if (jobs := os.environ.get(JOBS_LEFT, "")).isdecimal() else None,
     }
 
 
@@ -33,4 +38,6 @@ def start_reporter(config: IslandTrainerConfig, run_id: str, trace: Trace) -> Re
     if trace.folder is None or not has_hub:
         return None
     member = Member(trace.island, trace.incarnation)
-    return Reporter(transport, run_id, member, trace.folder, partial(trace.alert, source="hub"))
+    return Reporter(
+        transport, run_id, member, trace.folder, partial(trace.alert, source="hub"), trace.unwritten
+    )

@@ -1,7 +1,7 @@
 """Send the island's summary to the hub.
 
 A thread follows events.jsonl and has its own connection, so it shares no state with training. Each report is complete:
-a lost one needs no retry, and a restarted hub needs no replay.
+a lost one needs no retry, and a restarted hub needs no replay. Events that a full disk has refused are taken from memory.
 """
 
 import logging
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import UserError
@@ -27,7 +28,7 @@ from torchtitan_diloco.net.spool_files import NOTE, Outbox
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.observe.summary.builder import TEXT_LIMIT
 from torchtitan_diloco.observe.summary.folder import IslandLog
-from torchtitan_diloco.observe.summary.model import IslandReport
+from torchtitan_diloco.observe.summary.model import IslandReport, Summary
 from torchtitan_diloco.outer.quorum import Member
 
 logger = logging.getLogger(__name__)
@@ -48,7 +49,10 @@ class Reporter:
         member: Member,
         folder: Path,
         on_alert: Callable[[str, str], None] = lambda kind, message: None,
+        unwritten: Callable[[], tuple[int, bytes]] = lambda: (0, b""),
     ) -> None:
+        """Start reporting. ``unwritten`` is ``Trace.unwritten``."""
+        self._unwritten = unwritten
         self._on_alert, self._alerts = on_alert, dict[str, str]()
         self._config, self._run_id, self._member = config, run_id, member
         self._log = IslandLog(folder, member.island)
@@ -77,7 +81,7 @@ class Reporter:
 
     def _report(self, send: Send, last: bool) -> None:
         try:
-            summary = self._log.update().summary
+            summary = self._summary()
             summary.reason = self._error or summary.reason
             summary.state = "failed" if self._is_fatal else summary.state
             report = IslandReport(
@@ -87,13 +91,25 @@ class Reporter:
             if isinstance(reply, dict) and isinstance(alerts := reply.get("alerts"), dict):
                 self._pass_on({kind: str(text)[:TEXT_LIMIT] for kind, text in alerts.items()})
             self._failing = False
-        except (Unreachable, RequestError, OSError) as error:
+        except (Unreachable, RequestError, OSError, UserError) as error:  # a certificate may be renewed
             if not self._failing:
                 logger.info(
                     "a status report was not delivered, which does not affect training: %s", str(error)
                 )
             self._failing = True
             drop_tracebacks(error)
+
+    def _summary(self) -> Summary:
+        """Raises OSError."""
+        self._log.update()
+        length, lines = self._unwritten()
+        if not lines:
+            return self._log.summary
+        self._log.add_unwritten(length, lines)
+        text = (
+            f"{self._log.path} cannot be written, so checkpoints will fail too; check the disk and the quota"
+        )
+        return replace(self._log.summary, alerts={"disk": text} | self._log.summary.alerts)
 
     def _pass_on(self, alerts: dict[str, str]) -> None:
         """A message that only changes its figures, such as the free space, is not logged again."""

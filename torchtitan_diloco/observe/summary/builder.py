@@ -53,6 +53,7 @@ class SummaryBuilder:
         self._booked_t = 0.0  # earlier time is accounted for
         self._booked_s = 0.0  # the part of the next slot's stall that is already on the timeline
         self._norms: dict[int, float] = {}  # of each fragment's latest delta
+        self._unmerged_t = 0.0  # earlier unmerged training is on the timeline
 
     def add(self, events: Iterable[records.Record]) -> None:
         group: Any
@@ -117,6 +118,8 @@ class SummaryBuilder:
         if not self._joined:  # not all methods write a `join` event
             self._joined = True
             self._go_back(event.step - (event.steps or 1))
+        if self._stepped_t is None:
+            self._unmerged_t = t
         usual_s = summary.interval_s
         if usual_s and _is_freeze(t - self._previous_t, usual_s):
             summary.timeline.add("unresponsive", self._previous_t, t - usual_s)
@@ -129,6 +132,8 @@ class SummaryBuilder:
         before = batch[-2].t - self.zero if len(batch) > 1 else self._stepped_t
         self._stepped_t = self._booked_t = t = self._advance(last)
         summary.interval_s = 0.0 if before is None else t - before
+        if summary.unmerged_s is not None:
+            summary.unmerged_s += self._book_unmerged(self._unmerged_t, t)
         summary.loss, summary.mfu = last.loss, last.mfu
         if is_first := summary.first_step is None:
             summary.first_step, summary.first_loss = batch[0].step, batch[0].loss
@@ -136,7 +141,7 @@ class SummaryBuilder:
         summary.latest_step_s += [event.seconds for event in batch[-LATEST:]]
         del summary.latest_losses[:-LATEST], summary.latest_step_s[:-LATEST]
         summary.step_s, summary.step_tokens = last.seconds, last.tokens
-        summary.deadline = last.deadline and last.deadline - self.zero
+        summary.deadline = last.deadline - self.zero if last.deadline else summary.deadline
         step, steps, loss_sum, losses = totals.step, 0, totals.loss_sum, len(batch)
         counted = step
         for event in batch:
@@ -202,7 +207,8 @@ class SummaryBuilder:
 
     def _checkpoint(self, event: records.Checkpoint, t: float) -> None:
         self.summary.checkpoint_t, self.summary.checkpoint_step = t, event.step
-        self.summary.alerts.pop("checkpoint", None)
+        if self.summary.alerts.pop("checkpoint", None) == self.summary.reason:
+            self.summary.reason = ""
         if not self._async_checkpoint and event.step >= self.summary.totals.step:
             self._book("checkpoint", t - event.seconds, t)
 
@@ -248,8 +254,22 @@ class SummaryBuilder:
             slots[event.fragment] = before if before < event.round else -1, event.round
         if self._island in event.participants:
             summary.contributed, self._contributed_t = event.round, t
+            summary.unmerged_s = None
             if len(event.participants) > 1:
                 self._add_landmark(event.round, t)
+
+    def _unmerged(self, event: records.Unmerged, t: float) -> None:
+        if event.action == "merged":
+            self.summary.unmerged_s = None
+        else:
+            self._book_unmerged(max(t - event.seconds, self._unmerged_t), t)
+            self.summary.unmerged_s = max(event.seconds, self.summary.unmerged_s or 0.0)
+
+    def _book_unmerged(self, begin: float, end: float) -> float:
+        """Show an interval as training that is not merged, and return its length."""
+        self.summary.timeline.add("unmerged", begin, end)
+        self._unmerged_t = end
+        return end - begin
 
     def _add_norm(self, fragment: int, norm: float, t: float, step: int) -> None:
         is_complete = fragment in self._norms or len(self._norms) + 1 >= self.summary.fragments
@@ -344,7 +364,10 @@ class SummaryBuilder:
         self._lost_count |= summary.totals.step > (summary.checkpoint_step or 0)
         summary.incarnation, summary.num_islands = event.incarnation, event.num_islands
         summary.method, summary.site = event.method or summary.method, event.site
-        summary.state, summary.reason, summary.deadline, summary.interval_s = "starting", "", None, 0.0
+        summary.state, summary.reason, summary.interval_s = "starting", "", 0.0
+        summary.deadline = event.deadline and event.deadline - self.zero
+        summary.jobs_left = event.jobs_left
+        summary.weighting = event.weighting
         self._joined, self._stepped_t, self._booked_s = False, None, 0.0
         self._async_checkpoint = event.async_checkpoint
 
@@ -396,6 +419,7 @@ class SummaryBuilder:
     def _end(self, event: records.End, t: float) -> None:
         self._trained_to(event.step)
         self.summary.state, self.summary.waiting_for, self._booked_t = "done", "", t
+        self.summary.unmerged_s = None
         self._limit_tokens(event.tokens)
 
     def _limit_tokens(self, tokens: int) -> None:

@@ -18,7 +18,7 @@ from torchtitan_diloco.observe.rollback_requests import requested_rollbacks
 from torchtitan_diloco.observe.summary.builder import SummaryBuilder
 from torchtitan_diloco.observe.summary.model import POINTS, IslandReport, Run
 from torchtitan_diloco.observe.summary.records import decode
-from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired
+from torchtitan_diloco.observe.summary.rollbacks import apply_rollbacks, mark_retired, mark_unmerged
 from torchtitan_diloco.observe.summary.stored import by_island, load_hub_report, load_hub_state, load_reports
 
 BLOCK = 128 << 10  # bytes decoded at once, which holds the GIL
@@ -43,6 +43,7 @@ class IslandLog:
     def _restart(self, first_line: bytes) -> None:
         self._builder = SummaryBuilder(self._island, self._points)
         self._offset, self._first_line = 0, first_line
+        self._on_disk = 0  # the part of the bytes up to the offset that came from the file
         self.summary = self._builder.summary
 
     def backlog(self) -> int:
@@ -52,18 +53,38 @@ class IslandLog:
     def update(self) -> Self:
         """Read the complete lines added since the last call. Raises OSError."""
         with self.path.open("rb") as file:
-            if (first_line := file.readline(BLOCK)) != self._first_line or self.backlog() < 0:
+            if (
+                first_line := file.readline(BLOCK)
+            ) != self._first_line or self.path.stat().st_size < self._on_disk:
                 self._restart(first_line)  # the file was replaced
             file.seek(self._offset)
             while block := file.read(BLOCK) + file.readline():
-                complete = complete_length(block)
-                events, damaged = decode(block[:complete])
-                self._builder.add(events)
-                self.summary.damaged_lines += damaged
-                self._offset += complete
+                complete = self._add(block)
+                self._on_disk = self._offset
                 if complete < len(block):
                     break
         return self
+
+    def add_unwritten(self, length: int, lines: bytes) -> None:
+        """Read the ``lines`` that wait to be appended after ``length`` bytes. They are not read again from the file.
+
+        Call after ``update``. Raises OSError.
+        """
+        with self.path.open("rb") as file:
+            file.seek(self._offset)
+            written = file.read(
+                max(0, length - self._offset)
+            )  # the beginning of the line that filled the disk
+        self._add(written + lines[max(0, self._offset - length) :])
+
+    def _add(self, block: bytes) -> int:
+        """Add the complete lines of a block, and return their length."""
+        complete = complete_length(block)
+        events, damaged = decode(block[:complete])
+        self._builder.add(events)
+        self.summary.damaged_lines += damaged
+        self._offset += complete
+        return complete
 
     def quiet_s(self, now: float) -> float:
         """Return the age of the latest event, given the time on the island's clock."""
@@ -103,6 +124,7 @@ class RunFolder:
         self._add_configuration(run)
         apply_rollbacks(run, requested_rollbacks(self._path))
         mark_retired(run)
+        mark_unmerged(run)
         if not run.islands:
             raise NotARun(f"{self._path} has no island-N/events.jsonl; {self._remedy()}")
         return run
@@ -164,6 +186,7 @@ def combine(views: Sequence[Run]) -> Run:
     run.expect()
     apply_rollbacks(run)
     mark_retired(run)
+    mark_unmerged(run)
     return run
 
 

@@ -3,11 +3,14 @@
 Times are seconds since the island's first event unless stated otherwise, so they do not depend on a site's clock.
 """
 
+from statistics import median_low
 from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
+from torchtitan_diloco.config.schema.alerts import QUEUE_S, STARTUP_S
 from torchtitan_diloco.observe.summary.series import Series, Timeline
+from torchtitan_diloco.observe.summary.watch import Watch
 from torchtitan_diloco.observe.tokens import TokenCounts
 
 POINTS = 128
@@ -18,9 +21,12 @@ LATEST = 3
 """Number of latest losses that are kept beside the thinned curves."""
 LOSS_WINDOW = 1000
 """Steps between two copies of the token account, from which recent losses of work follow."""
+FRESH_S = 60.0
+"""Age up to which a stored state is taken for that of a running hub."""
 UNVERSIONED = "0.3.0 or older"
 """Stands for the version of an island or hub that reports none."""
-ACTIVE = ("starting", "training", "waiting", "healing")
+ACTIVE = ("starting", "training", "waiting", "healing", "unmerged")
+"""The states of a running island. Only views use "unmerged", because older hubs would take it for an outage."""
 STATES = (*ACTIVE, "silent", "down", "stopped", "failed", "done", "retired", "unknown")
 
 CAUSES = {
@@ -31,6 +37,7 @@ CAUSES = {
     "crash": "down",
     "stopped": "down",
     "unresponsive": "down",
+    "unmerged": "unmerged",
 }
 """Cause of lost time -> its state on the timeline."""
 
@@ -120,6 +127,9 @@ class Summary(Struct):
         rollbacks: The run's step after each rollback that the island has followed, by generation.
         package_version: That of the latest incarnation; "" if unknown, as in a report that an older hub has relayed.
         merge_tokens: Slot of ``merges`` -> the tokens of all its deltas and of the island's own. 0 stands for unknown.
+        jobs_left: The jobs of its Slurm chain after the latest one; None if unknown.
+        unmerged_s: Its training time without a merge, from its `unmerged` event until its work is merged again.
+        weighting: The rule by which merges weigh deltas; "" if unknown.
     """
 
     origin: float | None = None
@@ -190,6 +200,15 @@ class Summary(Struct):
     package_version: str = ""
     merge_tokens: dict[int, tuple[int, int]] = {}
     skipped_steps: int = 0
+    jobs_left: int | None = None
+    unmerged_s: float | None = None
+    weighting: str = ""
+
+    def usual_interval_s(self) -> float:
+        """Return the usual time between syncs. Medians leave out the one step that waited through an outage."""
+        return max(
+            self.sync_every * median_low(self.latest_step_s or [0.0]), median_low(self.merge_gaps or [0.0])
+        )
 
     def curve(self) -> list[Totals]:
         """Return the counters over time, from zero to their current values."""
@@ -214,6 +233,7 @@ class IslandReport(Struct):
         alive: Whether the island's heartbeat is current; None if that is unknown.
         delay_s: How much of ``quiet_s`` may be due to the reporting interval.
         retired: Whether the hub no longer has a token for the island.
+        unmerged_s: Its training time without a merge, if the hub finds that too long or has dropped the island.
     """
 
     summary: Summary = field(default_factory=Summary)
@@ -221,6 +241,7 @@ class IslandReport(Struct):
     alive: bool | None = None
     delay_s: float = 0.0
     retired: bool = False
+    unmerged_s: float | None = None
 
 
 class Outage(Struct):
@@ -255,6 +276,9 @@ class HubState(Struct):
         rollbacks: The run's step after each rollback, by generation.
         retired: The islands that took part and whose tokens were revoked.
         age_s: Seconds since ``at``.
+        watches: The hub's account of each island; empty before 0.5.0.
+        cycles: Each island's usual time between two merges of a fragment.
+        queue_s, startup_s: The limits in the hub's [alerts].
     """
 
     at: float
@@ -264,6 +288,10 @@ class HubState(Struct):
     rollbacks: dict[int, int] = {}
     retired: list[int] = []
     age_s: float = 0.0
+    watches: dict[int, Watch] = {}
+    cycles: dict[int, float] = {}
+    queue_s: float = QUEUE_S
+    startup_s: float = STARTUP_S
 
 
 class Run(Struct):
@@ -296,6 +324,13 @@ class Run(Struct):
         if state is None or state.merged_tokens is None:
             return None
         return state if all(state.age_s <= self.islands[i].quiet_s for i in self.summaries()) else None
+
+    def watch_of(self, island: int) -> Watch | None:
+        """Return the hub's account of an island, unless it is an old copy and the island has a later event."""
+        state = self.hub_state
+        if state is None or state.age_s > max(FRESH_S, self.islands[island].quiet_s):
+            return None
+        return state.watches.get(island)
 
     @property
     def hub_version(self) -> str | None:

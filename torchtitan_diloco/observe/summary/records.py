@@ -24,6 +24,9 @@ class Start(Record):
     fragments: int = 1
     optimizer: dict[str, str] = {}
     package_version: str = ""
+    deadline: float | None = None
+    jobs_left: int | None = None
+    weighting: str = ""
 
 
 class Join(Record):
@@ -109,6 +112,11 @@ class Alert(Record):
     source: str = ""
 
 
+class Unmerged(Record):
+    seconds: float = 0.0
+    action: str = ""
+
+
 class Consensus(Record):
     js: float | None = None
     l2: float | None = None
@@ -153,7 +161,7 @@ class End(Record):
 
 Known = (
     Start | Join | Rewind | Inner | Validation | Round | Outlier | Amend | Account | Budget | Alert | Consensus
-    | Waiting | Heal | Checkpoint | Milestone | Branch | Drain | Leave | Error | End | Skip
+    | Waiting | Heal | Checkpoint | Milestone | Branch | Drain | Leave | Error | End | Skip | Unmerged
 )  # fmt: skip
 KINDS = frozenset(kind.__struct_config__.tag for kind in get_args(Known))
 _DECODER = msgspec.json.Decoder(Known)

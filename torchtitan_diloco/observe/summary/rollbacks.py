@@ -1,4 +1,4 @@
-"""Correct the reports of islands that have yet to follow a rollback, or that the hub has retired."""
+"""Correct the reports of islands that have yet to follow a rollback, or that the hub has retired or finds unmerged."""
 
 from collections.abc import Iterable
 from copy import deepcopy
@@ -27,6 +27,12 @@ def apply_rollbacks(run: Run, known: Iterable[Rollback] = ()) -> None:
 def mark_retired(run: Run) -> None:
     for island in run.islands.keys() & (run.hub_state.retired if run.hub_state else ()):
         run.islands[island] = replace(run.islands[island], retired=True)
+
+
+def mark_unmerged(run: Run) -> None:
+    for island, report in run.islands.items():
+        if (watch := run.watch_of(island)) and watch.is_unmerged:
+            run.islands[island] = replace(report, unmerged_s=watch.unmerged_s)
 
 
 def _rolled_back(island: int, summary: Summary, step: int) -> Summary:

@@ -7,10 +7,10 @@ from the run's summaries, so an alert ends as soon as its cause does. To add one
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from statistics import median_low
 
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run, Summary
+from torchtitan_diloco.observe.summary.watch import Watch, describe_unmerged, judge
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation
 from torchtitan_diloco.observe.views.loss_checks import diverged_held_out, diverged_training, rising_held_out
 from torchtitan_diloco.observe.views.states import WARMUP_S, current, is_finished, running, state_of
@@ -20,7 +20,7 @@ from torchtitan_diloco.units import duration
 KINDS = (
     "diverged", "held_out", "different_models", "outlier", "lost_work", "no_merge", "optimizer", "failed",
     "disk", "checkpoint", "milestone", "certificate", "link", "alone", "final_average", "guard", "load_step",
-    "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "mirror", "amend",
+    "hub_behind", "slow_rank", "fewer_nodes", "hub_crashed", "mirror", "amend", "unmerged", "site_gone", "hub_reset",
 )  # fmt: skip
 """The kinds of this package. Plug-ins may raise others."""
 OF_THE_RESULT = ("diverged", "held_out", "different_models", "final_average")
@@ -160,7 +160,7 @@ def _no_recent_merge(run: Run) -> Iterator[Alert]:
     if run.hub is not None and run.hub.merge_age_s is not None:
         ages.append(run.hub.merge_age_s)
     least_s = SPOOL_MERGE_S if any(transport_traits(one.transport).hub_files for one in known) else MERGE_S
-    limit_s = max(least_s, *(MERGE_INTERVALS * _interval_s(one) for one in known))
+    limit_s = max(least_s, *(MERGE_INTERVALS * one.usual_interval_s() for one in known))
     if ages:
         age_s = min(ages)
     else:
@@ -186,19 +186,38 @@ def _no_recent_merge(run: Run) -> Iterator[Alert]:
         yield Alert("no_merge", f"no merge for {duration(age_s)} ({listed}); check the hub and the links")
 
 
-def _interval_s(summary: Summary) -> float:
-    """Return the usual time between merges. Medians leave out the one step that waited through an outage."""
-    return max(
-        summary.sync_every * median_low(summary.latest_step_s or [0.0]),
-        median_low(summary.merge_gaps or [0.0]),
-    )
-
-
 def _since_resuming(report: IslandReport) -> float:
     summary = report.summary
     if summary.resumed_t is None or summary.resumed_t < (summary.merge_t or 0.0):
         return math.inf
     return summary.totals.t + report.quiet_s - summary.resumed_t
+
+
+def _unmerged_or_gone(run: Run) -> Iterator[Alert]:
+    if method_traits(run.method).standalone:
+        return
+    for island, report in run.islands.items():
+        if not report.retired:
+            for kind, text in _judge_island(run, island).items():
+                yield Alert(kind, f"{_name(island, report.summary)} {text}", island)
+
+
+def _judge_island(run: Run, island: int) -> dict[str, str]:
+    """Use the hub's account if there is one, and else the island's own events and the age of its report."""
+    report = run.islands[island]
+    if run.hub_state and (watch := run.watch_of(island)):
+        return judge(watch, run.hub_state.queue_s, run.hub_state.startup_s)
+    found = {}
+    if report.summary.unmerged_s is not None:
+        found["unmerged"] = describe_unmerged(report.summary.unmerged_s)
+    # A hub of 0.4.0 keeps no account, so its silent islands cannot be told from queued ones.
+    if run.hub and run.hub.running and run.hub_state and report.summary.state not in ("done", "failed"):
+        found |= judge(Watch(0.0, silent_s=report.quiet_s - run.hub_state.age_s))
+    return found
+
+
+def _name(island: int, summary: Summary) -> str:
+    return f"island {island} ({summary.site})" if summary.site else f"island {island}"
 
 
 def _failed_islands(run: Run) -> Iterator[Alert]:
@@ -261,6 +280,7 @@ RULES: tuple[Callable[[Run], Iterator[Alert]], ...] = (
     _rejected_deltas,
     _lost_work,
     _no_recent_merge,
+    _unmerged_or_gone,
     _failed_islands,
     different_optimizers,
     _raised_by_islands,

@@ -20,10 +20,13 @@ from torchtitan_diloco.observe.views.status import (
 )
 from torchtitan_diloco.units import time_unit
 
-STATE_COLORS = {"training": "#4cb389", "waiting": "#f2b134", "healing": "#2f6fde", "down": "#d95454"}
+STATE_COLORS = {
+    "training": "#4cb389", "waiting": "#f2b134", "healing": "#2f6fde", "down": "#d95454", "unmerged": "#8e2bb5",
+}  # fmt: skip
 CAUSE_COLORS = {
     "exchange": "#f2b134", "startup": "#c9a77c", "checkpoint": "#17a2b8", "heal": "#2f6fde",
     "crash": "#d95454", "stopped": "#8793a3", "unresponsive": "#c2409a", "repeated": "#7a5cd6",
+    "unmerged": "#8e2bb5",
 }  # fmt: skip
 CONSENSUS = {"js": "JS distance", "cosine": "cosine of the deltas", "l2": "L2 distance"}
 ROW_HEIGHT = 0.76

@@ -7,7 +7,7 @@ from typing import Any
 
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.summary.model import RECENT, Merge, Run
-from torchtitan_diloco.outer.shares import low_weight_warning
+from torchtitan_diloco.outer.shares import LEAST_RATIO, low_weight_warning
 
 
 class RecentMerges:
@@ -48,10 +48,14 @@ class RecentMerges:
     def warnings(self) -> Iterator[str]:
         """Yield a warning for each island whose work hardly counts."""
         batches = {i: report.summary.step_tokens for i, report in self._run.islands.items()}
+        # Only this rule weighs a small batch below its tokens. Otherwise the cause is the rule, or the discount of late deltas.
+        by_batch = all(one.weighting in ("", "tokens") for one in self._run.summaries().values())
         for island, batch in batches.items():
             if tokens := self._token_share(island):
                 # A site's folder lacks the batches of the other sites.
-                is_smaller = batch < max(batches.values()) or not all(batches.values())
+                is_smaller = by_batch and (
+                    batch < LEAST_RATIO * max(batches.values()) or not all(batches.values())
+                )
                 weight = self._weight(island)
                 if warning := low_weight_warning(island, weight, tokens, has_smaller_batch=is_smaller):
                     yield warning

@@ -18,7 +18,14 @@ def state_of(report: IslandReport) -> str:
     if report.alive is False:
         return "down"
     patience_s = SILENT_S + report.delay_s + (3 * summary.interval_s or WARMUP_S)
-    return "silent" if report.quiet_s > patience_s else summary.state
+    if report.quiet_s > patience_s:
+        return "silent"
+    return "unmerged" if summary.state == "training" and unmerged_s(report) is not None else summary.state
+
+
+def unmerged_s(report: IslandReport) -> float | None:
+    """Return the island's training time without a merge, or None if neither it nor its hub has found a fault."""
+    return report.unmerged_s if report.summary.unmerged_s is None else report.summary.unmerged_s
 
 
 def running(run: Run) -> dict[int, Summary]:

@@ -9,7 +9,7 @@ from torchtitan_diloco.observe.summary.series import Timeline
 from torchtitan_diloco.observe.views import budget, held_out, tokens
 from torchtitan_diloco.observe.views.alerts import alerts_of, find_alerts
 from torchtitan_diloco.observe.views.shares import RecentMerges
-from torchtitan_diloco.observe.views.states import state_of
+from torchtitan_diloco.observe.views.states import state_of, unmerged_s
 from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, percent
 from torchtitan_diloco.units import duration
 
@@ -37,6 +37,8 @@ def timeline_of(report: IslandReport, until: float) -> Timeline:
     timeline, state = deepcopy(report.summary.timeline), state_of(report)
     if state not in (*ACTIVE, "done"):
         timeline.add(outage_cause(state), report.summary.totals.t, until)
+    if report.unmerged_s and report.summary.unmerged_s is None:  # the island has not noticed
+        timeline.add("unmerged", report.summary.totals.t - report.unmerged_s, report.summary.totals.t)
     return timeline
 
 
@@ -92,6 +94,8 @@ def _figures(report: IslandReport) -> dict[str, Any]:
         "failed_slots": summary.failed_slots,
         "restarts": max(0, totals.starts - 1),
         "quiet_s": report.quiet_s,
+        "unmerged_s": unmerged_s(report),
+        "jobs_left": summary.jobs_left,
         "lost_s": summary.timeline.totals() | {"repeated": summary.repeated_s},
     }
     return {
@@ -150,6 +154,8 @@ def detail(row: Row) -> str:
     """Say what an island is waiting for, or why it is not training."""
     if row["state"] == "retired":
         return "its token is revoked"
+    if row["state"] == "unmerged":
+        return f"it has trained for {duration(row['unmerged_s'])} since its work was last merged"
     if row["waiting_for"]:
         return f"waiting for {row['waiting_for']}"
     overdue = row["state"] in ("silent", "down") and row["quiet_s"]

@@ -17,6 +17,7 @@ STYLES = {
     "training": "green",
     "waiting": "yellow",
     "healing": "blue",
+    "unmerged": "magenta",
     "silent": "red",
     "down": "red",
     "failed": "red",
