@@ -63,7 +63,7 @@ class HubServer:
         access = access or Access()
         access.require_loopback(host)
         check_certificate(cert, key)
-        alerts = alerts if alerts and alerts.has_receiver else None
+        alerts = alerts or AlertsConfig()
         self._gossip = GossipProgress(folder, run_id, relay) if folder and relay else None
         self._socket = ListeningSocket(bind(host, port, f"hub.bind = {host}:{port}"))
         self.port: int = self._socket.getsockname()[1]
@@ -99,12 +99,13 @@ class HubServer:
 
         service.beside = [reader(spool).run for spool in spools if not is_pattern(spool)]
         service.beside.append(SpoolFolders(spools, serve_new).run)
-        self.reports = Reports(service, run_id, name or run_id, folder, spools, relay, cert)
+        self.reports = Reports(service, run_id, name or run_id, folder, spools, relay, cert, alerts)
         self.reports.serve()
         Rollbacks(service, is_relay=relay is not None)
         Amendments(service, is_relay=relay is not None)
-        self._alerts = alerts and HubAlerts(alerts, name or run_id, folder, self.reports.run)
-        if self._alerts:
+        self._alerts: HubAlerts | None = None
+        if alerts.has_receiver:
+            self._alerts = HubAlerts(alerts, name or run_id, folder, self.reports.run)
             service.beside.append(self._alerts.follow)
         if self._gossip:
             service.beside.append(self._gossip.keep_saving)
