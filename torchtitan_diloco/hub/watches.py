@@ -38,6 +38,7 @@ class Seen:
     Attributes:
         merged_at, gaps: Its latest merge by fragment, and the latest times between two merges of the same fragment.
         slot, slot_at: The next slot that it needs, and when that last changed.
+        missed_at: When a slot last committed without it, unless a later one has included it.
     """
 
     received: Received | None = None
@@ -47,6 +48,7 @@ class Seen:
     gaps: deque[float] = field(default_factory=deque)
     slot: int = 0
     slot_at: float = -math.inf
+    missed_at: float = -math.inf
 
 
 class Watches:
@@ -70,7 +72,6 @@ class Watches:
         self.cycles = dict(stored.cycles) if stored else {}
         self._seen = defaultdict(Seen, {i: Seen(received) for i, received in reports.items()})
         self._records = dict(hub.run.records)
-        self._committed_at = -math.inf
 
     def look(
         self, reports: Mapping[int, Received], retired: Collection[int], waiting: Mapping[Member, int]
@@ -82,8 +83,6 @@ class Watches:
             r for slot, r in hub.run.records.items() if r is not self._records.get(slot) and r.participants
         ]
         self._records = dict(hub.run.records)
-        if commits:
-            self._committed_at = now
         entries = {entry.member.island: entry for entry in hub.membership.all()}
         watches = {}
         for island in self.islands(reports):
@@ -113,6 +112,8 @@ class Watches:
         summary = received.report.summary if received else Summary()
         merged = [record for record in commits if island in record.participants]
         self._measure(island, merged)
+        if commits:
+            seen.missed_at = -math.inf if merged else self._hub.now()
         # With gossip, the hub has no slots.
         is_merged = bool(merged) if self._hub.run.spec else summary.contributed != before.contributed
         is_spool = entry.lease_s is not None if entry else transport_traits(summary.transport).hub_files
@@ -120,23 +121,25 @@ class Watches:
         backlog_s = self._backlog_s(waiting.get(entry.member, 0), interval_s + delay_s) if entry else 0.0
         facts = Facts("absent", is_heard, is_merged, interval_s, delay_s, backlog_s)
         # A new job may join before its first report arrives, and islands before 0.2.0 send none.
-        if entry and entry.member.incarnation.rstrip("+") != summary.incarnation:
-            if received is None or self._hub.membership.holder(island):
-                facts = replace(facts, activity=_activity_of_member(entry))
-                received = None
-        if received is not None:
+        holder = self._hub.membership.holder(island)
+        is_new_job = holder is not None and holder.member.incarnation.rstrip("+") != summary.incarnation
+        if entry is not None and (received is None or is_new_job):
+            facts = replace(facts, activity=_activity_of_member(entry))
+        elif received is not None:
             report = received.report
             left_s = (
                 None if summary.deadline is None else summary.deadline - summary.totals.t - report.quiet_s
             )
             facts = replace(
                 facts,
-                activity=_activity(report, is_run_merging=self._hub.now() - self._committed_at < LEAST_S),
+                activity=_activity(
+                    report, is_left_out=self._hub.now() - seen.missed_at < max(LEAST_S, interval_s)
+                ),
                 walltime_left_s=left_s,
                 jobs_left=summary.jobs_left,
                 gave_up=summary.state == "stopped" and summary.unmerged_s is not None,
             )
-        elif entry is None and island in self.current:  # only an earlier hub has heard it
+        elif island in self.current:  # only an earlier hub has heard it
             facts = replace(facts, activity=self.current[island].facts.activity)
         if facts.activity in ("starting", "training") and entry and self._is_downloading(entry, interval_s):
             return replace(facts, activity="downloading")
@@ -148,9 +151,8 @@ class Watches:
         A member's first appearance does not count, because a restarted hub reads a spool's old files again.
         """
         is_heard = received is not seen.received
-        if received and seen.received:
-            if received.report.summary.incarnation != seen.received.report.summary.incarnation:
-                seen.merged_at = {}  # the time in the queue is no sync interval
+        if len({each.report.summary.incarnation for each in (received, seen.received) if each}) > 1:
+            seen.merged_at = {}  # the time in the queue is no sync interval
         seen.received = received
         if entry is not None:
             if entry.member == seen.member:
@@ -215,8 +217,8 @@ def _timing(interval_s: float, cycle_s: float | None, is_spool: bool) -> tuple[f
     return interval_s, SPOOL_MERGE_S / DELAYS if cycle_s is None else max(0.0, cycle_s - interval_s)
 
 
-def _activity(report: IslandReport, is_run_merging: bool) -> Activity:
-    """Return what an island did when it sent ``report``."""
+def _activity(report: IslandReport, is_left_out: bool) -> Activity:
+    """Return what an island did when it sent ``report``. A wait counts as unmerged time only if it ``is_left_out``."""
     summary = report.summary
     if summary.state in ("done", "failed"):
         return "ended"
@@ -227,12 +229,13 @@ def _activity(report: IslandReport, is_run_merging: bool) -> Activity:
     if summary.state == "healing":
         return "downloading"
     has_compiled = summary.interval_s > 0
-    if has_compiled and (logged := summary.history.last()):
-        if summary.totals.t + report.quiet_s - logged.t <= 2 * summary.interval_s + STEP_SLACK_S:
-            return "training"
+    logged = summary.history.last()
+    step_age_s = summary.totals.t + report.quiet_s - logged.t if logged else math.inf
+    if has_compiled and step_age_s <= 2 * summary.interval_s + STEP_SLACK_S:
+        return "training"
     if summary.state != "waiting":
         return "starting"
-    if not is_run_merging:
+    if not is_left_out:
         return "waiting"
     return "training" if has_compiled else "starting"
 

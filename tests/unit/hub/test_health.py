@@ -9,14 +9,14 @@ from types import SimpleNamespace
 
 from benchmarks.harness.event_logs import EventLog
 from tests.helpers.certificates import make_certificates
-from tests.helpers.hub_requests import Clock, a_hub, a_run, commit
+from tests.helpers.hub_requests import Clock, Talker, a_hub, a_run, commit
 from tests.helpers.timeouts import until
 from torchtitan_diloco.cli import dispatch
 from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.exchange.hub_client import reporter
 from torchtitan_diloco.hub import reports
 from torchtitan_diloco.hub.core.timeouts import Timeouts
-from torchtitan_diloco.hub.health import HubHealth
+from torchtitan_diloco.hub.health import NOTICE_S, HubHealth
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.hub.setup.certificates import issue, new_authority
 from torchtitan_diloco.net.reports import RemoteRun
@@ -90,6 +90,27 @@ def test_the_alerts_of_the_hub_reach_its_url_and_each_site(tmp_path, monkeypatch
             one.close()
         hub.stop()
         thread.join()
+
+
+def test_a_hub_that_has_lost_its_folder_says_that_earlier_alerts_have_ended(tmp_path):
+    first, second, clock = a_hub(), a_hub(), Clock()
+    health = HubHealth(first.run, tmp_path, "", clock)
+    talkers = a_run(first)
+    for slot in range(4):
+        commit(first, talkers, slot)
+    health.check(running=False)
+    assert "hub_reset" not in health.report().alerts
+    (tmp_path / "new").mkdir()
+    health = HubHealth(second.run, tmp_path / "new", "", clock)
+    returning = [Talker(second, island) for island in range(2)]
+    for talker in (*returning, *returning):
+        talker.state = talkers[0].state
+        talker.join()
+    health.check()
+    assert "all earlier alerts have ended" in health.report().alerts["hub_reset"]
+    clock.t += NOTICE_S
+    health.check()
+    assert "hub_reset" not in health.report().alerts
 
 
 def test_a_stop_does_not_end_the_alert_of_a_broken_mirror(tmp_path):

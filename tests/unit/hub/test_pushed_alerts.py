@@ -15,8 +15,10 @@ from torchtitan_diloco.exchange.hub_client.reporter import Reporter
 from torchtitan_diloco.hub import alerts, reports
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
+from torchtitan_diloco.net.reports import RemoteRun
 from torchtitan_diloco.observe.summary.model import HubReport
 from torchtitan_diloco.observe.summary.stored import save_hub_report
+from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.quorum import Member
 
 
@@ -51,6 +53,23 @@ def test_an_alert_that_was_raised_before_a_restart_ends_after_it(tmp_path, hook)
     thread.join()
     assert hook.events() == [("raised", "failed"), ("cleared", "failed"), ("finished", None)]
     assert not any(SECRET.encode() in file.read_bytes() for file in (tmp_path / "hub").rglob("*.json*"))
+
+
+def test_a_chain_that_has_run_out_is_pushed_once_until_the_island_returns(tmp_path, hook, monkeypatch):
+    monkeypatch.setattr(reports, "SCAN_S", 0.01)
+    log = EventLog(islands=1, t=time.time() - 60).start(method="diloco", jobs_left=0).join().train(15)
+    thread = (hub := a_hub(tmp_path, hook)).in_thread()
+    report(tmp_path, hub, log.event("drain"))
+    assert hook.events(1) == [("raised", "site_gone")]
+    hub.stop()
+    thread.join()
+    thread = (hub := a_hub(tmp_path, hook)).in_thread()
+    assert "no job left" in run_status(RemoteRun(hub.url).read())["alerts"][0]["message"]
+    report(tmp_path, hub, log.start(1.0, method="diloco", jobs_left=3).join(15).event("drain"))
+    hook.events(2)
+    hub.stop()
+    thread.join()
+    assert hook.events() == [("raised", "site_gone"), ("cleared", "site_gone")]
 
 
 def test_slots_commit_while_the_receiver_hangs_and_end_the_alert_of_a_crash(tmp_path, hook, monkeypatch):

@@ -1,10 +1,12 @@
 """Islands report to a real hub, over HTTP and through a spool."""
 
+import errno
 import json
 import logging
 import socket
 import time
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -24,6 +26,7 @@ from torchtitan_diloco.net.auth_tokens import digest
 from torchtitan_diloco.net.http_client import INCARNATION, ISLAND, RUN
 from torchtitan_diloco.net.inbox import Inbox, Status
 from torchtitan_diloco.net.reports import RemoteRun, report_folder
+from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.outer.quorum import Member
@@ -110,6 +113,62 @@ def test_a_restarted_hub_does_not_present_a_stored_report_as_current(tmp_path):
         running = start_reporter(tmp_path, hub.url, log.train(20))
         until(lambda: state(hub)["state"] == "training")
         running.close()
+
+
+class FillingFile:
+    """A file on a disk with ``free`` bytes."""
+
+    def __init__(self, file, free):
+        self.file, self.free, self.close = file, free, file.close
+
+    def write(self, data):
+        if not self.free:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        written = self.file.write(data[: self.free])
+        self.free -= written
+        return written
+
+
+@pytest.mark.parametrize("free", [0, 30])
+def test_a_full_disk_does_not_hide_its_alerts(tmp_path, monkeypatch, free):
+    def seen():
+        run = RemoteRun(hub.url, TOKENS["reader"]).read()
+        summary = run.summaries().get(0)
+        kinds = sorted(alert["kind"] for alert in run_status(run)["alerts"] if alert["island"] == 0)
+        return summary and (summary.totals.losses, summary.damaged_lines, kinds)
+
+    monkeypatch.setattr(reporter, "HTTP_S", 0.02)
+    trace = Trace(tmp_path / "site", 0, "a")
+    trace.event("start")
+    disk = trace._file._file = FillingFile(trace._file._file, free)
+    with running_hub(tmp_path) as hub:
+        config = TransportConfig(kind="hub", urls=[hub.url], token_file=str(tmp_path / "island-0"))
+        running = reporter.Reporter(config, "run", Member(0, "a"), trace.folder, unwritten=trace.unwritten)
+        trace.event("inner", loss=1.0)
+        trace.event("error", kind="checkpoint", message="step 1 is not saved")
+        until(lambda: seen() == (1, 0, ["checkpoint", "disk"]))
+        disk.free = 150
+        trace.event("inner", loss=1.0)
+        until(lambda: seen() == (2, 0, ["checkpoint", "disk"]))
+        disk.free = 10**6
+        trace.event("checkpoint")
+        until(lambda: seen() == (2, 0, []))
+        running.close()
+    trace.close()
+
+
+def test_a_report_that_a_mirror_delivers_late_does_not_replace_a_newer_one(tmp_path):
+    def deliver(step, state):
+        body = {"summary": {"origin": 1.0, "state": state, "totals": [float(step), step]}}
+        hub.reports._accept_file(SimpleNamespace(proven=True, member=Member(0, "a"), body=body))
+        return hub.reports.run().islands[0].summary.state
+
+    with running_hub(tmp_path) as hub:
+        assert [deliver(20, "stopped"), deliver(10, "training"), deliver(30, "done")] == [
+            "stopped",
+            "stopped",
+            "done",
+        ]
 
 
 def test_gossip_islands_are_listed_until_their_heartbeat_stops(tmp_path):

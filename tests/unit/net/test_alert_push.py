@@ -67,6 +67,24 @@ def test_a_restart_neither_repeats_nor_forgets_an_open_alert(hook):
     assert hook.events() == [("raised", "disk"), ("cleared", "disk")]
 
 
+def test_the_failed_save_of_a_hub_stays_an_alert_while_its_disk_is_full(hook):
+    full, unsaved = Alert("disk", "the hub's disk is full"), Alert("checkpoint", "its state is not saved")
+    session([full, unsaved], [full], [full, unsaved])
+    session([], [full], [full, unsaved])
+    assert hook.events() == [
+        ("raised", "disk"),
+        ("raised", "checkpoint"),
+        ("cleared", "disk"),
+        ("raised", "disk"),
+    ]
+    clock = [0.0]
+    push = start(now=lambda: clock[0])
+    clock[0] = RELEARN_S + 1
+    push.observe(HEALTHY)
+    push.close(HANG_S)
+    assert hook.events()[4:] == [("cleared", "checkpoint"), ("cleared", "disk")]
+
+
 @pytest.mark.parametrize("kind", ["optimizer", "hub_behind"])
 def test_an_alert_does_not_end_only_because_a_restart_has_lost_its_evidence(hook, kind):
     session([Alert(kind, "from before")])

@@ -18,11 +18,12 @@ from torchtitan_diloco.launcher.display import AlertFeed
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.summary import folder
 from torchtitan_diloco.observe.summary.folder import RunFolder
-from torchtitan_diloco.observe.summary.model import HubReport
-from torchtitan_diloco.observe.summary.stored import save_hub_report
+from torchtitan_diloco.observe.summary.model import HubReport, HubState
+from torchtitan_diloco.observe.summary.stored import save_hub_report, save_hub_state
 from torchtitan_diloco.observe.views.alerts import find_alerts, has_diverged
 from torchtitan_diloco.observe.views.dashboard import dashboard
 from torchtitan_diloco.observe.views.prometheus import metrics_of
+from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.semi_sync.methods.decoupled.uplink import RECOVERED, Uplink
 
 RUN, HOUR = Path("run"), 3600
@@ -232,6 +233,38 @@ def test_a_refused_checkpoint_is_an_alert_until_one_is_saved():
     log = started().train(5).event("error", kind="checkpoint", message="step 5 is not saved")
     assert active(log) == [("checkpoint", 0)]
     assert active(log.train(5).event("checkpoint")) == []
+    assert run_status(read(log, after_s=HOUR))["islands"][0]["reason"] is None, (
+        "it is not why the island is silent"
+    )
+
+
+def test_a_site_shows_that_its_island_trains_unmerged_until_its_work_is_merged():
+    def seen():
+        (row,) = run_status(read(log))["islands"]
+        return row["state"], round(row["lost_s"].get("unmerged", 0)), active(log)
+
+    log = started().train(10)
+    log.sync_every = 10**6
+    log.train(100).event("unmerged", seconds=100.0, limit_s=100.0, action="reconnect").train(50)
+    assert seen() == ("unmerged", 150, [("unmerged", 0)])
+    (timeline,) = [panel for panel in dashboard(read(log))["panels"] if panel["title"] == "Timeline"]
+    assert max(next(bars for bars in timeline["data"] if bars["name"] == "training")["x"]) < 13
+    log.event("unmerged", seconds=150.0, limit_s=100.0, action="restart").event("drain")
+    assert seen() == ("stopped", 150, [("unmerged", 0)])
+    log.start(60, method="diloco", sync_every=10).join(160).train(11)
+    assert seen() == ("unmerged", 160, [("unmerged", 0)])
+    log.slot(0, round=1).train(5)
+    assert seen() == ("training", 160, [])
+
+
+@pytest.mark.parametrize("end", ["join", "drain", "error"])
+def test_a_hub_without_watches_shows_a_site_that_has_been_away_for_days(end):
+    away = started(1, 2).train(10).event(end)
+    there = started(0, 2).train(10).start(48 * HOUR).join(10).train(10)
+    assert active(away, there) == []
+    save_hub_report(RUN, HubReport(there.t, merge_age_s=1.0))
+    save_hub_state(RUN, HubState(there.t))
+    assert active(away, there) == [("site_gone", 1)]
 
 
 @pytest.mark.parametrize("limit", ["disk", "quota"])

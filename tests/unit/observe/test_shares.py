@@ -77,6 +77,14 @@ def test_the_largest_island_is_not_told_to_accumulate(tmp_path):
     assert warning.startswith("island 0 has 80%") and "semi_sync.merge.weight" in warning
 
 
+@pytest.mark.parametrize("batches, weighting", [([200, 100], ""), ([800, 100], "adaptive")])
+def test_an_island_whose_late_deltas_are_discounted_is_not_told_to_accumulate(tmp_path, batches, weighting):
+    for island in range(2):
+        merge(EventLog(island).start(weighting=weighting).join(), batches, [0.97, 0.03]).write(tmp_path)
+    (warning,) = shares(tmp_path)[1]
+    assert "arrive late" in warning and "accumulation" not in warning
+
+
 def test_gossip_events_hold_only_their_own_tokens(tmp_path):
     for island, tokens in enumerate([4000, 1000]):
         merge(started(island), [400, 100], SQUARED, method="gossip", tokens=tokens).write(tmp_path)

@@ -48,7 +48,7 @@ class RecentMerges:
     def warnings(self) -> Iterator[str]:
         """Yield a warning for each island whose work hardly counts."""
         batches = {i: report.summary.step_tokens for i, report in self._run.islands.items()}
-        # Only this rule weighs a small batch below its tokens. Otherwise the cause is the rule, or the discount of late deltas.
+        # Only this rule weighs a small batch below its tokens. Another cause is the discount of late deltas.
         by_batch = all(one.weighting in ("", "tokens") for one in self._run.summaries().values())
         for island, batch in batches.items():
             if tokens := self._token_share(island):
