@@ -112,6 +112,7 @@ def test_amend_lowers_the_budget_although_the_files_keep_theirs(network, tmp_pat
     fleet.clock.at(15, lambda: ask(tmp_path / "island-0", "1", {"training.tokens": BUDGET}))
     assert fleet.run() == ["done", "done"]
     assert_ended(fleet, BUDGET)
+    assert not any("update its file" in text for text in fleet.status()["warnings"])
 
 
 @pytest.mark.parametrize("islands", [1, pytest.param(3, marks=pytest.mark.slow)])
