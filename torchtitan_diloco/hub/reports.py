@@ -250,7 +250,10 @@ class Reports:
 
     def _watch(self) -> None:
         retired = [i for i in self._watches.islands(self._latest) if not self._service.access.admits(i)]
-        self._watches.look(self._latest, retired, self._waiting)
+        try:
+            self._watches.look(self._latest, retired, self._waiting)
+        except Exception as error:  # noqa: BLE001 - one odd report must not end the watch for the rest of the run
+            self._warn(f"cannot tell whether the islands are merged: {error!r}")
 
     async def _keep_saving(self) -> None:
         while True:

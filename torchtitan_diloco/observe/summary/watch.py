@@ -30,7 +30,7 @@ class Facts(Struct, frozen=True):
     Attributes:
         activity: What the island did when it was last heard. "absent" means that it never was. "starting" is any time
             without steps, such as loading, compiling, saving or validating. "waiting" is a wait for other islands during
-            which no slot commits without it. "ended" needs no watch: the island is done, retired or has reported a fatal error.
+            which no slot commits without it. "ended" means done, retired or failed, which needs no watch.
         is_heard, is_merged: Whether a report or heartbeat has arrived, and whether a slot has merged the island's work,
             since the previous facts.
         interval_s: The island's sync interval.
