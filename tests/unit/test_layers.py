@@ -219,6 +219,7 @@ def test_the_parts_of_the_hub_import_downwards():
         "backlog",
         "spool_mirrors",
         "health",
+        "watches",
         "spool_folders",
         "reports",
         "alerts",
