@@ -10,7 +10,7 @@ from statistics import median_low
 
 from msgspec.structs import replace
 
-from torchtitan_diloco.config.traits import transport_traits
+from torchtitan_diloco.config.traits import TRANSPORTS, TransportTraits
 from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.membership import MemberEntry, Phase
 from torchtitan_diloco.net.hub_messages import SlotRecord
@@ -116,7 +116,11 @@ class Watches:
             seen.missed_at = -math.inf if merged else self._hub.now()
         # With gossip, the hub has no slots.
         is_merged = bool(merged) if self._hub.run.spec else summary.contributed != before.contributed
-        is_spool = entry.lease_s is not None if entry else transport_traits(summary.transport).hub_files
+        is_spool = (
+            entry.lease_s is not None
+            if entry
+            else TRANSPORTS.get(summary.transport, TransportTraits()).hub_files
+        )
         interval_s, delay_s = _timing(summary.usual_interval_s(), self.cycles.get(island), is_spool)
         backlog_s = self._backlog_s(waiting.get(entry.member, 0), interval_s + delay_s) if entry else 0.0
         facts = Facts("absent", is_heard, is_merged, interval_s, delay_s, backlog_s)
