@@ -110,6 +110,34 @@ class VirtualNetwork:
                 return
 
 
+def route(hub: Hub, member: Member, path: str, body: Any) -> Any:
+    """Answer a message as the hub's routes do, without waiting for news."""
+    match path.split("/")[1:]:
+        case ["join"]:
+            body = json.loads(json.dumps(body))
+            body.pop("key", None)  # for the spool reader
+            return hub.join(Hello(member, **body | {"terms": RunSpec.from_json(body["terms"])}))
+        case ["admit"]:
+            return hub.admit(member, **body)
+        case ["beat"]:
+            return hub.beat(member, **body)
+        case ["leave"]:
+            return hub.leave(member, body["reason"])
+        case ["state"]:
+            return hub.offer_state(member)
+        case ["rounds"]:
+            return hub.membership[member] and hub.rounds.announcement()
+        case ["log"]:
+            found = hub.results(member, body["from"], body.get("to", ""))
+            entries = [{"record": e.record.to_json(), "at": f"/log/{e.parent}"} for e in found or ()]
+            return {"entries": found and entries}
+        case ["slots", _, "header"]:
+            return hub.slots.announce(member, Header.from_json(body))
+        case ["slots", number, request]:
+            return getattr(hub.slots, request)(member, int(number))
+    raise ValueError(path)
+
+
 class VirtualLink:
     """The hub's routes as direct calls. Transfers take the route's time and do not slow each other down."""
 
@@ -130,33 +158,10 @@ class VirtualLink:
         return self._hub.beat(self._member, **body)
 
     def ask(self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int) -> Any:
-        hub, member = self._hub, self._member
-        match path.split("/")[1:]:
-            case ["join"]:
-                body = json.loads(json.dumps(body))
-                return hub.join(Hello(member, **body | {"terms": RunSpec.from_json(body["terms"])}))
-            case ["admit"]:
-                return hub.admit(member, **body)
-            case ["leave"]:
-                return hub.leave(member, body["reason"])
-            case ["state"]:
-                return hub.offer_state(member)
-            case ["rounds"]:
-                return hub.membership[member] and hub.rounds.announcement()
-            case ["log"]:
-                found = hub.results(member, body["from"], body.get("to", ""))
-                return {
-                    "entries": found
-                    and [{"record": e.record.to_json(), "at": f"/log/{e.parent}"} for e in found]
-                }
-            case ["slots", _, "header"]:
-                return hub.slots.announce(member, Header.from_json(body))
-            case ["slots", number, request]:
-                reply = getattr(hub.slots, request)(member, int(number))
-                if wait_s and reply["status"] == "open" and not reply["missing"]:
-                    raise WouldBlock
-                return reply
-        raise ValueError(path)
+        reply = route(self._hub, self._member, path, body)
+        if wait_s and reply.get("status") == "open" and not reply["missing"]:
+            raise WouldBlock
+        return reply
 
     def put(
         self, path: str, data: torch.Tensor, ranges: Iterable[Any], moved: Callable[[int], None], **_: int

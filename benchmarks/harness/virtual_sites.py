@@ -25,7 +25,7 @@ TIMED = (
     "exchange.hub_client.transport", "exchange.hub_client.connection", "exchange.hub_client.session",
     "exchange.hub_client.slots", "exchange.hub_client.state_transfer",
     "exchange.deadline", "exchange.drain_delay", "observe.events",
-    "semi_sync.healing", "semi_sync.streaming_loop", "semi_sync.streaming_gateway",
+    "semi_sync.healing", "semi_sync.merge_watch", "semi_sync.streaming_loop", "semi_sync.streaming_gateway",
 )  # fmt: skip
 
 
@@ -89,6 +89,9 @@ class Site:
     def kill(self) -> None:
         self._killed = True
 
+    def make_transport(self, merge: Any) -> Any:
+        return VirtualClient(self.network, self.route, self.island, self._sleep, merge)
+
     def run_job(self, seconds: float = math.inf) -> str:
         """Train in the calling task until the run or the walltime ends. Return "done", "killed" or why it stopped."""
         clock, learner, number = self.network.clock, copy.deepcopy(self.learner), self.island.id
@@ -102,8 +105,7 @@ class Site:
             data["tokens"] = self.tokens
         setup = setup_of(
             self.config, self.steps, number, learner.replica, self.folder, incarnation=f"job{self.jobs}",
-            make_transport=partial(VirtualClient, self.network, self.route, self.island, self._sleep),
-            sync_every=self.island.own_sync_every, **data,
+            make_transport=self.make_transport, sync_every=self.island.own_sync_every, **data,
         )  # fmt: skip
         setup.settings |= self.settings
         setup.trace.event("start", method=self.config.method)

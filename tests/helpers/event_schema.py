@@ -73,6 +73,11 @@ KINDS: dict[str, dict[str, Check]] = {
     "budget": {"tokens": POSITIVE, "merged": WHOLE},
     "alert": {"kind": TEXT, "message": lambda v: isinstance(v, str)},
     "outlier": {"round": WHOLE, "fragment": WHOLE, "rejected": FLAG, "message": TEXT},
+    "unmerged": {
+        "seconds": SECONDS,
+        "limit_s": SECONDS,
+        "action": lambda v: v in ("reconnect", "restart", "merged"),
+    },
     "skip": {"count": POSITIVE},
     "error": {"kind": TEXT, "message": TEXT},
     "end": {"tokens": POSITIVE},

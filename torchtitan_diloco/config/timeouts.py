@@ -7,6 +7,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 
 OFFLINE_S = 7200.0
 """Default of ``island.offline_timeout_s`` over HTTP."""
+HUB_ONLY = ("island.offline_timeout_s", "island.unmerged_timeout_s")
 
 _GLOO = {
     "lighthouse.heartbeat_timeout_s": "time without a heartbeat before an island is evicted",
@@ -22,6 +23,7 @@ _ALL = {
     "comm.train_timeout_seconds": "a collective inside an island",
     "comm.init_timeout_seconds": "a collective inside an island, until the first step",
     "island.offline_timeout_s": "an unreachable hub, until the island saves and exits",
+    "island.unmerged_timeout_s": "training without a merge, until the island saves and exits",
     "island.stuck_after_s": "a stalled training loop, until the island ends",
 }
 
@@ -31,7 +33,7 @@ def timeouts(config: RunConfig) -> Iterator[str]:
     if config.semi_sync.traits.standalone:
         return
     for setting, bounds in ((_GLOO if config.transport.traits.peer_to_peer else _HUB) | _ALL).items():
-        if setting != "island.offline_timeout_s" or config.transport.traits.uses_hub:
+        if setting not in HUB_ONLY or config.transport.traits.uses_hub:
             yield f"{display_name(setting)} = {_in_effect(config, setting)}: {bounds}"
 
 

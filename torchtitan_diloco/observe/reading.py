@@ -87,6 +87,12 @@ class IslandState:
     """Where the island stopped; "guard" after too many rejected deltas."""
 
 
+UNMERGED = "unmerged"
+"""The phase of an island that left because its work was no longer merged, although that of this launch once was."""
+NEVER_MERGED = "never merged"
+"""The phase of an island that left because none of this launch's work was merged."""
+
+
 def read_state(island_folder: str | Path) -> IslandState | None:
     """The island's `state.json`, or None where there is none or it is not readable as one."""
     try:

@@ -432,7 +432,7 @@ class OuterLoop(SemiSync):
     def inner_step(self, step: int, train: Callable[[int], None]) -> int:
         self.rewarm.before_step()
         if self.session:
-            self.session.drain_if_offline()
+            self.session.before_step(self.own_interval(self.next_slot))
         return super().inner_step(step, train)
 
     def _count_step(self, tokens: int) -> None:
@@ -501,8 +501,8 @@ class OuterLoop(SemiSync):
 
         def watch() -> T | None:
             assert session is not None and poll is not None
-            session.drain_if_offline()
-            return poll()
+            with session.during_wait(is_joining=phase == "membership wait"):
+                return poll()
 
         with setup.drain.during(phase):
             return wait_for(

@@ -4,11 +4,13 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import wait
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import fields, replace
 from functools import partial
 from typing import Any
 
 from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.exchange.transport import Hello, Joined, LineageSuperseded, Transport, Waiting
 from torchtitan_diloco.net.hub_messages import DECODES_FOR_RDA
 from torchtitan_diloco.observe.tape import has_fused_rda
@@ -23,6 +25,7 @@ from torchtitan_diloco.semi_sync.counters import WorkCounters
 from torchtitan_diloco.semi_sync.forks import Saved, join_preserving_fork
 from torchtitan_diloco.semi_sync.guard import DeltaGuard
 from torchtitan_diloco.semi_sync.healing import StateChange, find_change
+from torchtitan_diloco.semi_sync.merge_watch import MergeWatch
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.rollback import RollbackRequests
 from torchtitan_diloco.semi_sync.token_account import TokenAccount
@@ -55,6 +58,7 @@ class Session:
         self.rejoins = -1
         self.requests = RollbackRequests(setup.trace.folder)
         self._is_rejoining = False
+        self._watch = MergeWatch(setup.trace, setup.drain, account)
 
     @property
     def state(self) -> OuterState:
@@ -224,7 +228,20 @@ class Session:
 
     def drain_if_offline(self) -> None:
         if isinstance(self.transport, Transport) and (reason := self.transport.offline_reason()):
-            self._setup.drain.request(reason)
+            self._watch.drain(reason)
+
+    def before_step(self, interval: int) -> None:
+        """Recover if the island's work is not being merged. ``interval`` is the number of inner steps per sync."""
+        self.drain_if_offline()
+        if isinstance(self.transport, HubTransport):
+            self._watch.before_step(self.transport, interval)
+
+    def during_wait(self, is_joining: bool) -> AbstractContextManager[None]:
+        """Like ``before_step``, around each poll of a wait."""
+        self.drain_if_offline()
+        if isinstance(self.transport, HubTransport):
+            return self._watch.during_wait(self.transport, is_joining)
+        return nullcontext()
 
     def waiting(self) -> Waiting | None:
         return self.transport.waiting() if self.transport else None

@@ -80,6 +80,9 @@ class IslandConfig:
     offline_timeout_s: float | None = None
     """Seconds without a response from the hub before the island saves a checkpoint and exits, to be resumed later; 0 =
     never; absent = 7200 over HTTP, and never over a spool."""
+    unmerged_timeout_s: float = 0.0
+    """Seconds of training without a merge of this island's work before the island saves a checkpoint and exits, to be
+    restarted by its job; 0 = never. Extended for slow steps and slow links. `hub init` sets 3600."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -215,6 +215,7 @@ RANGES: dict[str, Range] = {
     "transport.exchange_timeout_s": SECONDS,
     "transport.urls": URLS,
     "island.offline_timeout_s": AT_LEAST_0,
+    "island.unmerged_timeout_s": AT_LEAST_0,
     "island.stuck_after_s": AT_LEAST_0,
     "island.advertise": Range(
         lambda v: v[:1] not in ("^", "=", "!") and "," not in v,

@@ -6,6 +6,7 @@ from torchtitan_diloco.config.schema.catalog import base_values, flavor_shape
 from torchtitan_diloco.config.schema.fields import get, keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import custom_keys
+from torchtitan_diloco.config.timeouts import HUB_ONLY
 from torchtitan_diloco.config.validation.codec import codec_notes
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, DEFAULT
 from torchtitan_diloco.config.validation.held_out import held_out_warnings
@@ -183,8 +184,10 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             "unless an absent island is known to be ahead; if islands still end up training separately, only the "
             "longer history is kept"
         )
-    if c.island.offline_timeout_s and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
-        found.append("island.offline_timeout_s: has no effect, because this run uses no hub")
+    if c.semi_sync.traits.standalone or not c.transport.traits.uses_hub:
+        found += [f"{key}: has no effect, because this run uses no hub" for key in HUB_ONLY if get(c, key)]
+    elif c.island.unmerged_timeout_s and c.semi_sync.traits.gossip:
+        found.append("island.unmerged_timeout_s: has no effect with gossip; set island.offline_timeout_s")
     if c.checkpoint.enable and 0 < c.milestones.interval < c.checkpoint.interval:
         found.append(
             f"milestones.interval ({c.milestones.interval}) is less than checkpoint.interval ({c.checkpoint.interval}): "

@@ -26,6 +26,7 @@ class Connection:
         waiting: The current wait, for display.
         last_alive: ``time.monotonic()`` of the training loop's latest call.
         last_progress: ``time.monotonic()`` of the latest transferred chunk of a state.
+        transfer_s: Seconds in which chunks of any payload or state were being transferred.
         following: States are transferred in the background, while the training loop runs.
         rolled_back: The hub has reported a rollback, after which only a new connection can join.
     """
@@ -36,6 +37,8 @@ class Connection:
         self.link: Link | None = None
         self.waiting: Waiting | None = None
         self.last_alive, self.last_progress = time.monotonic(), float("-inf")
+        self.transfer_s = 0.0
+        self._counted_until = float("-inf")
         self.following = self.rolled_back = False
         self.stopped, self.closed = threading.Event(), threading.Event()
 
@@ -63,12 +66,28 @@ class Connection:
     ) -> None:  # fmt: skip
         """Upload byte ranges. Without ``moved``, they count as progress of a state transfer."""
         assert self.link is not None
-        self.link.put(path, data, ranges, moved or self._state_moved, **query)
+        self.link.put(path, data, ranges, self._timed(moved or self._state_moved), **query)
 
     def get(self, path: str, into: Upload, moved: Callable[[int], None] | None = None) -> None:
         """Download the missing ranges, which count as in ``put``."""
         assert self.link is not None
-        self.link.get(path, into, moved or self._state_moved)
+        self.link.get(path, into, self._timed(moved or self._state_moved))
+
+    def _timed(self, moved: Callable[[int], None]) -> Callable[[int], None]:
+        """Wrap the callback of a transfer that begins now, so that each chunk adds to ``transfer_s``."""
+        began = time.monotonic()
+
+        def count(size: int) -> None:
+            self.count_transfer(began)
+            moved(size)
+
+        return count
+
+    def count_transfer(self, since: float) -> None:
+        """Add the time from ``since`` until now to ``transfer_s``. Concurrent transfers count once."""
+        now = time.monotonic()
+        since, self._counted_until = max(since, self._counted_until), now
+        self.transfer_s += now - since
 
     def _state_moved(self, size: int) -> None:
         if not self.following:  # the training loop is waiting for this transfer

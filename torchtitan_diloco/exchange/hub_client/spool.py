@@ -208,7 +208,7 @@ class SpoolLink:
         body = body | {"key": state_key(body["state"])}
         with self._lock:
             request = self._requests.get("join")
-            if request is None or request.lost or request.body != body:
+            if request is None or request.lost or not is_same_join(request.body, body):
                 if request is not None:
                     self._drop("join")
                     self._brought, self._brought_as = {}, -1
@@ -494,6 +494,14 @@ class SpoolLink:
         self._why = note.why
         if note.stranger and note.noted > self._joined_as:
             self._stranger = note.stranger
+
+
+def is_same_join(sent: Mapping[str, Any], body: Mapping[str, Any]) -> bool:
+    """Whether the answer to a sent join request also answers a later one.
+
+    A decoupled island trains on while it rejoins. If each step made a new request, every answer would arrive too late.
+    """
+    return {**sent, "step": 0} == {**body, "step": 0}
 
 
 def read_part(path: Path, into: torch.Tensor) -> None:

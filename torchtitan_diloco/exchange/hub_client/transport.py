@@ -48,6 +48,7 @@ class HubTransport(DecoupledTransport):
     passes = PASSES
     withdraw_s = 5.0  # see WithdrawalTimeout
     offline_timeout_s = OFFLINE_S
+    unmerged_timeout_s = 0.0
 
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
@@ -56,6 +57,7 @@ class HubTransport(DecoupledTransport):
         self._require_address()
         if island.offline_timeout_s is not None:
             self.offline_timeout_s = island.offline_timeout_s
+        self.unmerged_timeout_s = island.unmerged_timeout_s
         self._connection = connection = Connection(island.id, transport.token_file, lighthouse.patience_s)
         self._session = Session(
             connection, lighthouse.heartbeat_interval_s, island.amend, lambda: self.awake()
@@ -133,6 +135,19 @@ class HubTransport(DecoupledTransport):
     def offline_s(self) -> float:
         """Seconds since the hub last responded."""
         return self._session.offline_s
+
+    @property
+    def transfer_s(self) -> float:
+        """Seconds so far in which a payload or a state was being transferred."""
+        return self._connection.transfer_s
+
+    def reconnect(self) -> None:
+        """Replace the link's connections and repeat its open requests, which rejoin the hub if necessary.
+
+        Does not block, and loses no delta. A link without a ``reset`` method stays as it is.
+        """
+        if reset := getattr(self._connection.link, "reset", None):
+            reset()
 
     def lacking(self, key: str) -> str:
         return "" if key in self._states.amendable else "the hub"  # which checks the other islands

@@ -25,6 +25,8 @@ Phase = Literal[
     "apply",
     "validation",
     "checkpoint write",
+    "unmerged",
+    "never merged",
 ]
 """The island's activity when a drain is requested: the `phase` field of the `drain` event."""
 

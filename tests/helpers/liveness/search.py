@@ -1,0 +1,217 @@
+"""Inject seeded faults into a run, end them all, and require that every island's work is merged again.
+
+The method is that of TigerBeetle's "Simulation Testing For Liveness". A deployment supplies the clock, the hub and the
+links, and `Search` everything else. The islands run the production methods on a model with a coordinate per sample.
+"""
+
+import math
+import random
+from collections import Counter
+from dataclasses import dataclass
+from functools import partial
+from unittest import mock
+
+import numpy as np
+import torch
+from torch import nn
+
+from benchmarks.harness.virtual_feed import LeasedFeed
+from benchmarks.harness.virtual_sites import Site
+from tests.helpers.decoupled import config_of
+from tests.helpers.leasing_sites import ELASTIC, source
+from torchtitan_diloco.config.schema.outer import OuterConfig
+from torchtitan_diloco.hub.core.run import HubRun
+from torchtitan_diloco.hub.core.slot import MergeJob
+from torchtitan_diloco.island.replica import Replica
+from torchtitan_diloco.observe.reading import NEVER_MERGED, UNMERGED
+
+SAMPLES, EPOCHS = 1024, 4
+STEPS = 100_000  # no run reaches its end
+MERGES = 3
+"""Merges per island and fragment that show a recovery. An island may have left two deltas at the hub before."""
+
+
+class Marking(LeasedFeed):
+    """Each step adds 1 to the coordinate of its sample, in every fragment."""
+
+    def __init__(self, island, fragments):
+        super().__init__([source(samples=SAMPLES, shards=6)], 1, island)
+        self.model = nn.ParameterList(torch.zeros(SAMPLES * EPOCHS) for _ in range(fragments))
+        self.replica = Replica([self.model], [])
+
+    def train(self, step):
+        _, ids, epochs = self.next_batch()
+        for weight in self.model:
+            weight.data[int(epochs[0]) * SAMPLES + int(ids[0])] += 1
+        return 1
+
+
+@dataclass
+class LinkedSite(Site):
+    """A site whose jobs use ``link.transport``, and save nothing while ``link.is_full``."""
+
+    link: object = None
+    running: bool = False
+    queued_until: float = 0.0
+
+    def make_transport(self, merge):
+        return self.link.transport(self.island, merge)
+
+    def _save(self, learner, seconds=0.0):
+        if not self.link.is_full:
+            super()._save(learner, seconds)
+
+
+class History:
+    """The samples of every merge, by lineage, so that rollbacks and abandoned histories do not count."""
+
+    def __init__(self, stack, clock):
+        self.parents = {}
+        self.merges = []  # time, fragment and island
+        run_job, commit, samples = MergeJob.run, HubRun.commit, {}
+
+        def observe_job(job):
+            deltas = [-each.payload.view(torch.float32).numpy() for each in job.contributions]
+            assert all(np.abs(d - d.round()).max() < 1e-2 and d.min() > -0.5 for d in deltas)
+            samples[id(job)] = sum(delta.round().astype(np.int8) for delta in deltas)
+            run_job(job)
+
+        def observe_commit(run, job, *arguments):
+            parent = run.state.states[job.fragment].lineage
+            record = commit(run, job, *arguments)
+            self.parents[job.fragment, run.state.states[job.fragment].lineage] = parent, samples.pop(id(job))
+            self.merges += [(clock.now, job.fragment, island) for island in record.participants]
+            return record
+
+        stack.enter_context(mock.patch.object(MergeJob, "run", observe_job))
+        stack.enter_context(mock.patch.object(HubRun, "commit", observe_commit))
+
+    def counts(self, state):
+        """Return how often each sample has entered each fragment of a state."""
+        counts = np.zeros((len(state.states), SAMPLES * EPOCHS), dtype=int)
+        for index, held in enumerate(state.states):
+            lineage = held.lineage
+            for _ in range(held.version):
+                lineage, samples = self.parents[index, lineage]
+                counts[index] += samples
+        return counts
+
+    def since(self, time):
+        return Counter((fragment, island) for at, fragment, island in self.merges if at > time)
+
+
+class Search:
+    """One seed. ``log`` lists its settings and faults, for the message of a failure."""
+
+    def __init__(self, deployment, stack, folder, rng: random.Random, method=None, islands=None):
+        self.deployment, self.clock, self.folder, self.rng = deployment, deployment.clock, folder, rng
+        self.history = History(stack, self.clock)
+        islands = islands or rng.choice([1, 2, 2, 3])
+        outer = OuterConfig(lr=1.0, momentum=0.0, nesterov=False)
+        fragments = rng.choice([1, 2, 4])
+        shape = {"sync_every": 4 * rng.choice([1, 2]), "fragments": fragments, "overlap": rng.choice([0, 1])}
+        self.config = config_of(islands, {"max_staleness": 32}, outer=outer, found="any", **shape)
+        self.config.method = method or rng.choice(["decoupled", "decoupled", "diloco"])
+        settings = rng.choice([ELASTIC, ELASTIC, ELASTIC, {}])
+        self.log = [f"{self.config.method} {shape} {settings}"]
+        self.sites = []
+        for number in range(islands):
+            link = deployment.link(number)
+            step_s = deployment.step_s * rng.choice([1, 1, 1.7, 3] if number else [1])
+            site = LinkedSite(
+                deployment, self.config, STEPS, link.island_config(), Marking(number, fragments), folder, step_s,
+                save_every=rng.choice([5, 20]), settings=settings, link=link,
+            )  # fmt: skip
+            self.sites.append(site)
+            self.log.append(f"island {number}: {step_s:g} s per step, {link}")
+        self.interval_s = shape["sync_every"] * max(site.step_s for site in self.sites)
+        self.ended, self.stops, self.injected = False, Counter(), Counter()
+
+    def start(self):
+        for site in self.sites:
+            self.clock.spawn(partial(self._chain, site))
+
+    def _chain(self, site):
+        """Run jobs as Slurm would. An error of a job, which would end the chain, fails the search."""
+        while not self.ended:
+            site.running = True
+            reason = self.deployment.run_job(site)
+            site.running = False
+            phase = site.method.setup.drain.phase
+            self.stops[phase if phase in (UNMERGED, NEVER_MERGED) else reason] += not self.ended
+            self.note(f"island {site.island.id} ended: {reason}")
+            self.clock.sleep(self.deployment.step_s)
+            self.clock.sleep(math.inf, lambda: self.ended or self.clock.now >= site.queued_until)
+
+    def note(self, text):
+        self.log.append(f"{self.clock.now:7.1f} s: {text}")
+
+    # ---- faults: each returns the function that ends it, if it lasts -------------------------------------------------
+
+    def _end_job(self, site, crash):
+        site.queued_until = math.inf
+        if site.running and crash:
+            self.deployment.kill(site)
+        elif site.running and site.method:
+            site.method.setup.drain.request("walltime")
+        return partial(setattr, site, "queued_until", 0.0)
+
+    def _faults(self, site):
+        hub = self.deployment
+        return {
+            "hub crash": hub.crash_hub,
+            "hub restart": hub.restart_hub,
+            "hub freeze": hub.freeze_hub,
+            "lost hub state": hub.lose_state,
+            "rollback": hub.roll_back,
+            "amendment": partial(hub.amend, {"semi_sync.sync_every": self.config.sync_every // 2 + 2}),
+            "walltime": partial(self._end_job, site, False),
+            "crash": partial(self._end_job, site, True),
+            **site.link.faults(),
+        }
+
+    def inject(self, count, seconds):
+        """Inject faults at random times, and return once all have ended. Some outlast several intervals."""
+        rng, events, begin = self.rng, [], self.clock.now
+        for _ in range(count):
+            site = rng.choice(self.sites)
+            name, fault = rng.choice(sorted(self._faults(site).items()))
+            start = begin + rng.uniform(0, 0.8 * seconds)
+            stop = min(begin + seconds, start + seconds * rng.choice([0.02, 0.1, 0.3, 0.8]) * rng.random())
+            ending = []
+            label = f"{name} (island {site.island.id})"
+            events.append((start, f"{label} begins", lambda f=fault, e=ending: e.append(f())))
+            events.append((stop, f"{label} ends", lambda e=ending: e[0] and e[0]()))
+            self.injected[name] += 1
+        for time, text, act in sorted(events, key=lambda event: event[0]):
+            self.clock.run(max(0.0, time - self.clock.now))
+            self.note(text)
+            act()
+
+    # ---- requirements ----------------------------------------------------------------------------------------------
+
+    def require_merges(self, seconds, merges=MERGES):
+        """Require that every island's work reaches every fragment ``merges`` times. Return the time that took."""
+        began, seen = self.clock.now, [-1, None]
+        everything = [(index, site.island.id) for index in range(self.config.fragments) for site in self.sites]
+
+        def lacking():
+            if seen[0] != len(self.history.merges):
+                merged = self.history.since(began)
+                seen[:] = len(self.history.merges), {i for index, i in everything if merged[index, i] < merges}
+            return seen[1]
+
+        self.clock.run(seconds, lambda: not lacking())
+        assert not lacking(), f"islands {sorted(lacking())} are not merged {merges} times in {seconds:.0f} s"
+        return self.clock.now - began
+
+    def require_sound_history(self):
+        assert self.history.counts(self.deployment.state()).max() == 1, "a sample was merged twice"
+        if not self.injected.keys() & {"lost hub state", "rollback"}:
+            assert not list(self.folder.glob("island-*/forks/*")), "an island has stored a false fork"
+
+    def stop(self):
+        self.ended = True
+        for site in self.sites:
+            self.deployment.kill(site)
+        self.deployment.close(lambda: not any(site.running for site in self.sites))

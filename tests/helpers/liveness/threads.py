@@ -1,0 +1,138 @@
+"""The parts of ``threading`` and ``time`` that the hub client uses, on a virtual clock."""
+
+import math
+import threading
+from concurrent.futures import Future
+from contextlib import nullcontext, suppress
+from functools import partial
+from types import SimpleNamespace
+
+from benchmarks.harness.virtual_clock import VirtualClock
+from benchmarks.harness.virtual_network import Killed
+
+
+class ProcessClock(VirtualClock):
+    """A clock whose tasks belong to processes. A killed process raises ``Killed`` in each of its tasks."""
+
+    def __init__(self):
+        super().__init__(lambda: None)
+        self._local = threading.local()
+
+    def new_process(self):
+        """Move the calling task, and the tasks that it spawns from now on, to a new process."""
+        self._local.process = SimpleNamespace(killed=False)
+        return self._local.process
+
+    def spawn(self, task):
+        process = getattr(self._local, "process", None) if self.in_task else None
+
+        def run():
+            self._local.process = process
+            with suppress(Killed):
+                self.sleep(0.0)
+                task()
+
+        super().spawn(run)
+
+    def sleep(self, seconds, ready=lambda: False):
+        process = getattr(self._local, "process", None)
+        if process is None:
+            super().sleep(seconds, ready)
+            return
+        if not process.killed:
+            super().sleep(seconds, lambda: process.killed or ready())
+        if process.killed:
+            raise Killed
+
+    def wait_for(self, ready, timeout=None):
+        if not ready() and timeout != 0:
+            self.sleep(math.inf if timeout is None else timeout, ready)
+        return ready()
+
+    def in_background(self, call, *arguments):
+        future = Future()
+
+        def run():
+            try:
+                future.set_result(call(*arguments))
+            except Exception as error:  # noqa: BLE001 - raised by whoever reads the future
+                future.set_exception(error)
+
+        self.spawn(run)
+        return future
+
+    def wait(self, futures, timeout):
+        """Stand in for ``concurrent.futures.wait``."""
+        return SimpleNamespace(done=self.wait_for(lambda: all(each.done() for each in futures), timeout))
+
+    def threading(self):
+        classes = {"Thread": Thread, "Event": Event, "Condition": Condition, "RLock": RLock}
+        return SimpleNamespace(**{name: partial(kind, self) for name, kind in classes.items()})
+
+
+class Thread:
+    def __init__(self, clock, target, args=(), **_):
+        self._clock, self._call, self._alive = clock, partial(target, *args), False
+
+    def start(self):
+        def run():
+            try:
+                self._call()
+            finally:
+                self._alive = False
+
+        self._alive = True
+        self._clock.spawn(run)
+
+    def is_alive(self):
+        return self._alive
+
+    def join(self, timeout=None):
+        self._clock.wait_for(lambda: not self._alive, timeout)
+
+
+class Event:
+    def __init__(self, clock):
+        self._clock, self._flag = clock, False
+
+    def set(self):
+        self._flag = True
+
+    def clear(self):
+        self._flag = False
+
+    def is_set(self):
+        return self._flag
+
+    def wait(self, timeout=None):
+        return self._clock.wait_for(self.is_set, timeout)
+
+
+class Condition(nullcontext):
+    """Needs no lock, because only one task runs at a time."""
+
+    def __init__(self, clock):
+        super().__init__()
+        self._clock, self._notified, self.wait_for = clock, 0, clock.wait_for
+
+    def notify_all(self):
+        self._notified += 1
+
+    def wait(self, timeout=None):
+        before = self._notified
+        return self._clock.wait_for(lambda: self._notified != before, timeout)
+
+
+class RLock:
+    def __init__(self, clock):
+        self._clock, self._owner, self._depth = clock, None, 0
+
+    def __enter__(self):
+        me = threading.get_ident()
+        if self._depth and self._owner != me:
+            self._clock.wait_for(lambda: not self._depth)
+        self._owner = me
+        self._depth += 1
+
+    def __exit__(self, *_):
+        self._depth -= 1

@@ -1,0 +1,421 @@
+"""A deployment on the virtual clock: the production hub, spool reader, spool link and client threads.
+
+Direct calls replace HTTP and the hub's routes, and memory replaces the hub's disk. Spools are real folders.
+"""
+
+import errno
+import importlib
+import json
+import os
+from contextlib import suppress
+from functools import lru_cache, partial
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import torch
+
+from benchmarks.harness.virtual_network import MemoryStore, route
+from benchmarks.harness.virtual_sites import TIMED
+from tests.helpers.liveness.threads import ProcessClock
+from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.exchange.hub_client.http import REQUEST_S
+from torchtitan_diloco.exchange.hub_client.shutdown import WithdrawalTimeout
+from torchtitan_diloco.exchange.hub_client.spool import SpoolTransport
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
+from torchtitan_diloco.hub.core.coordinator import Hub
+from torchtitan_diloco.hub.core.timeouts import Timeouts
+from torchtitan_diloco.hub.http.auth import Access
+from torchtitan_diloco.hub.rollbacks import Rollbacks
+from torchtitan_diloco.hub.spool import SpoolReader
+from torchtitan_diloco.hub.storage.policy import DiskPolicy
+from torchtitan_diloco.hub.storage.result_log import ResultLog
+from torchtitan_diloco.net import spool_files
+from torchtitan_diloco.net.amendments import Entry
+from torchtitan_diloco.net.chunks import Unreachable
+from torchtitan_diloco.net.errors import RequestError
+from torchtitan_diloco.sites.site_folder import SPOOL_PATIENCE_S
+
+CLIENT = "exchange.hub_client."
+THREADED = [CLIENT + name for name in ("connection", "follower", "session", "shutdown", "slots", "spool")]
+ALSO_TIMED = (CLIENT + "spool", "hub.spool", "semi_sync.methods.decoupled.gateway")
+STEP_S = 2.0
+POLL_S = 1.0  # of the hub and of both ends of a spool; four times the product's, to save time
+LEASE_S = 12.0
+ROUND_TRIPS_S = (0.0, 4.0, 12.0, 40.0)  # of a mirror, which adds to the polling
+
+
+def finish(coroutine):
+    """Run a coroutine that never waits."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value
+    raise AssertionError("the coroutine has waited")
+
+
+async def at_once(call, *arguments):
+    return call(*arguments)
+
+
+class Disk(MemoryStore):
+    """A hub's folder. Every saved state is a milestone."""
+
+    def __init__(self):
+        super().__init__()
+        self.kept, self.log = [], StoredLog()
+
+    def save(self, run, at_once=False):
+        if self.saved and run.state.generation != self.saved.state.generation:
+            self.journal, self._members = [], ()
+            self.kept = [each for each in self.kept if each.step < run.step]
+        self.kept.append(run)
+        super().save(run)
+
+    def read_milestone(self, milestone):
+        return milestone
+
+
+class StoredLog(ResultLog):
+    """A result log that outlasts the hub, as its files would."""
+
+    def append(self, entry, state):
+        entry.on_disk = True
+        super().append(entry, state)
+
+    def _remove(self, parent):
+        self._entries.pop(parent, None)
+
+
+class DirectReader(SpoolReader):
+    async def _send(self, member, method, path, query, headers, content):
+        if method == "PUT":
+            data = torch.frombuffer(bytearray(content), dtype=torch.uint8)
+            receive(self._hub, member, path, data, query["offset"])
+            return None
+        reply = route(self._hub, member, path, content and json.loads(content))
+        return SimpleNamespace(json=lambda: json.loads(json.dumps(reply or {})))
+
+
+def receive(hub, member, path, data, start=0):
+    kind, name = path.split("/")[1:3]
+    upload = hub.upload(member, int(name)) if kind == "slots" else hub.bring(member, name)
+    upload.data[start : start + len(data)] = data
+    upload.add(start, start + len(data))
+
+
+class Connection:
+    """Stands in for ``HubLink``."""
+
+    url = "virtual"
+
+    def __init__(self, way, member):
+        self._way, self._member, self._network = way, member, way.deployment
+
+    def _call(self, request):
+        network, way = self._network, self._way
+        if way.outages or network.freezes:
+            network.clock.sleep(REQUEST_S)
+            raise Unreachable("timed out")
+        if network.hub is None:
+            raise Unreachable("connection refused")
+        reply = request(network.hub)
+        if way.flaky and network.rng.random() < 0.3:
+            raise Unreachable("connection reset")
+        return reply
+
+    def beat(self, body):
+        return self.ask("POST", "/beat", body)
+
+    def ask(self, method, path, body=None, *, wait_s=0.0, **query):
+        network, until = self._network, self._network.clock.now + wait_s
+        while True:
+            seen = network.changes
+            reply = self._call(lambda hub: route(hub, self._member, path, body))
+            is_open = reply and reply.get("status") == "open" and not reply["missing"]
+            is_old = reply == {"entries": []} or (path == "/rounds" and reply["open"] == body["open"])
+            if not (is_open or is_old) or network.clock.now >= until:
+                return reply
+            network.clock.sleep(until - network.clock.now, lambda seen=seen: network.changes != seen)
+
+    def _transfer(self, size, moved):
+        for _ in range(pieces := int(self._way.transfer_s // STEP_S) + 1):
+            self._network.clock.sleep(self._way.transfer_s / pieces)
+            self._call(lambda hub: None)
+            moved(size // pieces)
+
+    def put(self, path, data, ranges, moved, **query):
+        self._transfer(data.nbytes, moved)
+        self._call(lambda hub: receive(hub, self._member, path, data))
+
+    def get(self, path, into, moved):
+        def read(hub):
+            match path.split("/")[1:]:
+                case ["state", key, name]:
+                    return hub.handshake.snapshots.tensor(key, name)
+                case ["log", key]:
+                    return hub.log.payload(key)
+                case [_, slot, _]:
+                    return hub.payload(self._member, int(slot))
+
+        data = self._call(read)
+        self._transfer(into.nbytes, moved)
+        into.data.copy_(data.view(torch.uint8))
+        into.add(0, into.nbytes)
+
+    def close(self):
+        """Nothing is held open."""
+
+
+class Way:
+    """A site's way to the hub. Each fault is a count of its current causes."""
+
+    outages = flaky = is_full = 0
+    round_trip_s = 0.0
+
+    def __init__(self, deployment, island):
+        self.deployment, self.island = deployment, island
+
+    def begin(self, fault):
+        setattr(self, fault, getattr(self, fault) + 1)
+        return lambda: setattr(self, fault, getattr(self, fault) - 1)
+
+    def faults(self):
+        names = {"dead link": "outages", "flaky link": "flaky", "full disk": "is_full"}
+        return {name: partial(self.begin, fault) for name, fault in names.items()}
+
+    def island_config(self):
+        return IslandConfig(id=self.island, unmerged_timeout_s=self.deployment.unmerged_timeout_s)
+
+    def transport(self, island, merge):
+        transport, now = self._build(island, merge), self.deployment.clock.monotonic
+        transport._connection.retry_policy._now = now
+        transport._slots._withdrawal = WithdrawalTimeout(transport.withdraw_s, now)
+        transport._session._overdue = True  # the first job does not wait for the others
+        return transport
+
+
+class Https(Way):
+    def __init__(self, deployment, island, transfer_s):
+        super().__init__(deployment, island)
+        self.transfer_s, self.round_trip_s = transfer_s, 2 * transfer_s
+
+    def __str__(self):
+        return f"HTTPS with transfers of {self.transfer_s:g} s"
+
+    def _build(self, island, merge):
+        timing = LighthouseConfig(heartbeat_interval_s=LEASE_S / 4, patience_s=1800.0)
+        transport = HubTransport(island, timing, TransportConfig(urls=["virtual"]), merge)
+        transport.connect = lambda hello: Connection(self, hello.member)
+        return transport
+
+
+class Spool(Way):
+    """Two folders and their mirror. Files and deletions arrive late and out of order, and on a flaky link twice."""
+
+    hub_is_full = 0
+
+    def __init__(self, deployment, island, mirror_s):
+        super().__init__(deployment, island)
+        self.mirror_s, self.round_trip_s = mirror_s, mirror_s + 4 * POLL_S
+        self.site, self.hub = (deployment.folder / f"spool-{island}-{end}" for end in ("site", "hub"))
+        self._moving = set()
+        self._routes = [(self.site, self.hub, "up/run"), (self.hub, self.site, "down/run")]
+        self._routes = [(f"{a}/{name}/", f"{b}/{name}/") for a, b, name in self._routes]
+        for folder in (folder for ends in self._routes for folder in ends):
+            os.makedirs(folder)
+
+    def __str__(self):
+        return f"a spool whose mirror takes {self.mirror_s:g} s there and back"
+
+    def faults(self):
+        return super().faults() | {"full spool at the hub": partial(self.begin, "hub_is_full")}
+
+    def refuses(self, path):
+        return (self.is_full and path.startswith(str(self.site))) or (
+            self.hub_is_full and path.startswith(str(self.hub))
+        )
+
+    def mirror(self):
+        rng = self.deployment.rng
+        for source, target in () if self.outages else self._routes:
+            there = set(os.listdir(source))
+            for name in sorted(there ^ set(os.listdir(target))):
+                if target + name in self._moving:
+                    continue
+                data = Path(source + name).read_bytes() if name in there else None
+                self._moving.add(target + name)
+                self._after(self.mirror_s / 2 * rng.uniform(0.3, 1), self._deliver, target + name, data)
+                if data is not None and self.flaky and rng.random() < 0.3:
+                    self._after(self.round_trip_s * rng.uniform(1, 3), self._repeat, target + name, data)
+
+    def _after(self, seconds, *call):
+        self.deployment.clock.at(self.deployment.clock.now + seconds, partial(*call))
+
+    def _repeat(self, path, data):
+        if self.flaky:
+            self._write(path, data)
+
+    def _deliver(self, path, data):
+        self._moving.discard(path)
+        if not (self.flaky and self.deployment.rng.random() < 0.5):
+            self._write(path, data)
+
+    def _write(self, path, data):
+        if data is None:
+            Path(path).unlink(missing_ok=True)
+        elif not (self.outages or self.refuses(path)):
+            Path(path).write_bytes(data)
+
+    def _build(self, island, merge):
+        timing = LighthouseConfig(heartbeat_interval_s=LEASE_S / 4, patience_s=SPOOL_PATIENCE_S)
+        return SpoolTransport(island, timing, TransportConfig(kind="spool", dir=str(self.site)), merge)
+
+
+class VirtualDeployment:
+    """``hub`` is None while the hub is down. ``links`` fixes the islands' ways, as (class, seconds)."""
+
+    step_s = STEP_S
+
+    def __init__(self, stack, folder, rng, unmerged_timeout_s=0.0, links=None):
+        self.clock, self.folder, self.rng = ProcessClock(), folder, rng
+        self.unmerged_timeout_s, self._links = unmerged_timeout_s, links
+        self.clients, self.spools = [], []
+        self.hub, self.disk = None, Disk()
+        self.changes = self.freezes = self._stops = 0
+        self._frozen_s, self._visible, self._job, self._processes = 0.0, None, None, {}
+        self._requests = []  # of the operator, who repeats them until the hub is there
+        self._policy = DiskPolicy(save_interval_s=rng.choice([0.0, 3600.0]))
+        self._patch(stack)
+        self.clock.at(0.0, self._tick)
+
+    def _patch(self, stack):
+        def patch(name, **values):
+            module = importlib.import_module(f"torchtitan_diloco.{name}")
+            stack.enter_context(mock.patch.multiple(module, **values))
+
+        def write_whole(path, pieces, final=None):
+            data = b"".join(pieces)
+            if any(spool.refuses(str(path)) for spool in self.spools):
+                raise OSError(errno.ENOSPC, "No space left on device")
+            (final() if final else path).write_bytes(data)
+
+        for name in (*TIMED, *ALSO_TIMED):
+            patch(name, time=self.clock)
+        for name in THREADED:
+            patch(name, threading=self.clock.threading())
+        for name in ("hub.spool", "hub.rollbacks"):
+            patch(name, asyncio=SimpleNamespace(to_thread=at_once, Lock=mock.Mock))
+        patch("semi_sync.session", in_background=self.clock.in_background, wait=self.clock.wait)
+        patch(CLIENT + "spool", LOOK_S=POLL_S)
+        patch("net.spool_files", write_whole=write_whole)
+        stack.enter_context(mock.patch.object(spool_files.Name, "parse", lru_cache(None)(spool_files.Name.parse)))
+        stack.enter_context(mock.patch("os.fsync"))
+
+    def link(self, island):
+        rng = self.rng
+        kinds = [(Https, rng.choice([0.1, 1.0])), *2 * [(Spool, rng.choice(ROUND_TRIPS_S))]]
+        kind, seconds = self._links[island] if self._links else rng.choice(kinds)
+        way = kind(self, island, seconds)
+        self.spools += [way] if kind is Spool else []
+        return way
+
+    def run_job(self, site):
+        result = []
+
+        def job():
+            process = self._processes[site.island.id] = self.clock.new_process()
+            result.append(site.run_job())
+            process.killed = True
+
+        self.clock.spawn(job)
+        self.clock.wait_for(lambda: result)
+        return result[0]
+
+    def kill(self, site):
+        if process := self._processes.get(site.island.id):
+            process.killed = True
+
+    def close(self, have_ended):
+        self._stops += 1
+        self.clock.run(10 * STEP_S)
+        assert have_ended()
+
+    def state(self):
+        return self.hub.run.state
+
+    # ---- the hub ---------------------------------------------------------------------------------------------------
+
+    def _tick(self):
+        self.clock.at(self.clock.now + POLL_S, self._tick)
+        for spool in self.spools:
+            spool.mirror()
+        if self.freezes:
+            self._frozen_s += POLL_S
+            return
+        if self.hub is None and not self._stops:
+            self._start_hub()
+        if (hub := self.hub) is None:
+            return
+        if self._job is not None:
+            hub.done(self._job)
+        self._requests = [request for request in self._requests if not request()]
+        for reader in self._readers:
+            with suppress(OSError):
+                finish(reader.turn())
+        hub.tick()
+        while (job := hub.take_job()) and (job.run() or self.rng.random() < 0.9):
+            hub.done(job)
+        self._job = job  # this merge lasts until the next tick
+        visible = hub.run.state and hub.run.state.slot, hub.rounds and hub.rounds.announcement()["open"]
+        self.changes += visible != self._visible
+        self._visible = visible
+
+    def _start_hub(self):
+        now = lambda: self.clock.now // POLL_S * POLL_S - self._frozen_s
+        self.hub = Hub(Timeouts(LEASE_S), self.disk, now, log=self.disk.log, disk=self._policy)
+        self._service = mock.Mock(hub=self.hub, access=Access())
+        self._readers = [DirectReader(s.hub, self._service, "run", 86400.0, None) for s in self.spools]
+
+    def _stop_hub(self):
+        self.hub = self._job = None
+        self.changes += 1
+        self._stops += 1
+        return lambda: setattr(self, "_stops", self._stops - 1)
+
+    def crash_hub(self):
+        """Kill the hub, perhaps before the latest result has reached its disk."""
+        if (entries := self.disk.log._entries) and self.rng.random() < 0.3:
+            entries.popitem()
+        return self._stop_hub()
+
+    def restart_hub(self):
+        if self.hub:
+            self.hub.finish()
+        return self._stop_hub()
+
+    def lose_state(self):
+        self.disk = Disk()
+        return self._stop_hub()
+
+    def freeze_hub(self):
+        self.freezes += 1
+        return lambda: setattr(self, "freezes", self.freezes - 1)
+
+    def roll_back(self):
+        def request():
+            if self.hub.run.is_merging:
+                return False
+            if self.hub.run.state and self.disk.kept:
+                finish(Rollbacks(self._service, False)._return_to(self.rng.choice(self.disk.kept[-8:]), False))
+            return True
+
+        self._requests.append(request)
+
+    def amend(self, changes):
+        def request():
+            with suppress(RequestError):
+                self.hub.request_amendment(Entry(f"{self.rng.getrandbits(32):08x}", changes))
+            return True
+
+        self._requests.append(request)
