@@ -27,6 +27,8 @@ from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.state import OuterState
 
+FOR_SPOOL_READER = ("key", "replaces")  # fields of a join request
+
 
 class Killed(BaseException):
     """Ends the task of a killed job."""
@@ -114,8 +116,7 @@ def route(hub: Hub, member: Member, path: str, body: Any) -> Any:
     """Answer a message as the hub's routes do, without waiting for news."""
     match path.split("/")[1:]:
         case ["join"]:
-            body = json.loads(json.dumps(body))
-            body.pop("key", None)  # for the spool reader
+            body = json.loads(json.dumps({k: v for k, v in body.items() if k not in FOR_SPOOL_READER}))
             return hub.join(Hello(member, **body | {"terms": RunSpec.from_json(body["terms"])}))
         case ["admit"]:
             return hub.admit(member, **body)

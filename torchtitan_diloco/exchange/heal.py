@@ -56,9 +56,8 @@ class StateDownloader:
             raise LineageSuperseded("the run was rolled back")
         mine = state.describe()
         description = to_hold(mine, offered["state"], whole, clock)
-        # After a long wait in a queue, a hub that has served the run all along vouches for the history in between.
-        vouched = "receipts" in offered and offered["receipts"]["since"] <= mine["slot"]
-        state.storage.before_replace(mine if vouched and is_too_old(mine, description) else description)
+        is_behind = _hub_vouches(mine, offered) and is_too_old(mine, description)
+        state.storage.before_replace(mine if is_behind else description)
         tensors = state.tensors()
         coming: dict[str, Upload] = {}
         parts: dict[int, dict[str, Upload]] = {}  # by fragment and name
@@ -89,6 +88,20 @@ class StateDownloader:
             self._coming = {}
             raise
         return sum(upload.nbytes for upload in coming.values())
+
+
+def _hub_vouches(mine: Mapping[str, Any], offered: Mapping[str, Any]) -> bool:
+    """Whether a hub's history continues ``mine``, where that is too old to compare, as after a long wait in a queue.
+
+    A hub keeps an island's receipts for as long as its history is unbroken. If it has one from after ``mine``, the island
+    has followed this history since, and would have saved a fork then. A rollback erases the receipts, but the state shows
+    which histories it has discarded.
+    """
+    if (receipts := offered.get("receipts")) is None:
+        return False
+    has_later_receipt = any(entry["slot"] >= mine["slot"] for entry in receipts.get("entries", ()))
+    was_rolled_back = generation_of(offered["state"]) > generation_of(mine)
+    return bool(receipts["since"] <= mine["slot"] or has_later_receipt or was_rolled_back)
 
 
 def _download(

@@ -46,14 +46,14 @@ logger = logging.getLogger(__name__)
 
 PAUSE_S = 0.25  # folder polling interval
 NOTES_S = 1.0  # minimum interval between notes to an island
+KEEPALIVE_S = 60.0  # longest interval between notes to an island that sends heartbeats
 
 
 @dataclass(slots=True)
 class Sender:
-    """Spool state of an island's newest incarnation.
+    """Spool state of one incarnation of an island.
 
     Attributes:
-        former: Incarnations it replaced.
         pending: Unanswered requests.
         read: Sequence numbers of the responses it has read.
         announced: Slot requests whose header the hub has received.
@@ -62,11 +62,11 @@ class Sender:
         stranger: Reason it is not a member.
         noted: Sequence number of its newest note.
         last_note: Content of the hub's last note to it.
+        is_owed_note: It has sent a note since then.
     """
 
     member: Member
     started: float
-    former: set[Member] = field(default_factory=set)
     pending: dict[str, Message] = field(default_factory=dict)
     read: set[int] = field(default_factory=set)
     announced: set[str] = field(default_factory=set)
@@ -76,6 +76,7 @@ class Sender:
     noted: int = -1
     last_note: dict[str, Any] = field(default_factory=dict)
     last_note_at: float = 0.0
+    is_owed_note: bool = False
 
 
 class SpoolReader:
@@ -98,7 +99,7 @@ class SpoolReader:
         self._client = httpx.AsyncClient(
             transport=transport, base_url="http://hub", headers={RUN: as_header(run_id)}
         )
-        self._senders: dict[int, Sender] = {}
+        self._senders: dict[Member, Sender] = {}
         self._sequence = 0
         self._complained: set[str] = set()
 
@@ -118,6 +119,10 @@ class SpoolReader:
         for message in await asyncio.to_thread(self._inbox.scan):
             await self._take(message)
         for sender in list(self._senders.values()):
+            if successor := self._successor(sender.member):
+                successor.done |= sender.done | sender.pending.keys()
+                del self._senders[sender.member]
+                continue
             for name, message in sorted(sender.pending.items(), key=lambda item: item[1].name.sequence):
                 if name not in sender.pending:
                     continue  # the island has left
@@ -134,27 +139,30 @@ class SpoolReader:
         if not message.proven:
             await self._reject(message)
             return
-        sender = self._senders.get(member.island)
-        if sender is None or self._follows(member, sender):
-            fresh = Sender(member, message.started)
-            if sender is not None:
-                fresh.former = sender.former | {sender.member}
-                fresh.done = sender.done | set(sender.pending)
-            sender = self._senders[member.island] = fresh
-        if name.member != sender.member:
-            sender.done.add(str(name))  # sent by a replaced incarnation
-        elif name.kind != NOTE:
+        if successor := self._successor(member):
+            successor.done.add(str(name))
+            return
+        sender = self._senders.setdefault(member, Sender(member, message.started))
+        if name.kind == "join":
+            for incarnation in strings(message.body.get("replaces")) - {member.incarnation}:
+                self._hub.membership.incarnations.end(Member(member.island, incarnation))
+        if name.kind != NOTE:
             sender.pending[str(name)] = message
         elif name.sequence > sender.noted:
-            sender.noted = name.sequence
+            sender.noted, sender.is_owed_note = name.sequence, True
             await self._handle_note(sender, message)
 
-    def _follows(self, member: Member, sender: Sender) -> bool:
-        """Return whether ``member`` is a later incarnation. Neither file order nor node clocks are reliable."""
-        if member == sender.member or member in sender.former:
-            return False
-        rank = self._hub.membership.incarnations.rank
-        return rank(member) > rank(sender.member) or rank(member) == 2
+    def _successor(self, member: Member) -> Sender | None:
+        """Return the sender that has replaced an incarnation, if any.
+
+        Neither the order of files nor the nodes' clocks show which incarnation is later. Each is therefore served until
+        it has left, or until a later one has joined.
+        """
+        is_over = self._hub.membership.incarnations.is_over
+        if not is_over(member):
+            return None
+        others = (each for each in reversed(self._senders.values()) if each.member.island == member.island)
+        return next((each for each in others if not is_over(each.member)), None)
 
     async def _reject(self, message: Message) -> None:
         """Reject an unauthenticated message, with an error response if the sender expects one."""
@@ -447,7 +455,7 @@ class SpoolReader:
         await asyncio.to_thread(write)
 
     async def _note(self, sender: Sender) -> None:
-        """Send a note with the status that responses do not carry, if it changed."""
+        """Send a note with the status that responses do not carry, if it changed or as a keepalive."""
         sender.done &= self._inbox.listed
         refused = [
             n for n in map(Name.parse, self._inbox.refused) if n and n.member.island == sender.member.island
@@ -456,21 +464,24 @@ class SpoolReader:
         note = HubNote(
             sorted(sender.done), sorted(map(str, refused)), sender.why, sender.stranger, noted
         ).to_json()
-        if note == sender.last_note or time.monotonic() - sender.last_note_at < NOTES_S:
+        quiet_s = time.monotonic() - sender.last_note_at
+        is_keepalive = sender.is_owed_note and quiet_s >= KEEPALIVE_S
+        if quiet_s < NOTES_S or (note == sender.last_note and not is_keepalive):
             return
         self._sequence = max(
             self._sequence + 1, int(time.time() * 1000)
         )  # later than those of an earlier hub
         sequence, member = self._sequence, sender.member
+        others = self._senders.keys() - {member}  # an incarnation that is still served keeps its note
+        is_own = lambda n: n.member.island == member.island and n.member not in others
 
         def write() -> None:
             self._outbox.send(NOTE, member, sequence, sender.started, note)
-            self._outbox.remove(
-                lambda n: n.kind == NOTE and n.member.island == member.island and n.sequence != sequence
-            )
+            self._outbox.remove(lambda n: n.kind == NOTE and is_own(n) and n.sequence != sequence)
 
         await asyncio.to_thread(write)
         sender.last_note, sender.last_note_at = note, time.monotonic()
+        sender.is_owed_note = False
 
     # ---- the service -----------------------------------------------------------------------------------------------
 

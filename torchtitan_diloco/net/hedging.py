@@ -32,26 +32,29 @@ class Hedge(Generic[Line]):
         self._idle: queue.SimpleQueue[Line] = queue.SimpleQueue()
         for line in lines:
             self._idle.put(line)
+        self._lines = self._idle.qsize()
 
     def ask(self, question: Callable[[Line], Answer]) -> Answer:
         """Return the first response. ``question`` must be idempotent and have its own timeout.
 
-        Raises Unreachable if all connections do. Other errors from ``question`` propagate.
+        Raises Unreachable if all attempts do, of which there are at most as many as connections.
+        Other errors from ``question`` propagate.
         """
         answers: queue.SimpleQueue[Future[Answer]] = queue.SimpleQueue()
         line: Line | None = self._idle.get()
-        asked = 0
+        asked = attempts = 0
         while True:
             if line is not None:
                 words = (question, line, answers)
                 threading.Thread(target=self._once, args=words, daemon=True, name="hedge").start()
                 asked += 1
+                attempts += 1
             line = None
             try:
                 answer = answers.get(timeout=self._after_s)
             except queue.Empty:
                 with contextlib.suppress(queue.Empty):
-                    line = self._idle.get_nowait()
+                    line = self._idle.get_nowait() if attempts < self._lines else None
                 continue
             asked -= 1
             if not isinstance(answer.exception(), Unreachable) or not asked:

@@ -5,7 +5,7 @@ import string
 import time
 import weakref
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
@@ -53,6 +53,56 @@ class AcyclicClient(httpx.Client):
                 response.close()
                 response.stream = httpx.ByteStream(b"")
         return response
+
+
+class ClientPool:
+    """Lends each request a client of its own, and discards a client whose request has failed.
+
+    httpcore 1.0 keeps a proxy tunnel whose TLS handshake has failed in its pool for ever, so a client that is used again
+    after such failures runs out of connections.
+
+    Args:
+        make: Creates a client. It is called once immediately, so that its errors surface early.
+    """
+
+    def __init__(self, make: Callable[[], httpx.Client]) -> None:
+        self._make = make
+        self._idle = deque([make()])
+        self._closed = False
+
+    def request(self, method: str, url: str, **arguments: Any) -> httpx.Response:
+        """Like ``httpx.Client.request``. Raises RuntimeError once the pool is closed."""
+        if self._closed:
+            raise RuntimeError("the client has been closed")
+        idle = self._idle
+        try:
+            client = idle.pop()
+        except IndexError:
+            client = self._make()
+        try:
+            response = client.request(method, url, **arguments)
+        except BaseException:
+            client.close()
+            raise
+        idle.append(client)
+        if idle is not self._idle or self._closed:
+            _close_all(idle)
+        return response
+
+    def reset(self) -> None:
+        """Open new connections for all further requests. Those under way continue."""
+        idle, self._idle = self._idle, deque()
+        _close_all(idle)
+
+    def close(self) -> None:
+        self._closed = True
+        self.reset()
+
+
+def _close_all(clients: deque[httpx.Client]) -> None:
+    with suppress(IndexError):
+        while True:
+            clients.pop().close()
 
 
 def _read_more(

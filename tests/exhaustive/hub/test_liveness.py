@@ -1,11 +1,8 @@
 """After any faults have ended, every island's work is merged again. On a virtual clock, with production spools."""
 
-import random
-from contextlib import ExitStack, contextmanager
-
 import pytest
 
-from tests.helpers.liveness.search import Search
+from tests.helpers.liveness.search import searching
 from tests.helpers.liveness.virtual import STEP_S, VirtualDeployment
 from tests.helpers.seeds import single_seeds
 
@@ -16,28 +13,13 @@ INTERVALS, ROUND_TRIPS = 10, 20
 REGRESSIONS = ()
 
 
-@contextmanager
-def searching(folder, seed, method=None, links=None, unmerged_timeout_s=0.0):
-    rng = random.Random(seed)
-    with ExitStack() as stack:
-        deployment = VirtualDeployment(stack, folder, rng, unmerged_timeout_s, links)
-        search = Search(deployment, stack, folder, rng, method, links and len(links))
-        search.start()
-        try:
-            yield search
-        except BaseException as error:
-            error.add_note("\n".join(search.log))
-            raise
-        search.stop()
-
-
 def recovery_s(search):
     return INTERVALS * search.interval_s + ROUND_TRIPS * max(site.link.round_trip_s for site in search.sites)
 
 
 def run_seed(folder, seed):
     """Odd seeds leave the islands their timeout. In the others, the protocol must recover without a restart."""
-    with searching(folder, seed, unmerged_timeout_s=seed % 2 * 30 * STEP_S) as search:
+    with searching(VirtualDeployment, folder, seed, unmerged_timeout_s=seed % 2 * 40 * STEP_S) as search:
         if seed % 8:
             search.require_merges(recovery_s(search), merges=1)
         search.inject(FAULTS, FAULTS_S)

@@ -7,6 +7,7 @@ links, and `Search` everything else. The islands run the production methods on a
 import math
 import random
 from collections import Counter
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from unittest import mock
@@ -215,3 +216,19 @@ class Search:
         for site in self.sites:
             self.deployment.kill(site)
         self.deployment.close(lambda: not any(site.running for site in self.sites))
+
+
+@contextmanager
+def searching(deploy, folder, seed, method=None, islands=None, **options):
+    """Start a run on the deployment that ``deploy`` makes. A failure lists the seed's settings and faults."""
+    rng = random.Random(seed)
+    with ExitStack() as stack:
+        search = Search(deploy(stack, folder, rng, **options), stack, folder, rng, method, islands)
+        search.start()
+        try:
+            yield search
+        except BaseException as error:
+            error.add_note("\n".join(search.log))
+            raise
+        finally:
+            search.stop()

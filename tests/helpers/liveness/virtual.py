@@ -308,6 +308,7 @@ class VirtualDeployment:
             patch(name, asyncio=SimpleNamespace(to_thread=at_once, Lock=mock.Mock))
         patch("semi_sync.session", in_background=self.clock.in_background, wait=self.clock.wait)
         patch(CLIENT + "spool", LOOK_S=POLL_S)
+        patch("hub.spool", KEEPALIVE_S=15.0)  # the islands' timeout is far shorter here than in a real run
         patch("net.spool_files", write_whole=write_whole)
         stack.enter_context(mock.patch.object(spool_files.Name, "parse", lru_cache(None)(spool_files.Name.parse)))
         stack.enter_context(mock.patch("os.fsync"))

@@ -23,6 +23,7 @@ from torchtitan_diloco.net.http_client import (
     ISLAND,
     ROOM,
     RUN,
+    ClientPool,
     DirectTransport,
     as_header,
     host_of,
@@ -40,10 +41,14 @@ from torchtitan_diloco.outer.sharded import visit_bytes
 REQUEST_S = 10.0  # for a message
 CHUNK_S = 60.0  # for a chunk, however slow the link
 CONNECT_S = 10.0
+SERVERS = 32  # to which a client keeps a connection: the hub and its workers
 
 
 class Link(Protocol):
-    """Connection to the hub. Methods raise Unreachable, or RequestError with the hub's reason."""
+    """Connection to the hub. Methods raise Unreachable, or RequestError with the hub's reason.
+
+    A link may also have a method ``reset``, which ``HubTransport.reconnect`` calls.
+    """
 
     @property
     def url(self) -> str:
@@ -89,17 +94,15 @@ class HubLink:
             headers["authorization"] = f"Bearer {read_token(config.token_file)}"
         trusted = client_context(config.ca_file)
 
-        def client(
-            connections: int, timeout_s: float, transport: httpx.BaseTransport | None = None
-        ) -> httpx.Client:
+        def client(timeout_s: float, direct: bool = False) -> httpx.Client:
             timeout = httpx.Timeout(timeout_s, connect=CONNECT_S)
-            return make_client(self._urls, headers, trusted, connections, timeout, transport)
+            transport = DirectTransport(trusted, 1) if direct else None
+            return make_client(self._urls, headers, trusted, SERVERS, timeout, transport)
 
-        self._messages = client(32, REQUEST_S)
-        self._beats = [client(1, REQUEST_S) for _ in range(LINES)]
+        self._messages = ClientPool(partial(client, REQUEST_S))
+        self._beats = [ClientPool(partial(client, REQUEST_S)) for _ in range(LINES)]
         self._hedge = Hedge(self._beats)
-        direct = DirectTransport(trusted, 2 * streams) if is_direct() else None
-        self._bulk = client(2 * streams, CHUNK_S, direct)
+        self._bulk = ClientPool(partial(client, CHUNK_S, is_direct()))
         # A transfer occupies its streams until it ends, so shared ones would leave one direction of the link idle.
         self._uploads, self._downloads = Chunks(streams, "hub-upload"), Chunks(streams, "hub-download")
 
@@ -117,6 +120,11 @@ class HubLink:
         for client in (self._messages, self._bulk, *self._beats):
             client.close()
 
+    def reset(self) -> None:
+        """Replace all connections."""
+        for client in (self._messages, self._bulk, *self._beats):
+            client.reset()
+
     def ask(
         self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int
     ) -> dict[str, Any]:
@@ -128,7 +136,7 @@ class HubLink:
         """Send a heartbeat and return the response. Raises Unreachable or RequestError."""
         return self._hedge.ask(lambda client: self._ask(client, "POST", "/beat", json=body))
 
-    def _ask(self, client: httpx.Client, method: str, path: str, **arguments: Any) -> dict[str, Any]:
+    def _ask(self, client: ClientPool, method: str, path: str, **arguments: Any) -> dict[str, Any]:
         response = self._send(client, method, path, **arguments)
         try:
             answer = response.json()
@@ -170,7 +178,7 @@ class HubLink:
             room[:] = response.content
         return str(response.headers.get(CHECKSUM))
 
-    def _send(self, client: httpx.Client, method: str, path: str, **arguments: Any) -> httpx.Response:
+    def _send(self, client: ClientPool, method: str, path: str, **arguments: Any) -> httpx.Response:
         """Send a request to the current address, and to the others if another server has taken that one over."""
         first = self._at
         rejections: list[tuple[Kind, str]] = []
@@ -188,7 +196,7 @@ class HubLink:
         raise RequestError(*min(rejections, key=lambda rejection: rejection[0] == "untrusted"))
 
     def _send_to(
-        self, at: int, client: httpx.Client, method: str, path: str, **arguments: Any
+        self, at: int, client: ClientPool, method: str, path: str, **arguments: Any
     ) -> httpx.Response:
         url = self._urls[at % len(self._urls)]
         if self._is_lost:  # only a new connection looks up the hub's name again

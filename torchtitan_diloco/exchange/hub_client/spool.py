@@ -7,9 +7,11 @@ message up (header and payload) and one down (outcome and result).
 A tensor is one file, however many gateways hold it. Rank 0 streams it between them and the file.
 """
 
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import dropwhile
 from pathlib import Path
@@ -55,6 +57,7 @@ from torchtitan_diloco.outer.sharded import ShardedTensor, chunks_of, write_byte
 ASK_S = 2.0  # wait for a response before reporting it as pending
 LOOK_S = 0.25  # folder polling interval
 NOTES_S = 10.0  # heartbeat interval
+STAGING = ".incoming"  # where `mirror` keeps the files that rclone is downloading
 
 Answer = dict[str, Any]
 
@@ -83,11 +86,12 @@ class SpoolLink:
     Args:
         started: Start time of this incarnation, in epoch seconds.
         holds: Describes this island's state, as ``OuterState.describe`` does, with its ``state_key`` as "key".
+        transferred: Called with the ``time.monotonic()`` since which the mirror has been moving a large message.
     """
 
     def __init__(
         self, spool: Path, run_id: str, member: Member, started: float, holds: Callable[[], Mapping[str, Any]],
-        notes_s: float = NOTES_S, key: bytes = b"",
+        notes_s: float = NOTES_S, key: bytes = b"", transferred: Callable[[float], None] = lambda since: None,
     ) -> None:  # fmt: skip
         """key: digest of the island's token, if it has one. Raises UserError when the folder cannot be written."""
         self.url = str(spool)
@@ -100,8 +104,14 @@ class SpoolLink:
             self._outbox = Outbox(up, key)
             self._inbox = Inbox(down, refused, lambda name: name.member.island == member.island)
             self._outbox.sweep(lambda name: name.member.island == member.island)
+            earlier = self._outbox.names(lambda name: name.member.island == member.island)
         except OSError as error:
             raise UserError(f"transport.dir: {spool} cannot be written: {error.strerror}") from None
+        # The mirror may deliver the files of earlier incarnations after this one's.
+        self._replaces = sorted({name.member.incarnation for name in earlier} - {member.incarnation})
+        self._transferred = transferred
+        self._download_folders = down, spool / STAGING
+        self._downloaded = 0  # bytes of the responses that were arriving at the latest heartbeat
         self._lock = threading.RLock()
         self._requests: dict[str, Request] = {}
         self._brought: dict[str, dict[str, Any]] = {}  # parts of the next join request
@@ -119,12 +129,19 @@ class SpoolLink:
         self._why, self._stranger = "", ""
         self._note_seen = -1
         self.heard = time.monotonic()
-        """When the latest message from the hub arrived."""
+        """When the latest message from the hub arrived, or a large one was on its way."""
         self._beat_body: Any = {"step": 0, "slot": 0, "idle_s": 0.0}
         self._noted_at, self._looked_at = float("-inf"), float("-inf")
 
     def close(self) -> None:
         """Nothing is held open."""
+
+    def reset(self) -> None:
+        """Send every unanswered request again."""
+        with self._lock:
+            self._note_seen = -1  # a hub on another host numbers its notes by another clock
+            for request in self._requests.values():
+                request.lost |= request.sent and request.answer is None
 
     # ---- as HubLink ------------------------------------------------------------------------------------------------
 
@@ -205,7 +222,7 @@ class SpoolLink:
     # ---- joining and leaving ---------------------------------------------------------------------------------------
 
     def _join(self, body: dict[str, Any]) -> Answer:
-        body = body | {"key": state_key(body["state"])}
+        body = body | {"key": state_key(body["state"]), "replaces": self._replaces}
         with self._lock:
             request = self._requests.get("join")
             if request is None or request.lost or not is_same_join(request.body, body):
@@ -256,8 +273,21 @@ class SpoolLink:
                 raise RequestError("stranger", self._stranger)
         return Alive(member=True).to_json()
 
+    def _watch_transfers(self, since: float) -> None:
+        """Report a response whose parts have grown, or a state that the mirror is uploading out of sight."""
+        open_ = [request for request in self._requests.values() if request.sent and request.answer is None]
+        member = f"{self._member.island}.{self._member.incarnation}"
+        prefixes = tuple(f"{request.kind}.{member}.{request.sequence}." for request in open_)
+        before = self._downloaded
+        self._downloaded = sum(bytes_in(folder, prefixes) for folder in self._download_folders)
+        is_uploading = any(request.kind == "join" and request.parts for request in open_)
+        if is_uploading or self._downloaded not in (0, before):
+            self.heard = time.monotonic()
+            self._transferred(since)
+
     def _note(self) -> None:
         """Write a heartbeat that lists consumed and corrupt files, replacing the previous one."""
+        self._watch_transfers(max(self._noted_at, time.monotonic() - 2 * self._notes_s))
         self._read &= self._inbox.listed
         here = {n.sequence for n in self._outbox.names(lambda n: n.member == self._member)}
         for request in self._requests.values():  # a site deletes old files
@@ -504,6 +534,17 @@ def is_same_join(sent: Mapping[str, Any], body: Mapping[str, Any]) -> bool:
     return {**sent, "step": 0} == {**body, "step": 0}
 
 
+def bytes_in(folder: Path, prefixes: tuple[str, ...]) -> int:
+    """Sum the sizes of the files below a folder whose names begin with a prefix, also after a mirror's leading dot."""
+    total = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            if name.lstrip(".").startswith(prefixes):
+                with suppress(OSError):  # the mirror has just renamed it
+                    total += os.lstat(os.path.join(parent, name)).st_size
+    return total
+
+
 def read_part(path: Path, into: torch.Tensor) -> None:
     """Fill a flat uint8 tensor, sharded or not, with a part's bytes. Raises Damaged or OSError."""
     if not isinstance(into, ShardedTensor):
@@ -527,7 +568,7 @@ class SpoolTransport(HubTransport):
 
     notes_s = NOTES_S
     withdraw_s = 10.0  # a working mirror takes a few seconds each way
-    offline_timeout_s = 0.0  # the hub writes to a spool only when it has news
+    offline_timeout_s = 0.0  # a hub before 0.5.0 writes to a spool only when it has news
     passes = 1  # the island learns of newer commits with its first slot
 
     def __init__(
@@ -558,4 +599,7 @@ class SpoolTransport(HubTransport):
 
         folder, token = Path(self._config.dir), self._config.token_file
         key = digest(read_token(token)) if token else b""
-        return SpoolLink(folder, hello.run_id, hello.member, hello.started, holds, self.notes_s, key)
+        transferred = self._connection.count_transfer
+        return SpoolLink(
+            folder, hello.run_id, hello.member, hello.started, holds, self.notes_s, key, transferred
+        )

@@ -1,0 +1,29 @@
+"""After any faults have ended, every island's work is merged again. With real sockets, TLS and a faulty proxy."""
+
+import pytest
+
+from tests.helpers.liveness.search import searching
+from tests.helpers.liveness.sockets import SocketDeployment
+from tests.helpers.seeds import single_seeds
+
+FAULTS, FAULTS_S = 6, 6.0
+INTERVALS, TIMEOUTS_S = 10, 30.0
+"""After the faults, three merges of every island and fragment take at most these intervals plus this time."""
+
+REGRESSIONS = ()
+
+
+def run_seed(folder, seed):
+    """Odd seeds leave the islands their timeout. In the others, the client must recover by itself."""
+    with searching(SocketDeployment, folder, seed, unmerged_timeout_s=seed % 2 * 4.0) as search:
+        limit_s = INTERVALS * search.interval_s + TIMEOUTS_S
+        search.require_merges(limit_s, merges=1)
+        search.inject(FAULTS, FAULTS_S)
+        took_s = search.require_merges(limit_s)
+        search.require_sound_history()
+    return took_s / limit_s
+
+
+@pytest.mark.parametrize("seed", single_seeds(ci=0, slow=8, sweep=100, pinned=REGRESSIONS))
+def test_every_island_is_merged_again_after_the_faults_end(tmp_path, seed):
+    run_seed(tmp_path, seed)
