@@ -157,7 +157,7 @@ class Search:
             site.method.setup.drain.request("walltime")
         return partial(setattr, site, "queued_until", 0.0)
 
-    def _faults(self, site):
+    def faults(self, site):
         hub = self.deployment
         return {
             "hub crash": hub.crash_hub,
@@ -176,7 +176,7 @@ class Search:
         rng, events, begin = self.rng, [], self.clock.now
         for _ in range(count):
             site = rng.choice(self.sites)
-            name, fault = rng.choice(sorted(self._faults(site).items()))
+            name, fault = rng.choice(sorted(self.faults(site).items()))
             start = begin + rng.uniform(0, 0.8 * seconds)
             stop = min(begin + seconds, start + seconds * rng.choice([0.02, 0.1, 0.3, 0.8]) * rng.random())
             ending = []

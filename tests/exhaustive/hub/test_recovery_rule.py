@@ -1,0 +1,124 @@
+"""An island whose work is not merged reconnects, restarts and gives up, and its hub raises an alert. Slow ones do not."""
+
+import json
+from functools import partial
+
+import pytest
+
+from tests.helpers.liveness.search import searching
+from tests.helpers.liveness.virtual import STEP_S, Https, Spool, VirtualDeployment
+from torchtitan_diloco.exchange.hub_client.spool import STAGING, SpoolLink
+from torchtitan_diloco.hub.watches import Watches
+from torchtitan_diloco.observe.reading import NEVER_MERGED, UNMERGED
+from torchtitan_diloco.observe.summary.watch import judge
+
+TIMEOUT_S = 120.0
+METHODS = pytest.mark.parametrize("method", ["decoupled", "diloco"])
+WAYS = pytest.mark.parametrize("way", [(Https, 0.1), (Spool, 4.0)], ids=["https", "spool"])
+
+
+@pytest.fixture
+def run_of(tmp_path):
+    def run(method, *links, timeout_s=TIMEOUT_S):
+        options = {"unmerged_timeout_s": timeout_s, "links": links}
+        return searching(VirtualDeployment, tmp_path, 3, method, len(links), **options)
+
+    return run
+
+
+def actions(search, island=0):
+    lines = (search.folder / f"island-{island}/events.jsonl").read_text().splitlines()
+    return [event["action"] for event in map(json.loads, lines) if event["event"] == "unmerged"]
+
+
+def alerts_within(search, seconds):
+    """Run on, and return the time after which the hub first has an alert for each island."""
+    watches, began, found = Watches(search.deployment.hub, None, {}, 0.0), search.clock.now, {}
+    while search.clock.now < began + seconds:
+        watches.look({}, (), {})
+        found = {i: search.clock.now - began for i, watch in watches.current.items() if judge(watch)} | found
+        search.clock.run(5.0)
+    return found
+
+
+@METHODS
+@WAYS
+def test_a_cut_off_island_reconnects_restarts_and_gives_up_without_losing_work(run_of, method, way):
+    with run_of(method, way) as search:
+        (site,) = search.sites
+        search.require_merges(200)
+        heal = site.link.begin("outages")
+        search.clock.run(10 * TIMEOUT_S, lambda: search.stops[NEVER_MERGED])
+        assert search.stops == {UNMERGED: 1, NEVER_MERGED: 1}
+        assert actions(search) == ["reconnect", "restart", "restart"]
+        heal()
+        search.require_merges(300)
+        search.require_sound_history()
+        assert site.method.token_account.counts().lost.keys() <= {"overwrite"}
+
+
+@METHODS
+@pytest.mark.parametrize("timeout_s", [0.0, TIMEOUT_S])
+def test_reconnecting_repeats_the_requests_that_a_hub_has_ignored(run_of, method, timeout_s):
+    with run_of(method, (Spool, 4.0), timeout_s=timeout_s) as search:
+        search.require_merges(200)
+        (reader,) = search.deployment._readers
+        reader._handle, handle = partial(ignore, ignored := set()), reader._handle
+        search.clock.run(30)
+        reader._handle = handle
+        search.require_merges(800)
+        assert ignored and actions(search) == ["reconnect", "merged"] and not search.stops
+
+
+async def ignore(ignored, sender, message):
+    ignored.add(message.name)
+    return True
+
+
+@METHODS
+@pytest.mark.parametrize("way", [(Https, 100.0), (Spool, 100.0)], ids=["https", "spool"])
+def test_a_link_that_takes_many_intervals_is_no_fault(run_of, method, way):
+    with run_of(method, way) as search:
+        assert way[1] > 6 * search.interval_s
+        assert alerts_within(search, 1500) == {}
+        assert search.history.merges and actions(search) == [] and not search.stops
+
+
+@METHODS
+@WAYS
+def test_a_long_first_compilation_and_long_saves_are_no_fault(run_of, method, way):
+    with run_of(method, way) as search:
+        (site,) = search.sites
+        site.step_s = 5 * TIMEOUT_S
+        search.clock.at(60, partial(setattr, site, "step_s", STEP_S))
+        site._save = lambda learner, seconds=0.0: search.clock.sleep(2 * TIMEOUT_S)
+        assert alerts_within(search, 1500) == {}
+        assert search.history.merges and actions(search) == [] and not search.stops
+
+
+def test_a_long_download_through_a_spool_is_no_fault(run_of):
+    with run_of("decoupled", (Spool, 4.0)) as search:
+        (site,) = search.sites
+        search.require_merges(200)
+        heal = site.link.begin("outages")  # the mirror is busy with one large response
+        search.clock.run(3 * STEP_S)
+        link: SpoolLink = site.method.transport._connection.link
+        name = f"log.0.job1.{link._requests['log'].sequence}.{64 * '0'}.bin.partial"
+        (site.link.site / STAGING).mkdir()
+        for size in range(1, 100):
+            (site.link.site / STAGING / name).write_bytes(bytes(size))
+            search.clock.run(TIMEOUT_S / 20)
+        heal()
+        search.require_merges(200)
+        assert actions(search) == [] and not search.stops
+
+
+@METHODS
+@WAYS
+@pytest.mark.parametrize("fault", ["dead link", "crash"])
+def test_a_fault_that_lasts_raises_an_alert_within_ten_minutes(run_of, method, way, fault):
+    with run_of(method, (Https, 0.1), way, timeout_s=0.0) as search:
+        search.require_merges(300)
+        search.clock.at(search.clock.now + 100, search.faults(search.sites[1])[fault])
+        found = alerts_within(search, 100 + 620)
+        assert found.keys() == {1} and found[1] <= 100 + 600
