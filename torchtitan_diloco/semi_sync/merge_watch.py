@@ -64,7 +64,9 @@ class MergeWatch:
             self._joining_s += seconds
             self._merged = self._merged_tokens()
             if 0 < transport.unmerged_timeout_s < transport.offline_s:
-                self._give_up(transport, "no response from", transport.offline_s, transport.unmerged_timeout_s)
+                self._give_up(
+                    transport, "no response from", transport.offline_s, transport.unmerged_timeout_s
+                )
         elif not (waiting := transport.waiting()) or isinstance(waiting.target, str):
             self._count(transport, seconds)
 
@@ -78,7 +80,9 @@ class MergeWatch:
 
     def _count(self, transport: HubTransport, seconds: float) -> None:
         timeout_s = transport.unmerged_timeout_s
-        if self._joining_s:  # a join takes a round trip or more, but it may also have waited for other islands
+        if (
+            self._joining_s
+        ):  # a join takes a round trip or more, but it may also have waited for other islands
             self._gaps_s.append(min(self._joining_s, timeout_s or RECONNECT_S))
             self._joining_s = 0.0
         transferring_s = max(0.0, transport.transfer_s - self._transfer_s)
@@ -95,7 +99,9 @@ class MergeWatch:
         elif self._unmerged_s > (limit_s := reconnect_s * 2**self._reconnects):
             self._reconnects += 1
             logger.warning(
-                "nothing was merged for %.0f s of training; reconnecting to %s", self._unmerged_s, transport.address
+                "nothing was merged for %.0f s of training; reconnecting to %s",
+                self._unmerged_s,
+                transport.address,
             )
             self._record("reconnect", self._unmerged_s, limit_s)
             transport.reconnect()

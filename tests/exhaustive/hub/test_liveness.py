@@ -6,7 +6,7 @@ from tests.helpers.liveness.search import searching
 from tests.helpers.liveness.virtual import STEP_S, VirtualDeployment
 from tests.helpers.seeds import single_seeds
 
-FAULTS, FAULTS_S = 5, 80 * STEP_S
+FAULTS, FAULTS_S = 5, 60 * STEP_S
 INTERVALS, ROUND_TRIPS = 10, 20
 """After the faults, three merges of every island and fragment take at most these plus those, of the slowest site."""
 

@@ -63,7 +63,10 @@ class FaultyProxy:
             await self._pass("connect", greeting, near, near)
             answers, far = await asyncio.open_connection("127.0.0.1", self.target)
             flights = [0]
-            pumps = [self._pump(reader, far, near, flights, "request"), self._pump(answers, near, near, flights, "response")]
+            pumps = [
+                self._pump(reader, far, near, flights, "request"),
+                self._pump(answers, near, near, flights, "response"),
+            ]
             await asyncio.gather(*pumps)
         except TimeoutError:
             if far:
@@ -103,5 +106,7 @@ class FaultyProxy:
 
 def reset(writer):
     with suppress(OSError):
-        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        writer.get_extra_info("socket").setsockopt(
+            socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0)
+        )
     writer.transport.abort()

@@ -194,12 +194,17 @@ class Search:
     def require_merges(self, seconds, merges=MERGES):
         """Require that every island's work reaches every fragment ``merges`` times. Return the time that took."""
         began, seen = self.clock.now, [-1, None]
-        everything = [(index, site.island.id) for index in range(self.config.fragments) for site in self.sites]
+        everything = [
+            (index, site.island.id) for index in range(self.config.fragments) for site in self.sites
+        ]
 
         def lacking():
             if seen[0] != len(self.history.merges):
                 merged = self.history.since(began)
-                seen[:] = len(self.history.merges), {i for index, i in everything if merged[index, i] < merges}
+                seen[:] = (
+                    len(self.history.merges),
+                    {i for index, i in everything if merged[index, i] < merges},
+                )
             return seen[1]
 
         self.clock.run(seconds, lambda: not lacking())

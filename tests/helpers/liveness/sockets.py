@@ -92,7 +92,9 @@ class ProxiedLink:
         return {f"the proxy {a} in the {p}": partial(begin, p, a) for p in PHASES for a in ACTIONS}
 
     def transport(self, island, merge):
-        config = TransportConfig(kind="hub", urls=[self.deployment.url], ca_file=self.deployment.ca, streams=2)
+        config = TransportConfig(
+            kind="hub", urls=[self.deployment.url], ca_file=self.deployment.ca, streams=2
+        )
         transport = HubTransport(island, LighthouseConfig(heartbeat_interval_s=0.3), config, merge)
         transport._session._overdue = True  # the first job does not wait for the others
         self.transports.append(transport)
@@ -104,7 +106,9 @@ class ProxiedLink:
             transport = self.transports.pop()
             transport._connection.closed.set()
             transport.result = transport.check = transport.await_uploads = mock.Mock(side_effect=Killed)
-            transport._connection.raise_if_closed = transport._connection.pause = mock.Mock(side_effect=Killed)
+            transport._connection.raise_if_closed = transport._connection.pause = mock.Mock(
+                side_effect=Killed
+            )
             if transport._connection.link:
                 transport._connection.link.close()
 
@@ -121,7 +125,9 @@ class SocketDeployment:
         stack.callback(self.proxy.close)
         # Only the proxy knows where the hub's name leads.
         self.url = f"https://{HOST}" if self.tunnels else f"https://127.0.0.1:{self.proxy.port}"
-        environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
+        environment = {
+            name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")
+        }
         environment |= {"HTTPS_PROXY": f"http://127.0.0.1:{self.proxy.port}"} if self.tunnels else {}
         stack.enter_context(mock.patch.dict(os.environ, environment, clear=True))
         for name, values in SHORTER.items():
@@ -156,7 +162,9 @@ class SocketDeployment:
     def _start_hub(self):
         disk = DiskPolicy(self.rng.choice([0.0, 3600.0]), milestone_interval=4)
         cert, key = self._certificate
-        server = HubServer("127.0.0.1", 0, "run", Timeouts(LEASE_S), self._folder, cert=cert, key=key, disk=disk)
+        server = HubServer(
+            "127.0.0.1", 0, "run", Timeouts(LEASE_S), self._folder, cert=cert, key=key, disk=disk
+        )
         tick = server._server.on_tick
 
         async def on_tick(counter):
@@ -196,7 +204,9 @@ class SocketDeployment:
 
     def lose_state(self):
         end = self.crash_hub()
-        epoch = (self._folder / "epoch").read_bytes()  # restarts here outrun the clock that a new folder counts by
+        epoch = (
+            self._folder / "epoch"
+        ).read_bytes()  # restarts here outrun the clock that a new folder counts by
         shutil.rmtree(self._folder)
         self._folder.mkdir()
         (self._folder / "epoch").write_bytes(epoch)

@@ -1,48 +1,71 @@
 """The parts of ``threading`` and ``time`` that the hub client uses, on a virtual clock."""
 
 import math
-import threading
 from concurrent.futures import Future
 from contextlib import nullcontext, suppress
+from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
+
+from greenlet import getcurrent, greenlet
 
 from benchmarks.harness.virtual_clock import VirtualClock
 from benchmarks.harness.virtual_network import Killed
 
+ALIVE = SimpleNamespace(killed=False)
+
+
+@dataclass(eq=False, slots=True)
+class Waiter:
+    until: float
+    ready: object
+    task: greenlet | None
+
 
 class ProcessClock(VirtualClock):
-    """A clock whose tasks belong to processes. A killed process raises ``Killed`` in each of its tasks."""
+    """A clock whose tasks belong to processes. A killed process raises ``Killed`` in each of its tasks.
+
+    The tasks are greenlets, because every island has several threads that poll, and real threads switch far more slowly.
+    """
 
     def __init__(self):
         super().__init__(lambda: None)
-        self._local = threading.local()
+        self._root = getcurrent()
 
     def new_process(self):
         """Move the calling task, and the tasks that it spawns from now on, to a new process."""
-        self._local.process = SimpleNamespace(killed=False)
-        return self._local.process
+        getcurrent().process = SimpleNamespace(killed=False)
+        return getcurrent().process
 
     def spawn(self, task):
-        process = getattr(self._local, "process", None) if self.in_task else None
-
         def run():
-            self._local.process = process
             with suppress(Killed):
                 self.sleep(0.0)
                 task()
 
-        super().spawn(run)
+        child = greenlet(run, self._root)
+        child.process = getattr(getcurrent(), "process", None)
+        self._waiters.append(Waiter(self.now, bool, child))
 
-    def sleep(self, seconds, ready=lambda: False):
-        process = getattr(self._local, "process", None)
-        if process is None:
-            super().sleep(seconds, ready)
-            return
+    def sleep(self, seconds, ready=bool):
+        task = getcurrent()
+        process = task.process or ALIVE
         if not process.killed:
-            super().sleep(seconds, lambda: process.killed or ready())
+            self._waiters.append(Waiter(self.now + seconds, ready, task))
+            self._root.switch()
         if process.killed:
             raise Killed
+
+    def kill(self, process):
+        process.killed = True
+        for waiter in self._waiters:
+            if waiter.task and waiter.task.process is process:
+                waiter.until = self.now
+
+    def run(self, seconds, ready=bool):
+        self._waiters.append(Waiter(self.now + seconds, ready, None))
+        while (task := self._next().task) is not None:
+            task.switch()
 
     def wait_for(self, ready, timeout=None):
         if not ready() and timeout != 0:
@@ -128,8 +151,8 @@ class RLock:
         self._clock, self._owner, self._depth = clock, None, 0
 
     def __enter__(self):
-        me = threading.get_ident()
-        if self._depth and self._owner != me:
+        me = getcurrent()
+        if self._depth and self._owner is not me:
             self._clock.wait_for(lambda: not self._depth)
         self._owner = me
         self._depth += 1

@@ -232,8 +232,12 @@ class Spool(Way):
         return super().faults() | {"full spool at the hub": partial(self.begin, "hub_is_full")}
 
     def refuses(self, path):
-        return (self.is_full and path.startswith(str(self.site))) or (
-            self.hub_is_full and path.startswith(str(self.hub))
+        """Whether a write fails. On a full disk some succeed, because files are deleted too."""
+        is_full = self.is_full if path.startswith(str(self.site)) else self.hub_is_full
+        return (
+            is_full
+            and path.startswith((str(self.site), str(self.hub)))
+            and self.deployment.rng.random() < 0.7
         )
 
     def mirror(self):
@@ -287,7 +291,7 @@ class VirtualDeployment:
         self._requests = []  # of the operator, who repeats them until the hub is there
         self._policy = DiskPolicy(save_interval_s=rng.choice([0.0, 3600.0]))
         self._patch(stack)
-        self.clock.at(0.0, self._tick)
+        self._tick()
 
     def _patch(self, stack):
         def patch(name, **values):
@@ -310,15 +314,20 @@ class VirtualDeployment:
         patch(CLIENT + "spool", LOOK_S=POLL_S)
         patch("hub.spool", KEEPALIVE_S=15.0)  # the islands' timeout is far shorter here than in a real run
         patch("net.spool_files", write_whole=write_whole)
-        stack.enter_context(mock.patch.object(spool_files.Name, "parse", lru_cache(None)(spool_files.Name.parse)))
-        stack.enter_context(mock.patch("os.fsync"))
+        stack.enter_context(
+            mock.patch.object(spool_files.Name, "parse", lru_cache(None)(spool_files.Name.parse))
+        )
+        stack.enter_context(mock.patch("os.fsync", lambda descriptor: None))
+        stack.enter_context(torch.enable_grad())  # restores the mode, which all tasks share
 
     def link(self, island):
         rng = self.rng
         kinds = [(Https, rng.choice([0.1, 1.0])), *2 * [(Spool, rng.choice(ROUND_TRIPS_S))]]
         kind, seconds = self._links[island] if self._links else rng.choice(kinds)
         way = kind(self, island, seconds)
-        self.spools += [way] if kind is Spool else []
+        if kind is Spool:
+            self.spools.append(way)
+            self._readers.append(self._reader(way))
         return way
 
     def run_job(self, site):
@@ -327,7 +336,7 @@ class VirtualDeployment:
         def job():
             process = self._processes[site.island.id] = self.clock.new_process()
             result.append(site.run_job())
-            process.killed = True
+            self.clock.kill(process)
 
         self.clock.spawn(job)
         self.clock.wait_for(lambda: result)
@@ -335,7 +344,7 @@ class VirtualDeployment:
 
     def kill(self, site):
         if process := self._processes.get(site.island.id):
-            process.killed = True
+            self.clock.kill(process)
 
     def close(self, have_ended):
         self._stops += 1
@@ -376,7 +385,10 @@ class VirtualDeployment:
         now = lambda: self.clock.now // POLL_S * POLL_S - self._frozen_s
         self.hub = Hub(Timeouts(LEASE_S), self.disk, now, log=self.disk.log, disk=self._policy)
         self._service = mock.Mock(hub=self.hub, access=Access())
-        self._readers = [DirectReader(s.hub, self._service, "run", 86400.0, None) for s in self.spools]
+        self._readers = [self._reader(spool) for spool in self.spools]
+
+    def _reader(self, spool):
+        return DirectReader(spool.hub, self._service, "run", 86400.0, None)
 
     def _stop_hub(self):
         self.hub = self._job = None
@@ -408,7 +420,9 @@ class VirtualDeployment:
             if self.hub.run.is_merging:
                 return False
             if self.hub.run.state and self.disk.kept:
-                finish(Rollbacks(self._service, False)._return_to(self.rng.choice(self.disk.kept[-8:]), False))
+                finish(
+                    Rollbacks(self._service, False)._return_to(self.rng.choice(self.disk.kept[-8:]), False)
+                )
             return True
 
         self._requests.append(request)

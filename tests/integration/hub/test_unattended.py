@@ -65,7 +65,11 @@ def test_both_sites_are_merged_after_a_restart_a_freeze_and_a_rollback(tmp_path,
         for i, site in enumerate(sites):
 
             def is_merged(i=i, site=site):
-                merged = [e["fragment"] for e in site.events(i, "round") if e["t"] > since and i in e["participants"]]
+                merged = [
+                    e["fragment"]
+                    for e in site.events(i, "round")
+                    if e["t"] > since and i in e["participants"]
+                ]
                 return all(merged.count(fragment) >= 2 for fragment in range(FRAGMENTS))
 
             site.until(is_merged, 200)
@@ -74,17 +78,33 @@ def test_both_sites_are_merged_after_a_restart_a_freeze_and_a_rollback(tmp_path,
         stack.callback(hub.kill)
         hub.start()
         url = f"https://{HOST}:{hub.port}"
-        command = [sys.executable, "-m", "torchtitan_diloco", "forward", "--bind", "127.0.0.1", "--port", "0", url]
+        command = [
+            sys.executable,
+            "-m",
+            "torchtitan_diloco",
+            "forward",
+            "--bind",
+            "127.0.0.1",
+            "--port",
+            "0",
+            url,
+        ]
         forward = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
         stack.callback(forward.terminate)
-        environment = real_run.offline() | {"https_proxy": forward.stdout.readline().strip().partition("=")[2]}
+        environment = real_run.offline() | {
+            "https_proxy": forward.stdout.readline().strip().partition("=")[2]
+        }
         monkeypatch.setattr(real_run, "offline", lambda: environment)
         stack.enter_context(Mirror(tmp_path / "spool", tmp_path / "site1/spool", MIRROR_S))
         recipe["transport"] |= {"urls": [url], "ca_file": authority}
         (tmp_path / "recipe.toml").write_text(tomli_w.dumps(recipe))
         for i, kind in enumerate(("hub", "spool")):
-            options = f"--island.id {i} --transport.kind {kind} --debug.pace_step_seconds {STEP_S * (1 + i / 2)}"
-            sites.append(HandStarted(tmp_path / f"site{i}", tmp_path / "recipe.toml", *options.split(), name=RUN))
+            options = (
+                f"--island.id {i} --transport.kind {kind} --debug.pace_step_seconds {STEP_S * (1 + i / 2)}"
+            )
+            sites.append(
+                HandStarted(tmp_path / f"site{i}", tmp_path / "recipe.toml", *options.split(), name=RUN)
+            )
             stack.callback(sites[i].stop)
         await_merges()
 

@@ -451,9 +451,13 @@ class SpoolLink:
 
     def _send(self, request: Request, parts: Mapping[str, dict[str, Any]] | None = None) -> None:
         request.parts = dict(parts or {})
-        self._outbox.send(
-            request.kind, self._member, request.sequence, self._started, request.body, request.parts
-        )
+        try:
+            self._outbox.send(
+                request.kind, self._member, request.sequence, self._started, request.body, request.parts
+            )
+        except OSError:
+            request.lost = True  # or the next attempt would wait for its answer
+            raise
         request.sent = True
 
     def _await(self, request: Request, seconds: float) -> Message | None:

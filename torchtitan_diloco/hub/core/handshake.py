@@ -43,6 +43,8 @@ class Handshake:
         if owed := self.uploads.owed(hello.member, hello.spec.sizes) or self.records.missing(hello):
             return SendState(owed)
         generation = self._generation
+        held = self._run.state
+        followers = [each.member.island for each in self._membership.all() if each.offered]
         if mine is None:
             reply = self._bootstrap(entry)
         elif not self._membership.members and not self._run.open:
@@ -51,6 +53,8 @@ class Handshake:
             reply = self._overtake(entry)
         else:
             return self._offer_state(entry)
+        if self._run.state is not held:
+            policy.overtaken(followers)
         if self._generation != generation:
             self._discard_deltas(policy)
         if isinstance(reply, TakeState):

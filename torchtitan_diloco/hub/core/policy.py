@@ -1,7 +1,7 @@
 """The interface of a round policy, which decides when a slot is merged and with whom."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -91,6 +91,9 @@ class RoundPolicy(ABC):
 
     def discard(self, island: int) -> None:  # noqa: B027 - only a policy that keeps deltas between slots needs it
         """Discard the deltas of an evicted island."""
+
+    def overtaken(self, islands: Iterable[int]) -> None:  # noqa: B027 - likewise
+        """Learn that a joiner's longer history has replaced the state from which these islands were training."""
 
     def release(self, joiner: Member) -> bool:
         """Return whether the outcomes of the joiner's earlier incarnations allow it to join."""

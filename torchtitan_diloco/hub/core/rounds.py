@@ -7,7 +7,7 @@ A submission is numbered by the first slot that could merge it. A slot's record 
 """
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -65,6 +65,8 @@ class QuorumRounds(RoundPolicy):
         self._started = hub.now()
         self._scheduled = 0  # the run's progress at the last ``advance``
         self._arrivals_to_skip = 0
+        self._oldest_bases: dict[int, list[int]] = {}  # by island and fragment; see ``overtaken``
+        self._presumed: dict[tuple[int, int], int] = {}  # island and number -> slot; see ``_presume_merged``
 
     # ---- requests --------------------------------------------------------------------------------------------------
 
@@ -75,7 +77,9 @@ class QuorumRounds(RoundPolicy):
     def announce(self, member: Member, header: Header) -> dict[str, Any]:
         """Accept a submission's header and return ``outcome``. Raises RequestError."""
         hub = self._hub
-        if self.outcome(member, header.slot)["status"] == "unknown":
+        if self.outcome(member, header.slot)["status"] == "unknown" and not self._presume_merged(
+            member, header
+        ):
             upload = None
             if header.finite and header.steps > 0:
                 upload = self._run.backend.upload(
@@ -84,6 +88,24 @@ class QuorumRounds(RoundPolicy):
             version = self._state.states[header.fragment].version
             self._inbox.add(member, Submission(header, hub.now(), upload, version))
         return self.outcome(member, header.slot)
+
+    def _presume_merged(self, member: Member, header: Header) -> bool:
+        """Count a delta as merged if a hub that has since lost its receipts may have merged it. Return whether it did.
+
+        That takes a slot of its fragment which neither this hub nor the island has seen, and samples that the run has
+        committed. If another fragment has committed them instead, this one misses a delta, but none counts twice.
+        """
+        unseen = max(header.slot, self._membership[member].state["slot"])
+        slot = unseen + (header.fragment - unseen) % len(self._state.states)
+        if slot >= self._run.receipts_of(member.island).since:
+            return False
+        committed = self._state.committed_positions()
+        if not self._is_usable(header) or any(
+            end > committed.get(name, 0) for name, end in header.positions.items()
+        ):
+            return False
+        self._presumed[member.island, header.slot] = slot
+        return True
 
     def upload(self, member: Member, number: int, nbytes: int | None = None) -> Upload:
         """Return the buffer for a submission's payload. Raises RequestError."""
@@ -100,6 +122,8 @@ class QuorumRounds(RoundPolicy):
             return Pending("quorum", [], found.upload.missing() if found.upload else []).to_json()
         if record := self._run.receipts.consumer(member.island, number):
             return Consumed(record.slot, record.participants, describe_outliers(record.outliers)).to_json()
+        if (presumed := self._presumed.get((member.island, number))) is not None:
+            return Consumed(presumed, (member.island,), "").to_json()
         if any(slot.numbers.get(member.island) == number for slot in self._run.open.values()):
             return Pending("merge", [], []).to_json()
         return Unknown().to_json()
@@ -125,6 +149,13 @@ class QuorumRounds(RoundPolicy):
     def discard(self, island: int) -> None:
         """Discard all of an island's submissions."""
         self._inbox.discard(lambda sender, _: sender.island == island)
+        self._oldest_bases.pop(island, None)
+        self._presumed = {key: slot for key, slot in self._presumed.items() if key[0] != island}
+
+    def overtaken(self, islands: Iterable[int]) -> None:
+        """Drop the work that these islands began on older versions. The longer history may hold the same samples."""
+        self._oldest_bases = dict.fromkeys(islands, [held.version for held in self._state.states])
+        self._presumed = {}
 
     def release(self, joiner: Member) -> bool:
         """Discard the submissions of the joiner's earlier incarnations, which it restores from its checkpoint.
@@ -308,6 +339,8 @@ class QuorumRounds(RoundPolicy):
         held = self._state.states[header.fragment]
         same_history = header.version == 0 or header.lineage[:MARK] in held.trail
         recent = 0 <= self._staleness(header) <= self._options.max_staleness
+        if bases := self._oldest_bases.get(header.island):
+            recent &= header.version >= bases[header.fragment]
         return header.finite and header.steps > 0 and header.tokens > 0 and same_history and recent
 
     def _close(self, number: int) -> SlotFailure | None:
