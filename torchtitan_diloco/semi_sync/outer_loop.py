@@ -295,10 +295,17 @@ class OuterLoop(SemiSync):
         if isinstance(self.data, LeasedData):
             self.data.meet(joined.present)
             self._adopt_leases(change)
-        elif self.data.reassigns or joined.new_member or change.diverged or keeps_nothing:
+        elif self.data.reassigns or change.diverged or keeps_nothing:
             self.data.enter(self.outer, joined.present, healed=bool(change.changed))
-        else:
+        elif not joined.new_member:
             self.data.catch_up(self.outer)
+        elif change.changed and joined.receipts is not None:
+            # Reading samples again would merge them twice into the fragments that keep their progress. Without a hub the
+            # island does so all the same, because the audit could not tell what a later fork abandons.
+            self.data.enter(self.outer, joined.present, healed=False)
+            self.data.catch_up(self.outer)
+        else:
+            self.data.enter(self.outer, joined.present, healed=bool(change.changed))
         if joined.heals:
             self.setup.trace.event("heal", **asdict(joined.as_one_heal()))
         if not change.replaced:

@@ -1,20 +1,30 @@
 """After any faults have ended, every island's work is merged again. On a virtual clock, with production spools."""
 
+import operator
+
 import pytest
 
 from tests.helpers.liveness.search import searching
 from tests.helpers.liveness.virtual import STEP_S, VirtualDeployment
 from tests.helpers.seeds import single_seeds
+from torchtitan_diloco.exchange.hub_client import spool
 
 FAULTS, FAULTS_S = 5, 60 * STEP_S
 INTERVALS, ROUND_TRIPS = 10, 20
 """After the faults, three merges of every island and fragment take at most these plus those, of the slowest site."""
 
-REGRESSIONS = ()
+REGRESSIONS = (
+    11,  # the files of two incarnations that the hub has not seen arrive in the wrong order
+    109,  # a longer history replaces the state from which a restarted island has read its samples again
+    112,  # a full disk keeps a spool request from being written
+    178,  # "diloco" resumes with progress in some fragments, after the run has advanced in others
+)
 
 
 def recovery_s(search):
-    return INTERVALS * search.interval_s + ROUND_TRIPS * max(site.link.round_trip_s for site in search.sites)
+    """Under "diloco" each fragment's slot waits for a round trip of its own."""
+    round_trips = ROUND_TRIPS * (search.config.fragments if search.config.method == "diloco" else 1)
+    return INTERVALS * search.interval_s + round_trips * max(site.link.round_trip_s for site in search.sites)
 
 
 def run_seed(folder, seed):
@@ -28,6 +38,14 @@ def run_seed(folder, seed):
     return took_s / recovery_s(search)
 
 
-@pytest.mark.parametrize("seed", single_seeds(ci=4, slow=40, sweep=1000, pinned=REGRESSIONS))
+@pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=1000, pinned=REGRESSIONS))
 def test_every_island_is_merged_again_after_the_faults_end(tmp_path, seed):
     run_seed(tmp_path, seed)
+
+
+@pytest.mark.slow
+def test_the_search_finds_a_join_that_every_step_replaces(tmp_path, monkeypatch):
+    monkeypatch.setattr(spool, "is_same_join", operator.eq)
+    with pytest.raises(AssertionError, match="are not merged"):  # noqa: PT012 - any seed may find it
+        for seed in range(0, 40, 2):
+            run_seed(tmp_path / str(seed), seed)

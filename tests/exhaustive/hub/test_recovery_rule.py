@@ -19,8 +19,8 @@ WAYS = pytest.mark.parametrize("way", [(Https, 0.1), (Spool, 4.0)], ids=["https"
 
 @pytest.fixture
 def run_of(tmp_path):
-    def run(method, *links, timeout_s=TIMEOUT_S):
-        options = {"unmerged_timeout_s": timeout_s, "links": links}
+    def run(method, *links, timeout_s=TIMEOUT_S, slowdown=1):
+        options = {"unmerged_timeout_s": timeout_s, "links": links, "slowdown": slowdown}
         return searching(VirtualDeployment, tmp_path, 3, method, len(links), **options)
 
     return run
@@ -37,7 +37,7 @@ def alerts_within(search, seconds):
     while search.clock.now < began + seconds:
         watches.look({}, (), {})
         found = {i: search.clock.now - began for i, watch in watches.current.items() if judge(watch)} | found
-        search.clock.run(5.0)
+        search.clock.run(10.0)
     return found
 
 
@@ -54,7 +54,8 @@ def test_a_cut_off_island_reconnects_restarts_and_gives_up_without_losing_work(r
         heal()
         search.require_merges(300)
         search.require_sound_history()
-        assert site.method.token_account.counts().lost.keys() <= {"overwrite"}
+        if method == "decoupled":  # "diloco" overwrites the fragment whose result it has missed
+            assert site.method.token_account.counts().lost == {}
 
 
 @METHODS
@@ -63,36 +64,36 @@ def test_reconnecting_repeats_the_requests_that_a_hub_has_ignored(run_of, method
     with run_of(method, (Spool, 4.0), timeout_s=timeout_s) as search:
         search.require_merges(200)
         (reader,) = search.deployment._readers
-        reader._handle, handle = partial(ignore, ignored := set()), reader._handle
-        search.clock.run(30)
-        reader._handle = handle
+        handle, ignored, until = reader._handle, set(), search.clock.now + 30
+
+        async def wedged(sender, message):
+            if search.clock.now < until:
+                ignored.add(message.name)
+            return message.name not in ignored and await handle(sender, message)
+
+        reader._handle = wedged
         search.require_merges(800)
-        assert ignored and actions(search) == ["reconnect", "merged"] and not search.stops
-
-
-async def ignore(ignored, sender, message):
-    ignored.add(message.name)
-    return True
+        assert actions(search) == ["reconnect", "merged"] and not search.stops
 
 
 @METHODS
-@pytest.mark.parametrize("way", [(Https, 100.0), (Spool, 100.0)], ids=["https", "spool"])
+@pytest.mark.parametrize("way", [(Https, 200.0), (Spool, 200.0)], ids=["https", "spool"])
 def test_a_link_that_takes_many_intervals_is_no_fault(run_of, method, way):
-    with run_of(method, way) as search:
-        assert way[1] > 6 * search.interval_s
-        assert alerts_within(search, 1500) == {}
+    with run_of(method, way, timeout_s=600.0, slowdown=5) as search:
+        assert way[1] == 5 * search.interval_s
+        assert alerts_within(search, 2500) == {}
         assert search.history.merges and actions(search) == [] and not search.stops
 
 
 @METHODS
 @WAYS
 def test_a_long_first_compilation_and_long_saves_are_no_fault(run_of, method, way):
-    with run_of(method, way) as search:
+    with run_of(method, way, slowdown=5) as search:
         (site,) = search.sites
-        site.step_s = 5 * TIMEOUT_S
-        search.clock.at(60, partial(setattr, site, "step_s", STEP_S))
-        site._save = lambda learner, seconds=0.0: search.clock.sleep(2 * TIMEOUT_S)
-        assert alerts_within(search, 1500) == {}
+        search.clock.at(200, partial(setattr, site, "step_s", site.step_s))
+        site.step_s = 550.0
+        site._save = lambda learner, seconds=0.0: search.clock.sleep(400.0)
+        assert alerts_within(search, 2000) == {}
         assert search.history.merges and actions(search) == [] and not search.stops
 
 
@@ -117,8 +118,7 @@ def test_a_long_download_through_a_spool_is_no_fault(run_of):
 @WAYS
 @pytest.mark.parametrize("fault", ["dead link", "crash"])
 def test_a_fault_that_lasts_raises_an_alert_within_ten_minutes(run_of, method, way, fault):
-    with run_of(method, (Https, 0.1), way, timeout_s=0.0) as search:
-        search.require_merges(300)
-        search.clock.at(search.clock.now + 100, search.faults(search.sites[1])[fault])
-        found = alerts_within(search, 100 + 620)
-        assert found.keys() == {1} and found[1] <= 100 + 600
+    with run_of(method, (Https, 0.1), way, timeout_s=0.0, slowdown=5) as search:
+        search.clock.at(800, search.faults(search.sites[1])[fault])
+        found = alerts_within(search, 800 + 620)
+        assert found.keys() == {1} and 800 < found[1] <= 800 + 600

@@ -170,6 +170,16 @@ def test_overwritten_steps_are_lost(fleet_of):
     assert any('apply = "rebase"' in warning for warning in fleet.status()["warnings"])
 
 
+def test_a_crash_before_a_long_wait_in_the_queue_is_not_mistaken_for_a_fork(fleet_of, monkeypatch):
+    """The island's receipts are from several intervals after its checkpoint."""
+    monkeypatch.setattr("torchtitan_diloco.outer.lineage.KEPT", 4)
+    monkeypatch.setattr("torchtitan_diloco.hub.core.run.REMEMBERED", 4)
+    fleet = fleet_of([1, 1], 200, sync_every=4)
+    fleet.clock.at(55, fleet.sites[1].kill)
+    fleet.run(fleet.sites[0].run_job, partial(chain, fleet.sites[1], lambda: 1000, lambda: 100))
+    assert fleet.sites[1].jobs == 2 and not list(fleet.folder.glob("*/forks"))
+
+
 def test_a_long_wait_in_the_queue_is_not_mistaken_for_a_fork(fleet_of, monkeypatch):
     monkeypatch.setattr("torchtitan_diloco.outer.lineage.KEPT", 4)
     fleet = fleet_of([1, 1], 150)

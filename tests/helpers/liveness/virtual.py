@@ -139,7 +139,7 @@ class Connection:
             network.clock.sleep(until - network.clock.now, lambda seen=seen: network.changes != seen)
 
     def _transfer(self, size, moved):
-        for _ in range(pieces := int(self._way.transfer_s // STEP_S) + 1):
+        for _ in range(pieces := int(self._way.transfer_s // self._network.step_s) + 1):
             self._network.clock.sleep(self._way.transfer_s / pieces)
             self._call(lambda hub: None)
             moved(size // pieces)
@@ -204,7 +204,7 @@ class Https(Way):
         return f"HTTPS with transfers of {self.transfer_s:g} s"
 
     def _build(self, island, merge):
-        timing = LighthouseConfig(heartbeat_interval_s=LEASE_S / 4, patience_s=1800.0)
+        timing = LighthouseConfig(heartbeat_interval_s=self.deployment.lease_s / 4, patience_s=1800.0)
         transport = HubTransport(island, timing, TransportConfig(urls=["virtual"]), merge)
         transport.connect = lambda hello: Connection(self, hello.member)
         return transport
@@ -217,7 +217,7 @@ class Spool(Way):
 
     def __init__(self, deployment, island, mirror_s):
         super().__init__(deployment, island)
-        self.mirror_s, self.round_trip_s = mirror_s, mirror_s + 4 * POLL_S
+        self.mirror_s, self.round_trip_s = mirror_s, mirror_s + 4 * deployment.poll_s
         self.site, self.hub = (deployment.folder / f"spool-{island}-{end}" for end in ("site", "hub"))
         self._moving = set()
         self._routes = [(self.site, self.hub, "up/run"), (self.hub, self.site, "down/run")]
@@ -272,16 +272,20 @@ class Spool(Way):
             Path(path).write_bytes(data)
 
     def _build(self, island, merge):
-        timing = LighthouseConfig(heartbeat_interval_s=LEASE_S / 4, patience_s=SPOOL_PATIENCE_S)
+        timing = LighthouseConfig(
+            heartbeat_interval_s=self.deployment.lease_s / 4, patience_s=SPOOL_PATIENCE_S
+        )
         return SpoolTransport(island, timing, TransportConfig(kind="spool", dir=str(self.site)), merge)
 
 
 class VirtualDeployment:
-    """``hub`` is None while the hub is down. ``links`` fixes the islands' ways, as (class, seconds)."""
+    """``hub`` is None while the hub is down. ``links`` fixes the islands' ways, as (class, seconds).
 
-    step_s = STEP_S
+    ``slowdown`` stretches steps, polling and heartbeats, which makes long waits cheap.
+    """
 
-    def __init__(self, stack, folder, rng, unmerged_timeout_s=0.0, links=None):
+    def __init__(self, stack, folder, rng, unmerged_timeout_s=0.0, links=None, slowdown=1):
+        self.step_s, self.poll_s, self.lease_s = (slowdown * s for s in (STEP_S, POLL_S, LEASE_S))
         self.clock, self.folder, self.rng = ProcessClock(), folder, rng
         self.unmerged_timeout_s, self._links = unmerged_timeout_s, links
         self.clients, self.spools = [], []
@@ -311,13 +315,13 @@ class VirtualDeployment:
         for name in ("hub.spool", "hub.rollbacks"):
             patch(name, asyncio=SimpleNamespace(to_thread=at_once, Lock=mock.Mock))
         patch("semi_sync.session", in_background=self.clock.in_background, wait=self.clock.wait)
-        patch(CLIENT + "spool", LOOK_S=POLL_S)
+        patch(CLIENT + "spool", LOOK_S=self.poll_s)
         patch("hub.spool", KEEPALIVE_S=15.0)  # the islands' timeout is far shorter here than in a real run
         patch("net.spool_files", write_whole=write_whole)
         stack.enter_context(
             mock.patch.object(spool_files.Name, "parse", lru_cache(None)(spool_files.Name.parse))
         )
-        stack.enter_context(mock.patch("os.fsync", lambda descriptor: None))
+        stack.enter_context(mock.patch("os.fsync", id))
         stack.enter_context(torch.enable_grad())  # restores the mode, which all tasks share
 
     def link(self, island):
@@ -357,11 +361,11 @@ class VirtualDeployment:
     # ---- the hub ---------------------------------------------------------------------------------------------------
 
     def _tick(self):
-        self.clock.at(self.clock.now + POLL_S, self._tick)
+        self.clock.at(self.clock.now + self.poll_s, self._tick)
         for spool in self.spools:
             spool.mirror()
         if self.freezes:
-            self._frozen_s += POLL_S
+            self._frozen_s += self.poll_s
             return
         if self.hub is None and not self._stops:
             self._start_hub()
@@ -382,8 +386,8 @@ class VirtualDeployment:
         self._visible = visible
 
     def _start_hub(self):
-        now = lambda: self.clock.now // POLL_S * POLL_S - self._frozen_s
-        self.hub = Hub(Timeouts(LEASE_S), self.disk, now, log=self.disk.log, disk=self._policy)
+        now = lambda: self.clock.now // self.poll_s * self.poll_s - self._frozen_s
+        self.hub = Hub(Timeouts(self.lease_s), self.disk, now, log=self.disk.log, disk=self._policy)
         self._service = mock.Mock(hub=self.hub, access=Access())
         self._readers = [self._reader(spool) for spool in self.spools]
 

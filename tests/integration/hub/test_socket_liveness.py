@@ -5,6 +5,7 @@ import pytest
 from tests.helpers.liveness.search import searching
 from tests.helpers.liveness.sockets import SocketDeployment
 from tests.helpers.seeds import single_seeds
+from torchtitan_diloco.exchange.hub_client import http
 
 FAULTS, FAULTS_S = 6, 6.0
 INTERVALS, TIMEOUTS_S = 10, 30.0
@@ -27,3 +28,13 @@ def run_seed(folder, seed):
 @pytest.mark.parametrize("seed", single_seeds(ci=0, slow=8, sweep=100, pinned=REGRESSIONS))
 def test_every_island_is_merged_again_after_the_faults_end(tmp_path, seed):
     run_seed(tmp_path, seed)
+
+
+@pytest.mark.timeout(1500)
+def test_the_search_finds_connections_that_failed_handshakes_use_up(tmp_path, monkeypatch):
+    """Without ``ClientPool``, each kind of request shares one client for good."""
+    monkeypatch.setattr(http, "ClientPool", lambda make: make())
+    monkeypatch.setattr(http, "SERVERS", 1)
+    with pytest.raises(AssertionError, match="are not merged"):  # noqa: PT012 - any seed may find it
+        for seed in range(0, 40, 2):
+            run_seed(tmp_path / str(seed), seed)

@@ -65,7 +65,7 @@ class QuorumRounds(RoundPolicy):
         self._started = hub.now()
         self._scheduled = 0  # the run's progress at the last ``advance``
         self._arrivals_to_skip = 0
-        self._oldest_bases: dict[int, list[int]] = {}  # by island and fragment; see ``overtaken``
+        self._oldest_bases: dict[int, tuple[int, ...]] = {}  # by island and fragment; see ``overtaken``
         self._presumed: dict[tuple[int, int], int] = {}  # island and number -> slot; see ``_presume_merged``
 
     # ---- requests --------------------------------------------------------------------------------------------------
@@ -154,7 +154,7 @@ class QuorumRounds(RoundPolicy):
 
     def overtaken(self, islands: Iterable[int]) -> None:
         """Drop the work that these islands began on older versions. The longer history may hold the same samples."""
-        self._oldest_bases = dict.fromkeys(islands, [held.version for held in self._state.states])
+        self._oldest_bases = dict.fromkeys(islands, tuple(held.version for held in self._state.states))
         self._presumed = {}
 
     def release(self, joiner: Member) -> bool:
