@@ -8,10 +8,10 @@ DOCS = Path(__file__).parents[2] / "docs" / "hub.md"
 HOST = "hub.example.org"
 
 
-def make_certificates(folder: Path, host: str = HOST) -> tuple[str, str, str]:
+def make_certificates(folder: Path, host: str = HOST, *more: str) -> tuple[str, str, str]:
     """Return the (CA, certificate, key) PEM files for ``host``, a host name or IP address."""
     folder.mkdir(parents=True, exist_ok=True)
-    hub = issue(authority := new_authority(), [host], days=365)
+    hub = issue(authority := new_authority(), [host, *more], days=365)
     files = {
         "ca.pem": authority.certificate_pem,
         "ca.key": authority.key_pem,

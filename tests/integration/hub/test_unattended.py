@@ -14,7 +14,7 @@ from benchmarks.harness import real_run
 from benchmarks.harness.hub_islands import RUN
 from benchmarks.harness.real_run import REPO, HandStarted
 from benchmarks.harness.spool_mirror import Mirror
-from tests.helpers.certificates import make_certificates
+from tests.helpers.certificates import HOST, make_certificates
 from tests.helpers.event_schema import problems
 from tests.helpers.hub_process import HubProcess
 from torchtitan_diloco.data.auditing.run_audit import audit_run
@@ -22,8 +22,14 @@ from torchtitan_diloco.net.rollbacks import RemoteRollback, RollbackRequest
 
 STEP_S, MIRROR_S = 0.5, 1.5  # a round trip takes two turns of the mirror, or about six steps
 FRAGMENTS = 4
-HOST = "127.1"
-"""A name of the loopback address that an island does not recognize as local, so that it uses its proxy."""
+FORWARD = """
+import socket
+from torchtitan_diloco.cli import main
+resolve = socket.getaddrinfo
+socket.getaddrinfo = lambda host, *more, **options: resolve("127.0.0.1", *more, **options)
+main()
+"""
+"""The command line on a login node for which the hub's name leads to loopback. Islands use no proxy for loopback itself."""
 FREEZE_S = 25.0  # beyond the timeouts of a request and of the TLS handshake that follows it
 
 
@@ -47,7 +53,7 @@ def small_recipe(corpus):
 def test_both_sites_are_merged_after_a_restart_a_freeze_and_a_rollback(tmp_path, corpus, monkeypatch):
     monkeypatch.delenv("FAST", raising=False)
     recipe = small_recipe(corpus)
-    authority, _, _ = make_certificates(tmp_path, HOST)
+    authority, _, _ = make_certificates(tmp_path, HOST, "127.0.0.1")
     tokens = {name: f"{i}" * 32 for i, name in enumerate(("island-0", "island-1", "operator"))}
     for path, text in {
         "tokens.toml": tomli_w.dumps(tokens),
@@ -56,7 +62,7 @@ def test_both_sites_are_merged_after_a_restart_a_freeze_and_a_rollback(tmp_path,
         (tmp_path / path).parent.mkdir(exist_ok=True)
         (tmp_path / path).touch(0o600)
         (tmp_path / path).write_text(text)
-    settings = recipe["hub"] | {"spools": [str(tmp_path / "spool")]}
+    settings = recipe["hub"] | {"spools": [str(tmp_path / "spool")], "dir": str(tmp_path / "hub")}
     hub, sites = HubProcess(tmp_path, "--milestones.interval", "16", **settings), []
 
     def await_merges():
@@ -78,17 +84,7 @@ def test_both_sites_are_merged_after_a_restart_a_freeze_and_a_rollback(tmp_path,
         stack.callback(hub.kill)
         hub.start()
         url = f"https://{HOST}:{hub.port}"
-        command = [
-            sys.executable,
-            "-m",
-            "torchtitan_diloco",
-            "forward",
-            "--bind",
-            "127.0.0.1",
-            "--port",
-            "0",
-            url,
-        ]
+        command = [sys.executable, "-c", FORWARD, "forward", "--bind", "127.0.0.1", "--port", "0", url]
         forward = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
         stack.callback(forward.terminate)
         environment = real_run.offline() | {
@@ -115,7 +111,7 @@ def test_both_sites_are_merged_after_a_restart_a_freeze_and_a_rollback(tmp_path,
         hub.freeze(FREEZE_S)
         await_merges()
 
-        operator = RemoteRollback(url, tokens["operator"], authority)
+        operator = RemoteRollback(f"https://127.0.0.1:{hub.port}", tokens["operator"], authority)
         target = operator.history().targets[0].step
         operator.roll_back(RollbackRequest(target))
         for i, site in enumerate(sites):

@@ -1,6 +1,7 @@
 """Hedged requests return the first response from any connection."""
 
 import threading
+import time
 
 import pytest
 
@@ -73,3 +74,16 @@ def test_a_refusal_is_an_answer():
 
     with pytest.raises(RequestError, match=r"^a$"):
         Hedge("abc", LONG).ask(refuse)
+
+
+def test_lines_that_keep_failing_slowly_are_asked_only_once_each():
+    asked = []
+
+    def time_out(line: str) -> None:
+        asked.append(line)
+        assert len(asked) <= 3
+        time.sleep(0.05)
+        raise Unreachable(line)
+
+    with pytest.raises(Unreachable):
+        Hedge("abc", 0.02).ask(time_out)

@@ -94,15 +94,15 @@ class HubLink:
             headers["authorization"] = f"Bearer {read_token(config.token_file)}"
         trusted = client_context(config.ca_file)
 
-        def client(timeout_s: float, direct: bool = False) -> httpx.Client:
+        def client(connections: int, timeout_s: float, direct: bool = False) -> httpx.Client:
             timeout = httpx.Timeout(timeout_s, connect=CONNECT_S)
             transport = DirectTransport(trusted, 1) if direct else None
-            return make_client(self._urls, headers, trusted, SERVERS, timeout, transport)
+            return make_client(self._urls, headers, trusted, connections, timeout, transport)
 
-        self._messages = ClientPool(partial(client, REQUEST_S))
-        self._beats = [ClientPool(partial(client, REQUEST_S)) for _ in range(LINES)]
+        self._messages = ClientPool(partial(client, SERVERS, REQUEST_S))
+        self._beats = [ClientPool(partial(client, 1, REQUEST_S)) for _ in range(LINES)]
         self._hedge = Hedge(self._beats)
-        self._bulk = ClientPool(partial(client, CHUNK_S, is_direct()))
+        self._bulk = ClientPool(partial(client, SERVERS, CHUNK_S, is_direct()))
         # A transfer occupies its streams until it ends, so shared ones would leave one direction of the link idle.
         self._uploads, self._downloads = Chunks(streams, "hub-upload"), Chunks(streams, "hub-download")
 
