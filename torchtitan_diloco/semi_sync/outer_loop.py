@@ -295,10 +295,17 @@ class OuterLoop(SemiSync):
         if isinstance(self.data, LeasedData):
             self.data.meet(joined.present)
             self._adopt_leases(change)
-        elif self.data.reassigns or joined.new_member or change.diverged or keeps_nothing:
+        elif self.data.reassigns or change.diverged or keeps_nothing:
             self.data.enter(self.outer, joined.present, healed=bool(change.changed))
-        else:
+        elif not joined.new_member:
             self.data.catch_up(self.outer)
+        elif change.changed and joined.receipts is not None:
+            # Reading samples again would merge them twice into the fragments that keep their progress. Without a hub the
+            # island does so all the same, because the audit could not tell what a later fork abandons.
+            self.data.enter(self.outer, joined.present, healed=False)
+            self.data.catch_up(self.outer)
+        else:
+            self.data.enter(self.outer, joined.present, healed=bool(change.changed))
         if joined.heals:
             self.setup.trace.event("heal", **asdict(joined.as_one_heal()))
         if not change.replaced:
@@ -432,7 +439,7 @@ class OuterLoop(SemiSync):
     def inner_step(self, step: int, train: Callable[[int], None]) -> int:
         self.rewarm.before_step()
         if self.session:
-            self.session.drain_if_offline()
+            self.session.before_step(self.own_interval(self.next_slot))
         return super().inner_step(step, train)
 
     def _count_step(self, tokens: int) -> None:
@@ -501,8 +508,8 @@ class OuterLoop(SemiSync):
 
         def watch() -> T | None:
             assert session is not None and poll is not None
-            session.drain_if_offline()
-            return poll()
+            with session.during_wait(is_joining=phase == "membership wait"):
+                return poll()
 
         with setup.drain.during(phase):
             return wait_for(
