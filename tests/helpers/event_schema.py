@@ -73,6 +73,12 @@ KINDS: dict[str, dict[str, Check]] = {
     "budget": {"tokens": POSITIVE, "merged": WHOLE},
     "alert": {"kind": TEXT, "message": lambda v: isinstance(v, str)},
     "outlier": {"round": WHOLE, "fragment": WHOLE, "rejected": FLAG, "message": TEXT},
+    "comparison": {
+        "loss": maybe(NUMBER),
+        "global_loss": maybe(NUMBER),
+        "seconds": SECONDS,
+        "state": lambda v: v in ("healthy", "untested", "waiting", "rejected", "probation"),
+    },
     "skip": {"count": POSITIVE},
     "error": {"kind": TEXT, "message": TEXT},
     "end": {"tokens": POSITIVE},
