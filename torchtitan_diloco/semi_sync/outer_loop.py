@@ -37,7 +37,7 @@ from torchtitan_diloco.semi_sync.gateways.build import build_gateways
 from torchtitan_diloco.semi_sync.healing import CatchUp, StateChange
 from torchtitan_diloco.semi_sync.leased_data import DUPLICATE, LeasedData
 from torchtitan_diloco.semi_sync.live_config import LiveConfig
-from torchtitan_diloco.semi_sync.loss_guard import LossGuard
+from torchtitan_diloco.semi_sync.loss_guard import LossGuard, Verdict
 from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import dump, partition
 from torchtitan_diloco.semi_sync.pending import PendingSync
@@ -366,7 +366,6 @@ class OuterLoop(SemiSync):
         """Set a fragment to ``alpha * local + (1 - alpha) * anchor`` and reset its counters."""
         self.data_path.load(self.fragments[index], self._anchor(index), alpha)
         self.counters.reset(index)
-        self.loss_guard.anchor_loaded()
 
     def fetch_anchor(self, index: int) -> Shards:
         """Return this rank's shards of a fragment's anchor."""
@@ -385,28 +384,32 @@ class OuterLoop(SemiSync):
         if not self.complete():
             self._check_rejections()
 
-    def check_loss(self, step: int, slot: int, may_exit: bool = True, skips_to: int = 0) -> bool:
-        """Judge the island's weights before it sends for ``slot`` or stops. Reset it and return True if they are rejected.
+    def check_loss(self, step: int, slot: int, may_exit: bool = True, skips_to: int = 0) -> Verdict:
+        """Judge the island's weights before it sends for ``slot`` or stops. Reset it if they are rejected.
 
         With ``may_exit``, raises Rejected if that has happened too often. The verdict is deferred only if the island
         trains on, after ``step`` or the step that it ``skips_to``.
         """
         can_wait = max(step, skips_to) < self.clock.last_step and not self.data.idle
-        if (rise := self.loss_guard.check(step, self.own_interval(slot), can_wait)) is None:
-            return False
-        if self.session:
-            self.session.guard.risen(self.clock.fragment_of(slot), slot, rise)
-        if rise.rejected:
+        verdict = self.loss_guard.check(step, self.own_interval(slot), can_wait)
+        if verdict.outlier and self.session:
+            self.session.guard.risen(self.clock.fragment_of(slot), slot, verdict)
+        if verdict.is_rejected:
             self._restart_rejected()
             self.data.discard(self.outer)
             if may_exit:
                 self._check_rejections()
-        return rise.rejected
+        return verdict
+
+    def keep_alive(self) -> None:
+        """Tell the transport that the training loop is making progress between two steps."""
+        if self.session and self.session.transport:
+            self.session.transport.publish(self.session.state)
 
     def _restart_rejected(self) -> None:
         self._reset("rejected")
         if self.loss_guard.is_active:
-            self.loss_guard.restart(self.own_interval(self.next_slot))
+            self.loss_guard.begin_probation(self.own_interval(self.next_slot))
             self.rewarm.start(self.setup.rollback_rewarm_steps)
 
     def _check_rejections(self) -> None:
@@ -437,7 +440,6 @@ class OuterLoop(SemiSync):
 
     def _count_step(self, tokens: int) -> None:
         self.counters.count_step(tokens)
-        self.loss_guard.count_step()
         self.token_account.train(tokens)
         self.data.stepped(self.outer)
 
@@ -559,7 +561,7 @@ class OuterLoop(SemiSync):
         self.counters.restore(own["steps"], own["tokens"])
         self.flights = [PendingSync(slot, i, at, landed=True) for slot, i, at in own.get("landed", ())]
         self.data.restore(own)
-        self.loss_guard.restore(own.get("guard"))
+        self.loss_guard.restore(own.get("guard") or {})
         self.rewarm.restore(own)
         self.token_account.restore(
             own.get("account"), self.counters.tokens, generation_of(description["outer"])
