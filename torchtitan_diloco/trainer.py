@@ -35,6 +35,7 @@ from torchtitan_diloco.outer.identity import as_settings
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.global_model import global_model
 from torchtitan_diloco.semi_sync.loss_guard import COMPARED_STEPS
+from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.titan import cpu
 from torchtitan_diloco.titan.api import Trainer, backward_passes, gradient_norm, local_batch_size
 from torchtitan_diloco.titan.branch import BranchRecord, start_branch
@@ -130,7 +131,9 @@ class DiLoCoTrainer(Trainer):
         self._passes: list[tuple[dict[str, Any], torch.Tensor]] = []  # the current step's batches and losses
         self._losses: StepLosses | None = None
         if setup.config.traits.outer_loop and guard.judges_loss:
-            self._losses = setup.losses = StepLosses(self, partial(self._global_model, setup))
+            self._losses = setup.losses = StepLosses(
+                self, partial(self._global_model, setup), self._heartbeat
+            )
         skips = guard.skip_bad_steps and not setup.config.traits.per_step
         self._skipper = StepSkipper(replica, self.device) if skips and replica else None
 
@@ -328,6 +331,12 @@ class DiLoCoTrainer(Trainer):
     def _global_model(self, setup: semi_sync.Setup) -> AbstractContextManager[None]:
         self.checkpointer.maybe_wait_for_staging()  # an asynchronous save may still be reading the local parameters
         return global_model(self.method, setup)
+
+    def _heartbeat(self) -> None:
+        """Show the island's watchdog and the hub that the loop is making progress between two steps."""
+        self.drain.is_set()  # the watchdog counts these polls
+        if isinstance(self.method, OuterLoop):
+            self.method.keep_alive()
 
     def _continue_after(self, step: int) -> None:
         """Continue after ``step``. The learning rate follows the run's progress, not the island's step count."""

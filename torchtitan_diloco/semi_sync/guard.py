@@ -15,10 +15,10 @@ from torchtitan_diloco.outer.norms import square_norm
 from torchtitan_diloco.outer.outcome import SlotResult
 from torchtitan_diloco.outer.outliers import MIN_HISTORY, DeltaReport, describe_outliers
 from torchtitan_diloco.outer.sharded import map_parts
-from torchtitan_diloco.semi_sync.loss_guard import Rise
+from torchtitan_diloco.semi_sync.loss_guard import Verdict
 
 HISTORY = 8  # merged deltas remembered per fragment
-CLEAN_INTERVALS = 8  # without an outlier, after which the earlier ones are forgotten
+CLEAN_INTERVALS = 8  # without an outlier, after which the alert ends
 ALERT = "outlier"
 FIRST_WEIGHTS = 0.25
 """The share of the weights' norm that an island reports until it has a history, which tightens the limit on its deltas.
@@ -33,6 +33,8 @@ class Stored(msgspec.Struct):
     """The checkpointed state.
 
     Attributes:
+        rejections: Those since the island last contributed a sync interval of deltas, or ``CLEAN_INTERVALS`` of them if
+            only the norm is judged.
         probation: The number of clean deltas still needed after an outlier.
         steady_since: The latest slot at which a history began or the norm jumped.
     """
@@ -114,8 +116,10 @@ class DeltaGuard:
             stored.history[index] = [*stored.history[index], (delta.norm, delta.steps)][-HISTORY:]
         if stored.probation:
             stored.probation -= 1
-            if not stored.probation:
+            has_contributed = stored.probation <= (CLEAN_INTERVALS - 1) * len(stored.history)
+            if not stored.probation or (self._judges_loss and has_contributed):
                 stored.rejections = 0
+            if not stored.probation:
                 self._trace.alert(ALERT, "")
 
     def outlier(
@@ -126,12 +130,12 @@ class DeltaGuard:
             self._count_rejection(why, is_harmful=not self._judges_loss)
         self._announce(index, slot, why, rejected, norm=delta.norm)
 
-    def risen(self, index: int, slot: int, rise: Rise) -> None:
+    def risen(self, index: int, slot: int, verdict: Verdict) -> None:
         """Record a loss that rose before the delta for ``slot`` was sent. If it is rejected, the caller resets the island."""
-        if rise.rejected:
-            self._count_rejection(rise.why, is_harmful=True)
-            self._unreported = rise.why
-        self._announce(index, slot, rise.why, rise.rejected)
+        if verdict.is_rejected:
+            self._count_rejection(verdict.outlier, is_harmful=True)
+            self._unreported = verdict.outlier
+        self._announce(index, slot, verdict.outlier, verdict.is_rejected)
 
     def with_withheld(self, outcome: Result) -> Result:
         """Add a risen loss to the outcome of the first slot that lacks the island's progress, for its ``round`` event."""

@@ -1,279 +1,321 @@
 """Judge an island's progress by its loss, before any of it is sent. This needs no peer and no support from the hub.
 
-The training losses only raise a suspicion, since harder data raises them too. The verdict comes from evaluating the latest
-batches with both the island's weights and the anchors, which cancels the effect of the data.
+A training loss is measured before the weights train on its batch, so it does not flatter them. Harder data raises it too,
+however. A *comparison* therefore evaluates the anchors on the same batches, which cancels the effect of the data.
 """
 
+import logging
 import math
+import time
 from collections import deque
-from collections.abc import Mapping, Sequence
-from itertools import pairwise
-from statistics import fmean, median, stdev
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from enum import StrEnum
+from statistics import fmean, median, median_low
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
 
 from torchtitan_diloco.outer.outliers import MIN_HISTORY
-from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.base import Losses, Setup
 
-COMPARED_STEPS = 4
-"""The latest steps whose batches are evaluated again."""
-LEVEL_STEPS, WINDOW = 8, 128
-"""The usual loss is the lowest mean of ``LEVEL_STEPS`` steps within ``WINDOW`` steps, or two sync intervals if longer."""
-SIGMAS = 3.0
-"""Standard errors by which the training loss must exceed its usual level to be suspicious."""
+logger = logging.getLogger(__name__)
+
+COMPARED_STEPS = 2
+"""The latest steps whose batches a comparison evaluates."""
+WAIT_STEPS = 32
+"""The steps within which a raised loss must recover. At most half a sync interval, since a rejection costs about one."""
+LEVEL_STEPS = 16
+"""The usual loss is the lowest median of this many steps since the latest comparison."""
+NOISE_STEPS = 128
+"""The steps from which the noise of the training loss is estimated."""
+SUSPICIOUS = {1: 10.0, 4: 3.0, LEVEL_STEPS: 1.0}
+"""By number of steps, the multiple of the noise by which their median must exceed the usual loss to start a comparison."""
 RATE_JUMP = 16.0
-"""After the learning rate jumps by this factor, a send waits until ``COMPARED_STEPS`` losses show the effect."""
-OVERSHOOT = 5.0
-"""The multiple of ``loss_rise`` up to which a rise that came with a new anchor is not held against the island."""
+"""After the learning rate jumps by this factor, a send waits for the training losses that show the effect."""
 PROBATION_SHARE = 0.5
-"""The share of ``loss_rise`` that is allowed until an island contributes again after a rejection or such a jump."""
+"""The share of ``loss_rise`` that a rejected island may add to its usual rise, if it is to contribute again."""
 PROOF_SHARE = 0.25
 """The share of ``loss_rise`` that an island must stay within to show that its larger deltas are useful."""
 
 
-class Rise(NamedTuple):
-    """A loss that is clearly above the anchors'."""
+class Stage(StrEnum):
+    """The states of the guard. ``transition`` moves between them."""
 
-    why: str
-    rejected: bool
+    HEALTHY = "healthy"
+    """The island sends, and compares only if its training loss or its learning rate rises."""
+    UNTESTED = "untested"
+    """The job is new or the learning rate has jumped, so the island compares before it sends."""
+    WAITING = "waiting"
+    """The loss is raised. The island keeps its progress and trains on, for a limited number of steps."""
+    REJECTED = "rejected"
+    """The progress must be discarded. The island is reset, and its probation begins."""
+    PROBATION = "probation"
+    """The island trains from the anchors for a sync interval, and slots go on without it."""
 
 
-class Comparison(NamedTuple):
-    """The ``rise`` of the island's loss above the anchors' ``level``, and how much of it ``came_with_anchors``."""
+class Verdict(NamedTuple):
+    """What to do with the progress that is due.
 
-    rise: float
-    level: float
-    came_with_anchors: float = 0.0
+    Attributes:
+        action: "defer" is to keep the progress, train on and ask again. "withhold" is to let the slot go on without it.
+            "reject" is to do that too, after resetting the island and calling ``LossGuard.begin_probation``.
+        vouched: The island has recently done as well as trained anchors, so its deltas are exempt from the norm check.
+        outlier: Why the progress is rejected, or would be if the guard did not only warn.
+    """
+
+    action: Literal["send", "defer", "withhold", "reject"]
+    vouched: bool = False
+    outlier: str = ""
+
+    @property
+    def is_rejected(self) -> bool:
+        return self.action == "reject"
 
 
-def has_risen(earlier: Sequence[float], latest: Sequence[float], margin: float) -> bool:
-    """Return whether the ``latest`` losses end above the usual level of the ``earlier`` ones, beyond margin and noise."""
-    ends = range(len(earlier), min(len(earlier), LEVEL_STEPS) - 1, -LEVEL_STEPS)
-    level = min(fmean(earlier[max(0, end - LEVEL_STEPS) : end]) for end in ends)
-    changes = [abs(a - b) for a, b in pairwise(earlier)]
-    # The median change is not inflated by a trend or a spike.
-    noise = median(changes) / (0.6745 * math.sqrt(2)) if len(changes) >= LEVEL_STEPS else 0.0
-    return any(
-        fmean(latest[-count:]) - level > max(margin, SIGMAS * noise / math.sqrt(count))
-        for count in (1, min(len(latest), COMPARED_STEPS), min(len(latest), 4 * COMPARED_STEPS))
-    )
+def transition(stage: Stage, steps_left: int, rise: float, margin: float, can_wait: bool) -> Stage:
+    """Return the stage after a comparison found the loss ``rise`` above the anchors'.
+
+    ``steps_left`` are those of the wait or the probation. Unless the island ``can_wait``, no further step follows.
+    """
+    if rise == math.inf:
+        return Stage.REJECTED
+    if steps_left:  # a wait may end early, but not a probation
+        return Stage.HEALTHY if stage is Stage.WAITING and rise <= margin else stage
+    if rise <= margin:
+        return Stage.HEALTHY
+    return Stage.WAITING if can_wait and stage in (Stage.HEALTHY, Stage.UNTESTED) else Stage.REJECTED
+
+
+class LossLevel:
+    """The usual training loss and its noise. They only decide when a comparison is worth its cost."""
+
+    def __init__(self) -> None:
+        self._level = math.inf
+        self._recent: deque[float] = deque(maxlen=LEVEL_STEPS)
+        self._changes: deque[float] = deque([0.0], maxlen=NOISE_STEPS)
+
+    def reset(self, level: float) -> None:
+        """Take ``level`` as the usual loss, and forget the losses so far."""
+        self._level = level
+        self._recent.extend([level] * LEVEL_STEPS)
+
+    def add(self, loss: float) -> None:
+        """Record a training loss, unless it is not finite."""
+        if not math.isfinite(loss):
+            return
+        if not self._recent:
+            self.reset(loss)
+        self._changes.append(abs(loss - self._recent[-1]))
+        self._recent.append(loss)
+        self._level = min(self._level, median(self._recent))
+
+    def has_risen(self, margin: float) -> bool:
+        """Return whether the latest losses exceed the usual one by more than the margin and the noise."""
+        noise = median(self._changes) / (0.6745 * math.sqrt(2))  # a trend or a spike does not inflate it
+        recent = list(self._recent)
+        return any(
+            median_low(recent[-count:]) - self._level > max(margin, factor * noise)
+            for count, factor in SUSPICIOUS.items()
+        )
+
+    def has_recovered(self) -> bool:
+        """Return whether the latest losses are back at the usual one."""
+        return fmean(list(self._recent)[-COMPARED_STEPS:]) <= self._level
 
 
 class LossGuard:
-    """Exists on every rank, with the same state. ``check`` and ``restart`` are collectives.
+    """Exists on every rank, with the same state. ``check``, ``restart`` and ``begin_probation`` are collectives.
 
     It does nothing unless the setup has ``losses`` and the guard's ``loss_rise`` is positive.
     """
 
     def __init__(self, setup: Setup) -> None:
-        self._config, self._group = setup.config.guard, setup.group
-        self._source = setup.losses if setup.judges_loss else None
-        self._warmup, self._replica = setup.rollback_rewarm_steps, setup.replica
-        self._losses: list[float] = []  # the finite ones since the latest restart or rise
-        self._trained: deque[float] = deque(maxlen=COMPARED_STEPS)  # of the batches to compare on
+        self.is_active = setup.judges_loss
+        self._setup = setup
+        self._margin = setup.config.guard.loss_rise
+        self._rejects = setup.config.guard.mode == "reject"
+        self._stage = Stage.UNTESTED
+        self._steps_left = 0  # until the stage ends with a comparison
+        self._level = LossLevel()
+        self._unsent: deque[float] = deque(maxlen=COMPARED_STEPS)  # losses on batches that no anchor has seen
         self._rates: deque[float] = deque(maxlen=COMPARED_STEPS + 1)  # the latest steps' learning rates
-        self._lowest_rate: float | None = None  # since the latest comparison
-        self._withheld = 0  # healthy steps until the island contributes again
-        self._on_probation = False  # they follow a rejection or a jump of the learning rate
-        self._was_rejected = False  # they follow a rejection
-        self._is_trained = False  # the run is past its first intervals
-        self._settled_rate = 0.0  # the previous job's last learning rate, if the run was trained by then
-        self._proven = 0  # steps for which the latest comparison vouches
-        self._steady_steps = 0  # since the island last loaded an anchor
-        self._after_anchor: deque[bool] = deque(
-            maxlen=COMPARED_STEPS
-        )  # whether the latest steps followed one
-        self._overshooting = 0  # steps until a rise that came with an anchor is compared again
+        self._tested_rate = 0.0  # the lowest learning rate since the latest comparison; 0 if there was none
+        self._vouched_steps = 0
+        self._usual_rise = 0.0  # of the latest comparison that passed, since a replica may trail the anchors
 
     @property
-    def is_active(self) -> bool:
-        return self._source is not None
+    def _losses(self) -> Losses:
+        assert self._setup.losses is not None
+        return self._setup.losses
 
     @property
-    def withholds(self) -> bool:
-        """Whether the island has yet to complete a healthy sync interval since a rejection, or its loss is awaited."""
-        return self._withheld > 0
+    def verdict(self) -> Verdict:
+        """The verdict that stands until the next ``check``."""
+        if self._steps_left and self._stage is not Stage.PROBATION:
+            return Verdict("defer")
+        if self._stage in (Stage.WAITING, Stage.PROBATION):  # a resumed wait may get no step to end it with
+            return Verdict("withhold")
+        return Verdict("send", vouched=self._vouched_steps > 0)
 
-    @property
-    def defers(self) -> bool:
-        """Whether the progress awaits a verdict. The island must keep it, train on, and send it later."""
-        return self.withholds and not self._was_rejected
+    def check(self, step: int, interval: int, can_wait: bool = True) -> Verdict:
+        """Judge the weights after ``step``. ``interval`` is the island's H.
 
-    @property
-    def _margin(self) -> float:
-        """The rise above the anchors' loss that is allowed now."""
-        return self._config.loss_rise * (PROBATION_SHARE if self._on_probation else 1.0)
-
-    @property
-    def vouches(self) -> bool:
-        """Whether the island has recently done as well as trained anchors, at about its present learning rate."""
-        return self._proven > 0
-
-    def count_step(self) -> None:
-        self._after_anchor.append(self._steady_steps == 0)
-        self._steady_steps += 1
-
-    def anchor_loaded(self) -> None:
-        self._steady_steps = 0
-
-    def check(self, step: int, interval: int, can_wait: bool = True) -> Rise | None:
-        """Judge the weights after ``step``. ``interval`` is the island's H. If they are rejected, call ``restart``.
-
-        Unless the send ``can_wait`` for further steps, the verdict is final and the guard no longer ``defers``.
+        Unless the send ``can_wait`` for further steps, the verdict is never "defer".
         """
-        if self._source is None:
-            return None
-        was_withheld = self.withholds
-        if self.defers and not can_wait:
-            self._withheld = 0
-        if not (steps := self._group.broadcast(self._source.take())):
-            return None
-        latest, rates = ([each[i] for each in steps] for i in (0, 1))
-        self._on_probation &= was_withheld
-        self._withheld = max(0, self._withheld - len(steps))
-        self._was_rejected &= self.withholds
-        was_overshooting, self._overshooting = self._overshooting > 0, max(0, self._overshooting - len(steps))
-        self._proven = max(0, self._proven - len(steps))
-        self._trained.extend(latest)
-        is_trained = self._is_trained = step > MIN_HISTORY * interval
-        # No loss shows the latest update yet, so a new process and a higher learning rate call for a comparison too.
-        is_new = self._lowest_rate is None and not step == len(steps) > 1
-        is_faster = is_trained and rates[-1] > 2 * (self._lowest_rate or rates[-1])
-        finite = list(filter(math.isfinite, latest))
-        is_suspicious = self._add_losses(finite, max(WINDOW, 2 * interval)) or len(finite) < len(latest)
-        has_jumped = self._follow_rates(rates, can_wait)
-        has_waited = (was_withheld or has_jumped) and not self.withholds
-        is_due = (
-            is_new
-            or is_faster
-            or is_suspicious
-            or has_waited
-            or (was_overshooting and not self._overshooting)
-        )
-        self._lowest_rate = (
-            rates[-1] if is_due or not is_trained else min(rates[-1], self._lowest_rate or math.inf)
-        )
-        if not is_due:
-            return None
-        is_doubted = is_suspicious or was_withheld or was_overshooting or has_waited
-        proof_steps = (MIN_HISTORY + 1) * interval if is_trained and not has_jumped else 0
-        if is_new and not is_doubted and rates[-1] <= 2 * self._settled_rate:
-            proof_steps = self._proven  # a restart alone is no reason for larger deltas
-        found = self._compare(is_doubted, proof_steps)
-        if found and not math.isfinite(found.rise) and not self._has_finite_weights():
-            self._losses.clear()
-            self._trained.clear()
-            # The sync resets weights that are not finite, but it does not look at withheld ones.
-            return Rise("its loss is not finite", True) if self.withholds or was_withheld else None
-        if found is None:
-            return None
-        rejects = self._config.mode == "reject"
-        if not math.isfinite(found.rise):
-            return Rise("its loss is not finite, unlike the global model's", rejects)
-        # Local progress on top of a new anchor can overshoot for a few steps. Only a lasting rise is a fault.
-        may_overshoot = not (has_jumped or is_faster) and (is_new or not was_withheld)
-        if may_overshoot:
-            if found.rise <= min(self._margin + found.came_with_anchors, OVERSHOOT * self._config.loss_rise):
-                self._overshooting = COMPARED_STEPS
-                return None
-            if rejects and can_wait and self._steady_steps < COMPARED_STEPS:
-                self._withheld = max(self._withheld, COMPARED_STEPS)
-                return None
-        if self.withholds and not self._on_probation:  # those steps are not over yet
-            return None
-        why = f"its loss on the latest batches is {found.rise:.3g} above the global model's {found.level:.3f}"
-        return Rise(why, rejects)
+        if not self.is_active:
+            return self.verdict
+        self._read_steps(step, interval)
+        can_wait &= self._rejects
+        if not can_wait and self._stage is not Stage.PROBATION:
+            self._steps_left = 0
+        verdict = self._judge(interval, can_wait) if self._is_due() else self.verdict
+        if verdict.action == "send":
+            self._unsent.clear()
+        return verdict
 
-    def _follow_rates(self, rates: Sequence[float], can_wait: bool) -> bool:
-        """Return whether the learning rate has just jumped. If so, withhold until the training losses show its effect.
+    def _read_steps(self, step: int, interval: int) -> None:
+        """Record the loss and the learning rate of each step since the previous check."""
+        steps = self._setup.group.broadcast(self._losses.take())
+        if step == len(steps) > 1:  # the first loss of a run is the anchors' own, so it is a sound level
+            self._stage = Stage.HEALTHY
+        self._steps_left = max(0, self._steps_left - len(steps))
+        self._vouched_steps = max(0, self._vouched_steps - len(steps))
+        is_warming_up = step <= MIN_HISTORY * interval
+        for loss, rate in steps:
+            self._unsent.append(loss)
+            self._level.add(loss)
+            self._rates.append(rate)
+            self._tested_rate = rate if is_warming_up else min(self._tested_rate, rate)
+        # A small model can fit the batches of a ruinous step, so only later batches show the damage.
+        has_jumped = bool(steps) and 0 < RATE_JUMP * self._rates[0] < self._rates[-1]
+        if has_jumped and self._stage in (Stage.HEALTHY, Stage.UNTESTED):
+            self._stage = Stage.UNTESTED
+            self._steps_left = 1
 
-        A comparison alone can miss it, because a small model may fit the batch of a ruinous step.
-        """
-        self._rates.extend(rates)
-        if not (0 < RATE_JUMP * self._rates[0] < rates[-1] and self._config.mode == "reject"):
+    def _is_faster(self) -> bool:
+        return self._rates[-1] > 2 * self._tested_rate
+
+    def _is_due(self) -> bool:
+        """Return whether to compare now."""
+        if not self._unsent:
             return False
-        while RATE_JUMP * self._rates[0] < rates[-1]:
-            self._rates.popleft()
-        self._on_probation = True
-        if can_wait:
-            self._withheld = max(self._withheld, COMPARED_STEPS + 1 - len(self._rates))
-        return True
+        if not math.isfinite(sum(self._unsent)):
+            return True
+        if self._steps_left:
+            return self._stage is Stage.WAITING and self._level.has_recovered()
+        return self._stage is not Stage.HEALTHY or self._is_faster() or self._level.has_risen(self._margin)
 
-    def _add_losses(self, latest: Sequence[float], window: int) -> bool:
-        """Return whether they have risen. If so they replace the earlier ones, since the data may be the cause."""
-        losses = [*self._losses, *latest]
-        split = max(1, len(losses) - min(len(latest), 4 * COMPARED_STEPS))
-        risen = split < len(losses) and has_risen(losses[:split], losses[split:], self._config.loss_rise)
-        self._losses = losses[-(COMPARED_STEPS if risen else window) :]
-        return risen
+    def _judge(self, interval: int, can_wait: bool) -> Verdict:
+        """Compare, and move to the next stage."""
+        began = time.monotonic()
+        rise, anchors = self._compare()
+        stage = transition(self._stage, self._steps_left, rise, self._allowed_rise(), can_wait)
+        self._record(anchors + rise, anchors, stage, time.monotonic() - began)
+        self._vouch(rise, interval)
+        if stage is Stage.REJECTED:
+            return self._reject(rise, anchors)
+        if stage is Stage.HEALTHY:
+            self._steps_left = 0
+            self._usual_rise = max(0.0, rise)
+        elif stage is not self._stage:
+            logger.info("the loss is %.3g above the global model's; nothing is sent until it recovers", rise)
+            self._steps_left = min(WAIT_STEPS, math.ceil(interval / 2))
+        self._stage = stage
+        return self.verdict
 
-    def _compare(self, is_doubted: bool, proof_steps: int) -> Comparison | None:
-        """Evaluate the latest batches. Return None if the rise is within the margin.
+    def _compare(self) -> tuple[float, float]:
+        """Return by how much the island's loss exceeds the anchors' on the latest batches, and the anchors' loss.
 
-        If the weights do as well as the anchors, vouch for ``proof_steps`` steps.
+        The present weights have trained on these batches, so their loss can only add evidence. It shows what no training
+        loss does yet: gross damage by the latest update, and whether a loss that was not finite still is.
         """
-        assert self._source is not None
-        trained, margin, self._proven = self._trained, self._margin, 0
-        own, anchors = self._group.broadcast(self._source.compare(len(trained)))
-        # A batch on which the anchors fail too says nothing about the weights.
-        usable = [i for i, loss in enumerate(anchors) if math.isfinite(loss)]
-        if not usable:
-            return None
-        level = fmean(anchors[i] for i in usable)
-        if not all(math.isfinite(own[i]) for i in usable):
-            return Comparison(math.inf, level)
-        rise = fmean(own[i] for i in usable) - level
-        # The weights have been trained on these batches, which flatters them. The training losses have no such bias, but
-        # they are comparable only if the anchors have not changed since.
-        gaps = {i: trained[i] - anchors[i] for i in usable if math.isfinite(trained[i])}
-        unseen = [gap for i, gap in gaps.items() if i >= len(trained) - self._steady_steps]
-        if max(rise, fmean(unseen or [0.0])) <= PROOF_SHARE * self._config.loss_rise:
-            self._proven = proof_steps
-        # One step may be noise or an overshoot, so the steps before the new anchor must confirm it.
-        sample = list(gaps.values()) if len(unseen) == 1 and unseen[0] > margin else unseen
-        if is_doubted and len(sample) > 1 and fmean(sample) - stdev(sample) / math.sqrt(len(sample)) > margin:
-            rise = max(rise, fmean(unseen))
-        return Comparison(rise, level, self._rise_at_anchors(gaps, rise)) if rise > margin else None
+        present, anchors = np.array(self._setup.group.broadcast(self._losses.compare(len(self._unsent))))
+        usable = np.isfinite(anchors)  # a batch on which the anchors fail too says nothing about the weights
+        if not usable.any():
+            return 0.0, math.nan
+        trained = np.where(np.isfinite(self._unsent), self._unsent, -np.inf)
+        own = np.where(np.isfinite(present), np.maximum(trained, present), np.inf)
+        level = float(anchors[usable].mean())
+        rise = float(own[usable].mean()) - level
+        # The usual loss stays near the anchors', so that a rise just within the margin cannot hide a further one.
+        self._level.reset(level + min(rise, self._margin) / 2)
+        return rise, level
 
-    def _rise_at_anchors(self, gaps: Mapping[int, float], rise: float) -> float:
-        """Return by how much the gap to the anchors' loss grew where one was loaded. ``rise`` is the present gap."""
-        count = len(self._trained)
-        loaded = [*self._after_anchor, self._steady_steps == 0][::-1]  # by the age of the step that followed
-        gaps = {**gaps, count: rise}
-        return sum(
-            gaps[i] - gaps[i - 1]
-            for i in gaps
-            if i - 1 in gaps and count - i < len(loaded) and loaded[count - i]
-        )
+    def _allowed_rise(self) -> float:
+        if self._stage is Stage.PROBATION:
+            return min(self._margin, self._usual_rise + PROBATION_SHARE * self._margin)
+        return self._margin
+
+    def _vouch(self, rise: float, interval: int) -> None:
+        """Exempt the island from the norm check if it does as well as trained anchors at an untested learning rate."""
+        if rise > PROOF_SHARE * self._margin:
+            self._vouched_steps = 0
+        elif self._is_faster():
+            self._vouched_steps = (MIN_HISTORY + 1) * interval
+        self._tested_rate = self._rates[-1]
+
+    def _reject(self, rise: float, anchors: float) -> Verdict:
+        was_sending = self.verdict.action == "send"
+        self._stage = Stage.HEALTHY  # until the caller begins a probation
+        self._steps_left = 0
+        why = f"its loss on the latest batches is {rise:.3g} above the global model's {anchors:.3f}"
+        if rise == math.inf:
+            if was_sending and not self._has_finite_weights():
+                return Verdict("send")  # the sync resets such weights, but it does not look at withheld ones
+            why = "its loss is not finite, unlike the global model's"
+        return Verdict("reject" if self._rejects else "send", outlier=why)
 
     def _has_finite_weights(self) -> bool:
-        shards = self._replica.tensors(moments=False) if self._replica else []
-        return not self._group.any(not all(shard.isfinite().all() for shard in shards))
+        assert self._setup.replica is not None
+        shards = self._setup.replica.tensors(moments=False)
+        return not self._setup.group.any(not all(shard.isfinite().all() for shard in shards))
 
-    def restart(self, interval: int = 0) -> None:
-        """Forget the losses of replaced weights. With an ``interval``, withhold that many steps and the whole warm-up."""
-        if self._source is not None:
-            self._source.take()
-            self._losses.clear()
-            self._trained.clear()
-            self._on_probation = self._was_rejected = True
-            self._withheld = max(interval, self._warmup) if interval else 0
-            self._proven = self._overshooting = 0
+    def _record(self, loss: float, anchors: float, stage: Stage, seconds: float) -> None:
+        finite = lambda value: value if math.isfinite(value) else None
+        self._setup.trace.event(
+            "comparison", loss=finite(loss), global_loss=finite(anchors), seconds=seconds, state=stage.value
+        )
+
+    def restart(self) -> None:
+        """Forget the losses of weights that were replaced."""
+        if self.is_active:
+            self._losses.take()
+        self._unsent.clear()
+        self._stage = Stage.UNTESTED
+        self._steps_left = 0
+        self._vouched_steps = 0
+
+    def begin_probation(self, interval: int) -> None:
+        """Withhold the progress of a reset island for ``interval`` steps and its whole warm-up. The guard must be active."""
+        self.restart()
+        self._stage = Stage.PROBATION
+        self._steps_left = max(interval, self._setup.rollback_rewarm_steps)
+        self._tested_rate = 0.0
 
     def state(self) -> dict[str, Any]:
-        """The losses are left out, because a new process begins with a comparison."""
+        """Describe the guard for a checkpoint. The losses are left out, because a new job begins with a comparison."""
         if not self._rates:
             return {}
-        causes = {"strict": self._on_probation, "rejected": self._was_rejected}
-        proven = {"proven": self._proven} if self._is_trained else {}
-        return {"withheld": self._withheld, "lr": self._rates[-1], **causes, **proven}
+        return {
+            "withheld": self._steps_left,
+            "lr": self._rates[-1],
+            "rejected": self._stage is Stage.PROBATION,
+            "raised": self._stage is Stage.WAITING,
+            "proven": self._vouched_steps,
+            "usual_rise": self._usual_rise,
+        }
 
-    def restore(self, state: Mapping[str, Any] | None) -> None:
-        """Load the result of ``state``; older checkpoints have none."""
-        if self.is_active and state and "lr" in state:
-            self._withheld, self._proven = int(state["withheld"]), int(state.get("proven", 0))
-            self._on_probation, self._was_rejected = state.get("strict", True), state.get("rejected", True)
-            if self.defers:  # the losses so far are not stored
-                self._withheld = COMPARED_STEPS
-            self._is_trained = "proven" in state
-            self._settled_rate = float(state["lr"]) if self._is_trained else 0.0
-            self._rates.append(float(state["lr"]))
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load the result of ``state``. Checkpoints of 0.4.0 have neither "raised" nor "usual_rise"."""
+        if not (self.is_active and "lr" in state):
+            return
+        self._steps_left = int(state["withheld"])
+        self._vouched_steps = int(state.get("proven", 0))
+        self._usual_rise = float(state.get("usual_rise", 0.0))
+        self._rates.append(float(state["lr"]))
+        self._tested_rate = self._rates[-1]
+        if self._steps_left and state.get("rejected", True):
+            self._stage = Stage.PROBATION
+            self._tested_rate = 0.0
+        elif state.get("raised"):
+            self._stage = Stage.WAITING

@@ -41,7 +41,7 @@ class PendingSync:
         offered: On the gateway, completes when the transport has the payload and ``finite`` is known.
         report, resets: On the gateway, the delta's norm and ``DeltaGuard.resets`` when it was sent.
         withheld: Whether the guard keeps the island's progress out of the slot.
-        vouched: ``LossGuard.vouches`` when it was sent.
+        vouched: ``Verdict.vouched`` when it was sent.
     """
 
     slot: int

@@ -118,7 +118,6 @@ class StreamingLoop(OuterLoop):
             self._gateway.end_outage()
         self.parameters.rebase(self.fragments[index], overdue.values, self.fetch_anchor(index), alpha)
         self.counters.add(index, -overdue.steps, -overdue.tokens)
-        self.loss_guard.anchor_loaded()
 
     def settle(self, outcome: Outcome, step: int, began: float) -> int:
         """Finalize the oldest pending sync on all ranks. Return the step to continue from."""
@@ -147,6 +146,7 @@ class StreamingLoop(OuterLoop):
             if self._ask(lambda session: session.state.slot <= flight.slot and session.rejoins == rejoins):
                 # The island that is ahead has not published this slot yet, or has left: retry.
                 time.sleep(self.retry_s)
+                self.check_loss(step, flight.slot)  # the weights may have trained on since the first send
                 self.send(flight.slot)
         elif outcome.status == "withdrawn":
             self.withdrawn = True
@@ -200,7 +200,7 @@ class StreamingLoop(OuterLoop):
             landed.append(self.flights.pop(0))
         self.flights = landed
         # The next job may send before it has a batch. A reset outdates a periodic checkpoint of this step.
-        self.taken += self.check_loss(step, self.next_slot, may_exit=False)
+        self.taken += self.check_loss(step, self.next_slot, may_exit=False).is_rejected
         self.count_lost("overwrite", [flight.fragment for flight in landed])
 
     def _outcome(self, flight: PendingSync, patient: bool = True) -> Outcome:

@@ -34,10 +34,18 @@ class StepLosses:
 
     Args:
         global_model: Loads the global parameters for the duration of a context.
+        heartbeat: Called around each pass of a comparison, so that no watchdog takes the comparison for a stall.
     """
 
-    def __init__(self, trainer: Trainer, global_model: Callable[[], AbstractContextManager[None]]) -> None:
-        self._trainer, self._global_model = trainer, global_model
+    def __init__(
+        self,
+        trainer: Trainer,
+        global_model: Callable[[], AbstractContextManager[None]],
+        heartbeat: Callable[[], None],
+    ) -> None:
+        self._trainer = trainer
+        self._global_model = global_model
+        self._heartbeat = heartbeat
         self._batches: deque[Sequence[Batch]] = deque(maxlen=COMPARED_STEPS)
         self._losses: list[torch.Tensor] = []
         self._rates: list[Any] = []
@@ -58,7 +66,8 @@ class StepLosses:
         batches = list(self._batches)[-steps:]
         own = self._evaluate(batches)
         with self._global_model():
-            return own, self._evaluate(batches)
+            anchors = self._evaluate(batches)
+        return own, anchors
 
     def _evaluate(self, steps: Sequence[Sequence[Batch]]) -> list[float]:
         """Repeat the training passes, which suit every parallelism and need no new compilation or pipeline schedule."""
@@ -67,9 +76,14 @@ class StepLosses:
             for step in steps:
                 # As in training, no earlier gradients add to the peak memory, unless a CUDA graph writes to them.
                 trainer.optimizers.zero_grad(set_to_none=trainer.config.training.disable_cuda_graphs)
-                losses = [own_share(trainer, Trainer.forward_backward_step(trainer, **each)) for each in step]
-                shares.append(torch.stack(losses).sum())
-        return island_sum(trainer, torch.stack(shares)).tolist()
+                shares.append(torch.stack([self._pass(batch) for batch in step]).sum())
+        losses: list[float] = island_sum(trainer, torch.stack(shares)).tolist()
+        self._heartbeat()
+        return losses
+
+    def _pass(self, batch: Batch) -> torch.Tensor:
+        self._heartbeat()
+        return own_share(self._trainer, Trainer.forward_backward_step(self._trainer, **batch))
 
     @contextmanager
     def _preserving_state(self) -> Iterator[None]:

@@ -40,9 +40,8 @@ class DiLoCo(StreamingLoop):
         step = self.apply(step, at_once)
         while self.next_slot < self.clock.reached(step) and self.may_send(self.next_slot):
             with self.setup.drain.during("snapshot"):
-                self.check_loss(step, self.next_slot)
-                if self.loss_guard.defers:  # the slot waits for a few more steps
-                    break
+                if self.check_loss(step, self.next_slot).action == "defer":
+                    break  # the slot waits while the island trains on
                 self.send(self.next_slot)
             self.next_slot += 1
             step = self.apply(step, at_once)
@@ -72,8 +71,9 @@ class DiLoCo(StreamingLoop):
         local = self.data_path.capture(fragment)
         moments = self.moments.capture(index, slot)
         flight = PendingSync(slot, index, self.clock.due(slot) + self.setup.config.overlap)
-        guard = self.loss_guard  # it defers here only if a slot that it has passed is sent again
-        flight.withheld, flight.vouched = guard.withholds and not guard.defers, guard.vouches
+        verdict = self.loss_guard.verdict
+        flight.withheld = verdict.action != "send"
+        flight.vouched = verdict.vouched
         self.flights.append(flight)
         self.flights.sort(key=lambda f: f.slot)
         if self.setup.dump_sends and (values := self.parameters.present(fragment)):

@@ -4,6 +4,7 @@ import logging
 import time
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 
 import torch
 
@@ -88,8 +89,29 @@ class Sent:
     withheld: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class Content:
+    """What the data path needs for one submission. The outer state may have moved on by the time that it runs.
+
+    Attributes:
+        delta, moments: Collect the ranks' shards of the delta and of the optimizer moments.
+        version, anchor: The fragment's anchor when the delta was sent.
+        vouched: ``Verdict.vouched`` at that time.
+    """
+
+    delta: Gather
+    moments: dict[str, Gather]
+    version: int
+    anchor: torch.Tensor
+    vouched: bool
+
+
 class Gateway:
-    """Tracks each fragment's base version and pending submission. Used from the training thread."""
+    """Tracks each fragment's base version and pending submission. Used from the training thread.
+
+    It reads the loop's clock, counters and data, and updates its token account and ledger. It never touches the model or
+    starts a collective: whatever all ranks must do goes into the ``Plan``.
+    """
 
     gated = False
 
@@ -103,6 +125,7 @@ class Gateway:
         # The version for which each fragment's unsent progress would be on time.
         self._bases = [state.version for state in self.outer.states]
         self._sent: dict[int, Sent] = {}
+        self._step = step  # as last reported to the hub
         self._stepped: float | None = None
         self._step_s = self._stall_s = 0.0
         self._reported = time.monotonic()
@@ -149,56 +172,75 @@ class Gateway:
         """
         if self.session.must_rejoin():
             raise LineageSuperseded("the run is rolled back")
-        loop, last = self.loop, self.loop.clock.last_step
-        self.transport.report(step, self._step_s)
-        is_blocked = step >= last or self._waiting is not None
+        self._report_step(step)
+        is_blocked = step >= self.loop.clock.last_step or self._waiting is not None
         view = self.follower.take(POLL_S if is_blocked and not self.gated else 0.0)
         averaged = self._averaged_in(view.state)
         changed = self._adopt(view, step)
         self._report_wait(is_blocked)
-        amendments, everything = self.outer.amendments, list(range(len(loop.fragments)))
-        clock, merged = loop.clock.amended(amendments), MergedTokens.of(self.outer)
-        if self.outer.slot >= clock.slots:
+        plan = Plan(
+            step=step,
+            next_slot=self.outer.slot,
+            amendments=self.outer.amendments,
+            overwrite=[],
+            rebase=[],
+            send=[],
+            averaged=averaged,
+            merged=MergedTokens.of(self.outer),
+        )
+        clock = self.loop.clock.amended(plan.amendments)
+        if self.outer.slot >= clock.slots:  # the run is complete, and its anchors are the final model
             self.tape.write("end", step)
-            last = max(step, clock.last_step)
-            return Plan(
-                last, self.outer.slot, amendments, everything, [], [], averaged=averaged, merged=merged
-            )
-        overwrite, rewind, start = changed if self.options.apply == "overwrite" else [], None, step
+            return replace(plan, step=max(step, clock.last_step), overwrite=self._all_fragments())
+        plan = self._plan_results(plan, changed)
+        plan = self._plan_sends(plan, view, step)
+        waits = self.must_wait(view, plan.step, plan.send) and clock.steps == ENDLESS
+        return replace(plan, waits=self._note_wait(waits, step))
+
+    def _plan_results(self, plan: Plan, changed: list[int]) -> Plan:
+        """Decide how the ``changed`` anchors enter the model. Unusable progress sends the island back to the run's step."""
         stale = self._dropped or any(self._is_expired(self._bases[i], i) for i in changed)
-        duplicate = not stale and not loop.data.is_valid(self.outer)
+        duplicate = not stale and not self.loop.data.is_valid(self.outer)
         if stale:
             self._uplink.dropped()
         if stale or duplicate:
-            overwrite, rewind = everything, self._abandon()
-            start = min(step, loop.clock.due(self.outer.slot - 1))
-            self.tape.write("discard", step)
-        rejected, self._rejected = self._rejected, False
-        target, send = self.choose(view, start, everything if rejected else overwrite)
-        if target != step or start != step:
+            self.tape.write("discard", plan.step)
+            return replace(
+                plan,
+                step=min(plan.step, self.loop.clock.due(self.outer.slot - 1)),
+                overwrite=self._all_fragments(),
+                rewind=self._abandon(),
+                duplicate=duplicate,
+            )
+        if self.options.apply == "overwrite":
+            return replace(plan, overwrite=changed)
+        return replace(plan, rebase=changed)
+
+    def _plan_sends(self, plan: Plan, view: HubView, step: int) -> Plan:
+        """Decide which fragments to send, and the step to continue from after ``step``."""
+        replaced = plan.overwrite
+        if self._rejected:  # the reset replaces every fragment
+            self._rejected = False
+            replaced = self._all_fragments()
+            plan = replace(plan, overwrite=[], rebase=[], rejected=True)
+        target, send = self.choose(view, plan.step, replaced)
+        if target != step or plan.step != step:
             self.tape.write("jump", step, to=target)
         if target < step:
-            self.transport.report(target, self._step_s)
-        rebase = [i for i in changed if i not in overwrite]
-        if rejected:  # the reset replaces every fragment
-            overwrite, rebase = [], []
+            self._report_step(target)
         moments = {i: self._forecast.due(i, self.outer.states[i].version) for i in send}
-        return Plan(
-            target,
-            self.outer.slot,
-            amendments,
-            overwrite,
-            rebase,
-            send,
-            tuple(self._sent),
-            rewind,
-            averaged,
-            moments,
-            merged,
-            rejected,
-            duplicate,
-            self._note_wait(self.must_wait(view, target, send) and clock.steps == ENDLESS, step),
-        )
+        return replace(plan, step=target, send=send, moments=moments, in_flight=tuple(self._sent))
+
+    def _all_fragments(self) -> list[int]:
+        return list(range(len(self.loop.fragments)))
+
+    def _report_step(self, step: int) -> None:
+        self._step = step
+        self.transport.report(step, self._step_s)
+
+    def keep_alive(self) -> None:
+        """Repeat the latest report, which tells the hub that the training loop is not stuck."""
+        self._report_step(self._step)
 
     def must_wait(self, view: HubView, step: int, send: list[int]) -> bool:
         """Return whether to wait for the slots that are due, because further steps would pass the token budget.
@@ -207,9 +249,12 @@ class Gateway:
         An island that withholds its progress must train on, since only further steps release it.
         """
         loop, clock, slot = self.loop, self.loop.clock, self.outer.slot
-        if not loop.has_trained_enough() or loop.loss_guard.withholds or slot >= clock.reached(step):
+        if not loop.has_trained_enough() or self._withholds() or slot >= clock.reached(step):
             return False
         return {clock.fragment_of(each) for each in view.open if each >= slot} <= {*self._sent, *send}
+
+    def _withholds(self) -> bool:
+        return self.loop.loss_guard.verdict.action != "send"
 
     def _note_wait(self, waits: bool, step: int) -> bool:
         if waits != (self._waiting is not None):
@@ -311,38 +356,54 @@ class Gateway:
             header = replace(header, steps=0, tokens=0)
         self._bases[index] = state.version + 1
         self._forecast.sent(index, state.version)
-        guard, version, anchor = self.session.guard, state.version, state.anchor
-        nbytes = sum(self.session.wire.merge.sizes(index, slot, chosen)) if header.steps else 0
-        sent = Sent(header, nbytes, time.monotonic(), completed(), resets=guard.resets)
-        sent.withheld, vouched = delta is None, loop.loss_guard.vouches
-
-        def submit() -> None:
-            if delta is None:
-                if slot < loop.clock.slots:
-                    self.transport.submit(header, torch.empty(0, dtype=torch.uint8))
-                return
-            if earlier:  # only when stopping: continue from its error feedback
-                self.session.wire.settle(index, earlier.header.slot, False, not earlier.abandoned)
-            values = delta()
-            assert values.spare is not None
-            norm, steps = guard.norm_of([values.spare]), header.steps
-            if earlier and earlier.report and loop.setup.config.codec.error_feedback:
-                # The payload includes the compression error of a delta that may yet be rejected.
-                norm, steps = max(norm, earlier.report.norm), max(steps, earlier.report.steps)
-            sent.report = guard.report(index, norm, steps, version, [anchor], vouched)
-            payload = self.session.wire.encode(
-                index, slot, values, **{name: gathered(m) for name, m in moments.items()}
-            )
-            if slot < loop.clock.slots:
-                self.transport.submit(replace(header, guard=sent.report), payload)
-            if self._stopping:  # free the error feedback, which the next incarnation computes again
-                self.session.wire.settle(index, slot, False, False)
-
+        sent = Sent(
+            header=header,
+            nbytes=sum(self.session.wire.merge.sizes(index, slot, chosen)) if header.steps else 0,
+            began=time.monotonic(),
+            submitted=completed(),
+            resets=self.session.guard.resets,
+            withheld=delta is None,
+        )
+        if delta is None:
+            submit = partial(self._submit_empty, header)
+        else:
+            vouched = loop.loss_guard.verdict.vouched
+            content = Content(delta, moments, state.version, state.anchor, vouched)
+            submit = partial(self._submit, sent, content, earlier)
         loop.token_account.send(index, slot, header.tokens)
         self._uplink.begin(slot)
         self._sent[index], sent.submitted = sent, loop.data_path.submit(submit)
         counts = {"base": header.version, "steps": header.steps, "tokens": header.tokens}
         self.tape.write("send", step, fragment=index, **counts, asked=header.asked)
+
+    def _submit(self, sent: Sent, content: Content, earlier: Sent | None) -> None:
+        """Compute, measure, encode and upload a delta. Runs on the data path.
+
+        Only a stopping island has an ``earlier`` delta of the fragment outstanding, and continues from its error feedback.
+        """
+        guard, wire = self.session.guard, self.session.wire
+        index, slot = sent.header.fragment, sent.header.slot
+        if earlier:
+            wire.settle(index, earlier.header.slot, False, not earlier.abandoned)
+        values = content.delta()
+        assert values.spare is not None
+        norm = guard.norm_of([values.spare])
+        steps = sent.header.steps
+        if earlier and earlier.report and self.loop.setup.config.codec.error_feedback:
+            # The payload includes the compression error of a delta that may yet be rejected.
+            norm = max(norm, earlier.report.norm)
+            steps = max(steps, earlier.report.steps)
+        sent.report = guard.report(index, norm, steps, content.version, [content.anchor], content.vouched)
+        moments = {name: gathered(moment) for name, moment in content.moments.items()}
+        payload = wire.encode(index, slot, values, **moments)
+        if slot < self.loop.clock.slots:
+            self.transport.submit(replace(sent.header, guard=sent.report), payload)
+        if self._stopping:  # free the error feedback, which the next incarnation computes again
+            wire.settle(index, slot, False, False)
+
+    def _submit_empty(self, header: Header) -> None:
+        if header.slot < self.loop.clock.slots:
+            self.transport.submit(header, torch.empty(0, dtype=torch.uint8))
 
     def withhold(self, index: int, step: int) -> None:
         """Send an empty delta if the slot needs it. Otherwise it would start the grace window before the others' deltas."""
@@ -425,7 +486,7 @@ class Gateway:
         setup, outcome = self.loop.setup, replayed.outcome
         index = self.loop.clock.fragment_of(outcome.slot)
         self._has_peers = any(island != setup.island for island in outcome.participants)
-        withheld = self.loop.loss_guard.withholds and setup.island not in replayed.takers
+        withheld = self._withholds() and setup.island not in replayed.takers
         state, own = replayed.after.states[index], None
         if setup.island in replayed.takers and index in self._sent:
             sent = self._settle(index, outcome)

@@ -3,7 +3,7 @@
 import logging
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -29,6 +29,23 @@ logger = logging.getLogger(__name__)
 EXIT_S = 10.0  # kept free of uploads before the job ends
 
 
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """A rank's shards of one fragment, at the beginning and at the end of some inner steps."""
+
+    reference: Shards
+    local: Shards
+
+    def delta(self) -> Shards:
+        """Return reference - local. The data path calls this on its own thread, while the island trains on.
+
+        As in ``PseudoGradient``, the reference is rounded to the training dtype.
+        """
+        return {
+            piece: self.reference[piece].to(piece.spec.dtype) - values for piece, values in self.local.items()
+        }
+
+
 @register_semi_sync("decoupled")
 class Decoupled(OuterLoop):
     """After each inner step, apply the results that have arrived and send the fragments that the hub has announced.
@@ -39,8 +56,9 @@ class Decoupled(OuterLoop):
         apply:  local = anchor - (reference - local)      reference = anchor     apply = "rebase"
                 local = anchor                                                   apply = "overwrite"
 
-    The gateway broadcasts one ``Plan`` per step, so all ranks act together. The island waits only for the final results,
-    and for overdue ones once its unmerged work covers the token budget.
+    Only the ``Gateway`` talks to the hub. It broadcasts one ``Plan`` per step, which all ranks carry out in ``turn``. A delta
+    goes from ``_send`` through ``Gateway.send`` to ``Gateway._submit``, which runs in the background. The island waits only
+    for the final results, and for overdue ones once its unmerged work covers the token budget.
 
     A stopping island checkpoints its unmerged deltas and then leaves them at the hub. When it resumes, the hub's receipts
     show which of them were merged, and it continues with the others.
@@ -52,7 +70,7 @@ class Decoupled(OuterLoop):
         super().__init__(setup)
         self.gateway: Gateway | None = None
         self._references: list[Shards] = [{} for _ in self.fragments]  # each rank keeps its own shards
-        self._in_flight: dict[int, Callable[[], Shards]] = {}  # the outstanding deltas
+        self._in_flight: dict[int, Progress] = {}  # the outstanding deltas
         self._off_anchor: set[int] = set()  # fragments whose reference is not their anchor
         self._saved = SavedProgress(setup.trace.folder)
         self._hub_keeps_deltas = False
@@ -83,22 +101,42 @@ class Decoupled(OuterLoop):
         except LineageSuperseded as reason:
             self._waits = False
             return self._rejoin(step, str(reason))
-        began, self._waits = time.monotonic(), plan.waits
+        began = time.monotonic()
+        self._follow_run(plan)
+        with self.setup.drain.during("apply"):
+            self._apply_results(plan)
+        self._account_for_results(plan)
+        with self.setup.drain.during("snapshot"):
+            self._send_due(plan, step)
+        if self.gateway:
+            self.gateway.end_turn(time.monotonic() - began)
+        self.token_account.publish()
+        return plan.step
+
+    def _follow_run(self, plan: Plan) -> None:
+        """Adopt the run's slot, amendments and token count, and forget the deltas that slots have consumed."""
+        self._waits = plan.waits
         self.next_slot = plan.next_slot
         self._follow(plan.amendments, plan.merged)
         self.data.weigh(self.live_config.weights(self.next_slot))
         self._in_flight = {index: self._in_flight[index] for index in plan.in_flight}
-        alpha = 0.0 if self.complete() or plan.rewind is not None else self.setup.config.mix_alpha
-        with self.setup.drain.during("apply"):
-            for index in plan.overwrite:
-                self.begin_at_anchor(index, alpha)
-            for index in plan.rebase:
-                self._rebase(index, alpha)
-            for index, names in plan.averaged.items():
-                self.moments.apply(self.outer, index, plan.next_slot, names)
-            if plan.rejected:
-                self.reset_rejected()
-                self.data.discard(self.outer)
+
+    def _apply_results(self, plan: Plan) -> None:
+        """Bring the new anchors and averaged moments into the model, or reset it if the hub has rejected a delta."""
+        keeps_nothing = self.complete() or plan.rewind is not None
+        alpha = 0.0 if keeps_nothing else self.setup.config.mix_alpha
+        for index in plan.overwrite:
+            self.begin_at_anchor(index, alpha)
+        for index in plan.rebase:
+            self._rebase(index, alpha)
+        for index, names in plan.averaged.items():
+            self.moments.apply(self.outer, index, plan.next_slot, names)
+        if plan.rejected:
+            self.reset_rejected()
+            self.data.discard(self.outer)
+
+    def _account_for_results(self, plan: Plan) -> None:
+        """Move the data to where the results leave it, and count the progress that they have replaced as lost."""
         if plan.rewind is not None:
             self.taken += 1
             self.count_lost("duplicate" if plan.duplicate else "stale")
@@ -107,19 +145,22 @@ class Decoupled(OuterLoop):
         elif plan.overwrite or plan.rebase:
             self.data.follow(self.outer)
         self.count_lost("run_ended" if self.complete() else "overwrite", plan.overwrite)
-        with self.setup.drain.during("snapshot"):
-            if plan.send:
-                slot = plan.next_slot + (plan.send[0] - plan.next_slot) % len(self.fragments)
-                self.check_loss(step, slot, skips_to=plan.step)
-            for index in plan.send:
-                if self.loss_guard.withholds:
-                    self._send_nothing(index, step)
-                else:
-                    self._send(index, step, plan.moments[index])
+
+    def _send_due(self, plan: Plan, step: int) -> None:
+        """Send the fragments that are due, if the guard passes the island's loss."""
+        if not plan.send:
+            return
+        first_slot = plan.next_slot + (plan.send[0] - plan.next_slot) % len(self.fragments)
+        verdict = self.check_loss(step, first_slot, skips_to=plan.step)
+        for index in plan.send:
+            if verdict.action == "send":
+                self._send(index, step, plan.moments[index])
+            else:
+                self._send_nothing(index, step)
+
+    def keep_alive(self) -> None:
         if self.gateway:
-            self.gateway.end_turn(time.monotonic() - began)
-        self.token_account.publish()
-        return plan.step
+            self.gateway.keep_alive()
 
     def _rejoin(self, step: int, reason: str) -> int:
         """Follow a rollback. Every outstanding delta belongs to the discarded history."""
@@ -135,21 +176,22 @@ class Decoupled(OuterLoop):
         return self._load_state(enter, step)
 
     def _rebase(self, index: int, alpha: float) -> None:
+        """Put the fragment's unsent progress on top of its new anchor."""
         anchor = self.fetch_anchor(index)
         self.parameters.rebase(self.fragments[index], self._references[index], anchor, alpha)
         self._references[index] = anchor
-        self.loss_guard.anchor_loaded()
         self._off_anchor.discard(index)
 
     def _send(self, index: int, step: int, chosen: tuple[str, ...] = ()) -> None:
-        fragment, path = self.fragments[index], self.data_path
+        """Copy a fragment to the host, and hand its unsent progress and the ``chosen`` moments to the gateway."""
+        fragment = self.fragments[index]
         local = self.parameters.stage_for_rebase(fragment)
         moments = {name: m.stage(fragment) for name, m in self.moments.sent(index, index, chosen).items()}
         staged = [values for shards in (local, *moments.values()) for values in shards.values()]
         finite = not self.group.any(not all(map(is_finite, staged)))
-        self._in_flight[index] = partial(_progress, self._references[index], local)
-        delta = path.gather(fragment, self._in_flight[index])
-        gathers = {name: path.gather(fragment, shards.copy) for name, shards in moments.items()}
+        progress = self._in_flight[index] = Progress(self._references[index], local)
+        delta = self.data_path.gather(fragment, progress.delta)
+        gathers = {name: self.data_path.gather(fragment, shards.copy) for name, shards in moments.items()}
         self._references[index] = local
         self._off_anchor.add(index)
         if self.gateway:
@@ -162,7 +204,7 @@ class Decoupled(OuterLoop):
 
     def _send_nothing(self, index: int, step: int) -> None:
         """Leave a slot without a delta. The fragment keeps its unsent progress."""
-        self._in_flight[index] = dict
+        self._in_flight[index] = Progress({}, {})
         if self.gateway:
             self.gateway.withhold(index, step)
 
@@ -171,7 +213,6 @@ class Decoupled(OuterLoop):
         self._off_anchor.discard(index)
         self.parameters.load(self.fragments[index], self._references[index], alpha)
         self.counters.reset(index)
-        self.loss_guard.anchor_loaded()
         if self.gateway:
             self.gateway.restart(index)
 
@@ -216,12 +257,12 @@ class Decoupled(OuterLoop):
         fragment = self.fragments[delta.fragment]
         if delta.in_flight:
             return self.data_path.fetch(fragment, self._saved.tensors.pop(delta.tensor_name, None))
-        return _progress(self.fetch_anchor(delta.fragment), self.parameters.stage(fragment))
+        return Progress(self.fetch_anchor(delta.fragment), self.parameters.stage(fragment)).delta()
 
     def _restore_delta(self, delta: SavedDelta, fate: Fate, values: Shards, feedback: bool) -> None:
         index, fragment = delta.fragment, self.fragments[delta.fragment]
         if fate == "kept":
-            self.parameters.load(fragment, _progress(self.parameters.stage(fragment), values))
+            self.parameters.load(fragment, Progress(self.parameters.stage(fragment), values).delta())
             self.counters.add(index, delta.steps, delta.tokens)
             if self.gateway:
                 self.gateway.resume(delta)
@@ -270,14 +311,14 @@ class Decoupled(OuterLoop):
         step, gateway = self.setup.trace.step, self.gateway
         if not self._ask(lambda _: gateway is not None and self._saved.deltas is None):
             return
-        self.check_loss(step, self.next_slot, may_exit=False)
+        verdict = self.check_loss(step, self.next_slot, may_exit=False)
         # Withheld progress stays in the checkpoint, for the next job to judge.
-        can_send = self._hub_keeps_deltas and not self.loss_guard.withholds
+        can_send = self._hub_keeps_deltas and verdict.action == "send"
         self._saved.stop(self._ask(lambda _: gateway.stop(step, can_send) if gateway else []))
         for delta in self._saved.deltas or ():
             if delta.in_flight:
                 gather = self.data_path.gather(
-                    self.fragments[delta.fragment], self._in_flight.pop(delta.fragment)
+                    self.fragments[delta.fragment], self._in_flight.pop(delta.fragment).delta
                 )
                 if gateway:
                     self._saved.tensors[delta.tensor_name] = gathered(gather)
@@ -332,8 +373,3 @@ class Decoupled(OuterLoop):
         super().leave(reason)
         if self.gateway:
             self.gateway.tape.close()
-
-
-def _progress(reference: Shards, local: Shards) -> Shards:
-    """Return reference - local. As in ``PseudoGradient``, the reference is rounded to the training dtype."""
-    return {piece: reference[piece].to(piece.spec.dtype) - values for piece, values in local.items()}

@@ -12,7 +12,7 @@ from torchtitan_diloco.outer.outliers import DeltaReport, find_outliers, judge
 from torchtitan_diloco.outer.schema import convert
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.guard import DeltaGuard
-from torchtitan_diloco.semi_sync.loss_guard import Rise
+from torchtitan_diloco.semi_sync.loss_guard import Verdict
 from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState
 
 
@@ -57,15 +57,15 @@ class GossipGuard:
         self._blank = DeltaReport(setup.config.guard.mode, setup.config.guard.threshold, 0.0, 0, 0.0)
         self.in_anchor, self.error = self._blank, self._guard.error
 
-    def risen(self, rise: Rise) -> None:
-        self._guard.risen(0, self._state.round, rise)
+    def risen(self, verdict: Verdict) -> None:
+        self._guard.risen(0, self._state.round, verdict)
 
     def screen(
         self, deltas: Blocks, of_anchor: Finding | None, withheld: bool = False, vouched: bool = False
     ) -> tuple[DeltaReport, Finding | None]:
         """Return the report to send with Mix2, and the finding about the deltas alone. Zero them if they are unusable.
 
-        ``withheld`` and ``vouched`` are the verdicts of the ``LossGuard``.
+        ``withheld`` and ``vouched`` come from the ``Verdict`` of the ``LossGuard``.
         """
         state, found = self._state, None
         if not (withheld or (of_anchor and of_anchor.rejected)):

@@ -21,7 +21,7 @@ from torchtitan_diloco.outer.optim.sgd import OuterSGD
 from torchtitan_diloco.outer.slots import SlotClock
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.guard import round_fields
-from torchtitan_diloco.semi_sync.loss_guard import LossGuard
+from torchtitan_diloco.semi_sync.loss_guard import LossGuard, Verdict
 from torchtitan_diloco.semi_sync.methods.gossip.data import FixedShards
 from torchtitan_diloco.semi_sync.methods.gossip.gateway import Gateway
 from torchtitan_diloco.semi_sync.methods.gossip.guard import GossipGuard
@@ -78,7 +78,6 @@ class Gossip(SemiSync):
     def after_inner_step(self, step: int, tokens: int) -> int:
         self.outer.counts = self.outer.counts[0] + 1, self.outer.counts[1] + tokens
         self.data.stepped()
-        self.loss_guard.count_step()
         self.token_account.train(tokens)
         self.token_account.publish()
         if self.gateway.connected and (reason := self.gateway.mailbox.offline_too_long()):
@@ -92,10 +91,10 @@ class Gossip(SemiSync):
             if self.group.any(self.setup.drain.is_set(exchange=True)):
                 break
             if self.outer.round < self.clock.slots:
-                began, has_risen = time.monotonic(), self._check_loss(step)
-                if self.loss_guard.defers:  # the round waits for a few more steps
-                    break
-                self._finish_round(began, has_risen)
+                began = time.monotonic()
+                if (verdict := self._check_loss(step)).action == "defer":
+                    break  # the round waits while the island trains on
+                self._finish_round(began, verdict)
             else:
                 self._finish_run()
             if self.group.broadcast(
@@ -115,15 +114,13 @@ class Gossip(SemiSync):
             if self.outer.round < self.clock.slots:
                 self._mix1 = in_background(self.gateway.mixer.mix1)
 
-    def _finish_round(self, began: float, has_risen: bool) -> None:
-        outer, gateway, withheld = self.outer, self.gateway, self.loss_guard.withholds
+    def _finish_round(self, began: float, verdict: Verdict) -> None:
+        outer, gateway, withheld = self.outer, self.gateway, verdict.action != "send"
         deltas, finite = self._deltas()
         mixed = self._await_mix1()
         report = alone = None
         if self.group.is_gateway:
-            report, alone = self.guard.screen(
-                deltas, gateway.mixer.of_anchor, withheld, self.loss_guard.vouches
-            )
+            report, alone = self.guard.screen(deltas, gateway.mixer.of_anchor, withheld, verdict.vouched)
         discarded = self.group.is_gateway and any(f and f.rejected for f in (alone, gateway.mixer.of_anchor))
         counts = outer.counts if finite and not (discarded or withheld) else (0, 0)
         distance = self.guidance.probe(deltas)
@@ -142,7 +139,7 @@ class Gossip(SemiSync):
                 outer.skip_step(mixed)  # the momentum alone would carry the anchor away
             else:
                 norms = outer.outer_step(self.optimizer.at(outer.round), mixed, deltas).metrics()
-            if has_risen:
+            if verdict.is_rejected:
                 gateway.mixer.count_rejected()
             norms |= round_fields(alone.report if alone else report)
             outer.origin = mixed if gateway.mixer.keeps_origin else {}
@@ -158,27 +155,26 @@ class Gossip(SemiSync):
         )
         if rejected:
             self._restart_rejected()
-        if (rejected or has_risen) and (error := self.group.broadcast(self.guard.error())):
+        if (rejected or verdict.is_rejected) and (error := self.group.broadcast(self.guard.error())):
             raise error
 
-    def _check_loss(self, step: int) -> bool:
-        """Return whether the island's weights are rejected, after returning to its anchor."""
+    def _check_loss(self, step: int) -> Verdict:
+        """Judge the island's weights, and return to its anchor if they are rejected."""
         # The next round needs a step of its own, since its steps weight the anchor.
         can_wait = step + 1 < self.clock.due(self.outer.round + 1)
-        if (rise := self.loss_guard.check(step, self._interval, can_wait)) is None:
-            return False
-        if self.group.is_gateway:
-            self.guard.risen(rise)
-        if rise.rejected:
+        verdict = self.loss_guard.check(step, self._interval, can_wait)
+        if verdict.outlier and self.group.is_gateway:
+            self.guard.risen(verdict)
+        if verdict.is_rejected:
             self._scatter()
             self._restart_rejected()
-        return rise.rejected
+        return verdict
 
     def _restart_rejected(self) -> None:
         if self.setup.replica is not None:
             self.setup.replica.drop_moments()
         if self.loss_guard.is_active:
-            self.loss_guard.restart(self._interval)
+            self.loss_guard.begin_probation(self._interval)
             self.rewarm.start()
 
     @property
@@ -270,7 +266,6 @@ class Gossip(SemiSync):
         with self.setup.drain.during("apply"):
             for block, flat in self.global_parameters():
                 self.setup.parameters.scatter(block, flat)
-        self.loss_guard.anchor_loaded()
 
     def global_parameters(self) -> Sequence[tuple[Fragment, torch.Tensor | None]]:
         """Return this island's anchor, which is global only after the final average."""
@@ -339,7 +334,8 @@ class Gossip(SemiSync):
 
     def pause(self) -> None:
         """Judge the weights now, because the next job may finish the round before it has a batch."""
-        self.taken += self._check_loss(self.setup.trace.step)  # a reset outdates a checkpoint of this step
+        # A reset outdates a checkpoint of this step.
+        self.taken += self._check_loss(self.setup.trace.step).is_rejected
 
     def leave(self, reason: str) -> None:
         self.token_account.close(reason)
@@ -369,7 +365,7 @@ class Gossip(SemiSync):
         self.data.lineage, self.data.positions = description["data"]
         self.token_account.restore(description.get("account"), [self.outer.counts[1]])
         self.guard.restore(description.get("guard"))
-        self.loss_guard.restore(description.get("guard"))
+        self.loss_guard.restore(description.get("guard") or {})
         self.rewarm.restore(description)
         self._restored = True
 
