@@ -3,10 +3,13 @@
     python -m benchmarks.guard faults      # held-out loss with a fault on one to three islands: about 4 minutes
     python -m benchmarks.guard smallest    # the smallest faults that are detected: about 2 minutes
     python -m benchmarks.guard healthy     # false alarms, changed digests, and the distance to the limits: about 8 minutes
+    python -m benchmarks.guard recipe      # synthetic losses at H = 200 with 20 fragments: about a minute
     python -m benchmarks.guard cost        # the guard's share of a slot at 50M parameters: about 3 minutes, 8 GB
 
 The first three train a one-layer character transformer in one process, with the production methods and hub on a virtual
 clock (``harness.guarded_runs``). Except for gossip, they are deterministic and need no idle machine.
+
+``recipe`` trains nothing: ``harness.loss_replay`` says what it models.
 
 ``cost`` alternates the slots of two pairs of gloo islands, as ``exchange`` does: one with the guard, and one that only checks
 for NaN. Under "decoupled" the norm is a separate pass, which is timed within an in-process run.
@@ -29,6 +32,7 @@ import torch
 
 from benchmarks.exchange import sides
 from benchmarks.exchange_sides import STEP, UNGUARDED, Clock, Shape
+from benchmarks.harness import loss_replay
 from benchmarks.harness.guarded_runs import (
     HARDEST,
     METHODS,
@@ -51,6 +55,10 @@ from torchtitan_diloco.semi_sync.guard import DeltaGuard
 STEPS = 240
 FACTORS = (4, 8, 12, 16, 24, 32, 48)
 USUAL = Island()
+DAMAGE_TRIALS = 200
+HEALTHY_STEPS = 100_000
+SPIKING_RUNS = 12
+SPIKING_STEPS = 6400
 
 
 def result_of(case: Case) -> Result:
@@ -112,6 +120,7 @@ def healthy(arguments: argparse.Namespace) -> None:
             deltas = sum("local_steps" in event for event in result.of("round"))
             intervals, alarms = deltas / case.settings.get("fragments", 1), len(result.of("outlier"))
             totals.update(runs=1, intervals=round(intervals), alarms=alarms, comparisons=len(result.rises))
+            totals.update(waits=result.waits)
             rise = max(result.rises, default=0.0)
             print(
                 f"{method:20} {seed} {name:48} {result.margin:5.2f} {rise:5.2f}  {alarms} outliers{digests}",
@@ -120,6 +129,33 @@ def healthy(arguments: argparse.Namespace) -> None:
     print(
         dict(totals), f"{1e4 * totals['alarms'] / totals['intervals']:.1f} false alarms per 10,000 intervals"
     )
+
+
+def recipe(arguments: argparse.Namespace) -> None:
+    """Replay lasting damage, healthy losses and passing spikes, for islands that trail the anchors by 0 and 0.1 nats."""
+    damage = 1.5 * GuardConfig().loss_rise
+    print(
+        f"| Site | Gap | Damage of {damage:.1f} rejected within an interval | Damaged fragments sent, mean "
+        "| Healthy: cost of comparisons | Healthy: deferred sends, rejections "
+        f"| Spikes of up to 50 steps: rejections, exits | Up to 150 steps |\n{'|---' * 8}|"
+    )
+    for (site, every), gap in itertools.product(loss_replay.SITES.items(), (0.0, 0.1)):
+        caught, sent = zip(
+            *(loss_replay.lasting_damage(seed, every, damage, gap) for seed in range(DAMAGE_TRIALS)),
+            strict=True,
+        )
+        calm = loss_replay.healthy_run(0, every, HEALTHY_STEPS, gap)
+        cells = [site, f"{gap:g}", f"{statistics.fmean(caught):.1%}", f"{statistics.fmean(sent):.1f}"]
+        cells += [f"{calm.passes / HEALTHY_STEPS:.2%}", f"{calm.waits}, {len(calm.rejections)}"]
+        for longest in (50, 150):
+            runs = [
+                loss_replay.spiking_run(seed, every, SPIKING_STEPS, longest, gap)
+                for seed in range(SPIKING_RUNS)
+            ]
+            cells.append(
+                f"{sum(len(each.rejections) for each in runs)}, {sum(each.has_exited for each in runs)}"
+            )
+        print(f"| {' | '.join(cells)} |", flush=True)
 
 
 def cost(arguments: argparse.Namespace) -> None:
@@ -160,7 +196,7 @@ def _decoupled_share(shape: Shape, slots: int = 24) -> float:
 
 def main(argv: Sequence[str] | None = None) -> None:
     parts: dict[str, Callable[[argparse.Namespace], None]] = {
-        f.__name__: f for f in (faults, smallest, healthy, cost)
+        f.__name__: f for f in (faults, smallest, healthy, recipe, cost)
     }
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("part", choices=parts)

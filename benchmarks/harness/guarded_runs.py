@@ -89,18 +89,26 @@ class Case:
 class Result:
     """``ends`` has how each island's last job ended. ``margin`` is the largest ratio that the threshold was compared with.
 
-    ``weights`` are the global ones of the first island that finished, or else of the last island. ``rises`` has, for each
-    comparison of an island's loss with the anchors', their difference.
+    ``weights`` are the global ones of the first island that finished, or else of the last island.
     """
 
     weights: dict[str, torch.Tensor]
     ends: list[str]
     events: list[list[dict[str, Any]]]
     margin: float
-    rises: list[float]
 
     def of(self, kind: str) -> list[dict[str, Any]]:
         return [event for trace in self.events for event in trace if event["event"] == kind]
+
+    @property
+    def rises(self) -> list[float]:
+        """By how much an island's loss exceeded the anchors' in each comparison that found finite ones."""
+        return [e["loss"] - e["global_loss"] for e in self.of("comparison") if e["loss"] is not None]
+
+    @property
+    def waits(self) -> int:
+        """The comparisons after which an island did not send."""
+        return sum(event["state"] != "healthy" for event in self.of("comparison"))
 
     @property
     def digests(self) -> list[str | None]:
@@ -138,8 +146,6 @@ class Learner:
         self._steps: list[tuple[float, float]] = []
         for optimizer in optimizers:
             optimizer.param_groups[0]["lr"] = 1.0
-        rises: list[float] = []
-        self.rises = lambda: rises  # shared with the checkpoints' copies
 
     def begin(self, method: SemiSync, setup: Setup) -> None:
         """Start a job."""
@@ -158,7 +164,6 @@ class Learner:
         own = [self._loss(tokens).item() for tokens in batches]
         with self._global_model():
             anchors = [self._loss(tokens).item() for tokens in batches]
-        self.rises().append((sum(own) - sum(anchors)) / steps)
         return own, anchors
 
     def global_weights(self) -> dict[str, torch.Tensor]:
@@ -238,15 +243,15 @@ def run(case: Case, folder: Path) -> Result:
         ends = (_gossip if config.traits.gossip else _through_hub)(case, config, learners, folder)
     traces = [events(folder / f"island-{number}") for number in range(len(learners))]
     final = learners[ends.index("done") if "done" in ends else -1].global_weights()
-    return Result(final, ends, traces, max(ratios), [rise for each in learners for rise in each.rises()])
+    return Result(final, ends, traces, max(ratios))
 
 
 def keeps_digests(name: str, case: Case, result: Result, folder: Path) -> bool | None:
     """Return whether the run has the same digests without the guard, or None if it need not be repeated.
 
-    The guard changes nothing without a comparison or an outlier, so only one in eight of those runs is repeated.
+    The guard changes nothing unless it waits or finds an outlier, so only one in eight of the other runs is repeated.
     """
-    if not (result.rises or result.of("outlier")) and zlib.crc32(name.encode()) % 8:
+    if not (result.waits or result.of("outlier")) and zlib.crc32(name.encode()) % 8:
         return None
     return any(result.digests) and result.digests == run(case.under({"guard.mode": "off"}), folder).digests
 

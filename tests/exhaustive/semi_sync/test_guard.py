@@ -218,7 +218,7 @@ HEALTHY = {f"{method}: {name}": case for method in HARDEST for name, case in hea
 @pytest.mark.parametrize("name", HEALTHY)
 def test_a_healthy_run_has_no_outlier_and_keeps_its_digests(tmp_path, name):
     result = run(HEALTHY[name], tmp_path / "on")
-    assert result.of("outlier") == [] and set(result.ends) == {"done"}
+    assert result.of("outlier") == [] and not result.waits and set(result.ends) == {"done"}
     assert result.margin < 0.8 * GuardConfig().threshold
     assert keeps_digests(name, HEALTHY[name], result, tmp_path / "off") is not False
 

@@ -10,6 +10,7 @@ from tests.helpers.gossip import Recorder
 from tests.unit.outer.test_outliers import delta, new
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.semi_sync.guard import DeltaGuard
+from torchtitan_diloco.semi_sync.loss_guard import Verdict
 from torchtitan_diloco.semi_sync.methods.gossip.guard import findings_in, largest_history
 
 
@@ -77,3 +78,16 @@ def test_a_rollback_keeps_only_a_history_whose_scale_predates_it(norms, first_sl
 def test_a_hub_without_the_guard_raises_an_alert(mode, guarded, alerts):
     DeltaGuard(GuardConfig(mode=mode), trace := Recorder(), 1).check_support(guarded)
     assert len(trace.events) == alerts
+
+
+@pytest.mark.parametrize(
+    "judges_loss, between, exits", [(True, 3, True), (True, 4, False), (False, 31, True), (False, 32, False)]
+)
+def test_rejections_add_up_unless_the_island_contributes_in_between(judges_loss, between, exits):
+    """That takes one sync interval, or eight if only the norm is judged."""
+    guard = DeltaGuard(GuardConfig(max_rejections=2), Recorder(), 4, judges_loss)
+    guard.risen(0, 0, Verdict("reject", outlier="why"))
+    for slot in range(between):
+        guard.merged(slot % 4, slot, report(guard))
+    guard.risen(0, between, Verdict("reject", outlier="why"))
+    assert bool(guard.error()) == exits

@@ -1,225 +1,267 @@
 """When an island compares its loss with the anchors', and what follows."""
 
+import json
 import math
-import random
+from statistics import fmean
 from types import SimpleNamespace
 
 import pytest
 import torch
 
+from benchmarks.harness import loss_replay
+from tests.helpers import event_schema
+from tests.helpers.gossip import Recorder
 from torchtitan_diloco.config.schema.guard import GuardConfig
 from torchtitan_diloco.island.group import IslandGroup
-from torchtitan_diloco.semi_sync.loss_guard import LossGuard, has_risen
+from torchtitan_diloco.semi_sync.loss_guard import WAIT_STEPS, LossGuard, Verdict
 
-H = 10
+H = 100
+SEND, DEFER, WITHHOLD = Verdict("send"), Verdict("defer"), Verdict("withhold")
 
 
 class Scripted:
-    """An island after 40 steps at a loss of 3, whose comparisons return the given losses."""
+    """An island after 400 steps at a loss of 3, or else at the start of a job that resumes from ``state``."""
 
-    def __init__(self, steps=40, state=None):
-        config = SimpleNamespace(guard=GuardConfig())
-        setup = SimpleNamespace(
-            config=config, group=IslandGroup(), losses=self, judges_loss=True, rollback_rewarm_steps=0
-        )
+    def __init__(self, state=None, interval=H, **settings):
         self.weight = torch.zeros(1)
-        setup.replica = SimpleNamespace(tensors=lambda moments: [self.weight])
-        self.guard, self.step, self.pending, self.compared = LossGuard(setup), 0, [], 0
-        self.guard.restore(state)
-        for _ in range(steps // H):
-            self.train([3.0] * H)
+        self.trace = Recorder()
+        setup = SimpleNamespace(
+            config=SimpleNamespace(guard=GuardConfig(**settings)),
+            group=IslandGroup(),
+            losses=self,
+            judges_loss=True,
+            rollback_rewarm_steps=0,
+            replica=SimpleNamespace(tensors=lambda moments: [self.weight]),
+            trace=self.trace,
+        )
+        self.guard = LossGuard(setup)
+        self.interval = interval
+        self.step = 0 if state is None else 400
+        self.guard.restore(state or {})
+        while self.step < 400:
+            self.train([3.0] * 10)
 
-    def train(self, losses, own=3.0, anchors=3.0, rate=1.0, can_wait=True):
-        self.answer = own, anchors
-        self.pending, self.step = [(loss, rate) for loss in losses], self.step + len(losses)
-        for _ in losses:
-            self.guard.count_step()
-        return self.guard.check(self.step, H, can_wait)
+    def train(self, losses, present=2.5, anchors=3.0, rate=1.0, can_wait=True):
+        """By default, the weights look better than the anchors on the batches that they have just trained on."""
+        self.answer = present, anchors
+        self.pending = [(loss, rate) for loss in losses]
+        self.step += len(losses)
+        verdict = self.guard.check(self.step, self.interval, can_wait)
+        if verdict.is_rejected:
+            self.guard.begin_probation(self.interval)
+        return verdict
 
     def take(self):
         pending, self.pending = self.pending, []
         return pending
 
     def compare(self, steps):
-        self.compared += 1
         return [[loss] * steps for loss in self.answer]
+
+    @property
+    def states(self):
+        """Those that its comparisons have led to."""
+        return [event["state"] for event in self.trace.events]
+
+    def resumed(self):
+        return Scripted(json.loads(json.dumps(self.guard.state())))
+
+
+def waiting():
+    island = Scripted()
+    assert island.train([3.3] * 3) == DEFER
+    return island
+
+
+def rejected(island=None):
+    island = island or Scripted()
+    assert island.train([4.0] * 10, can_wait=False).is_rejected
+    return island
 
 
 def test_a_steady_loss_costs_no_comparison():
-    assert Scripted(400).compared == 0
-
-
-def test_noise_is_rarely_suspicious():
-    noise = random.Random(0)
-    losses = [noise.gauss(3.0, 0.5) for _ in range(2000)]
-    assert sum(has_risen(losses[i - 128 : i], losses[i : i + H], 0.2) for i in range(128, 1990, H)) < 50
+    assert Scripted().states == []
 
 
 def test_harder_data_costs_one_comparison():
     island = Scripted()
-    assert [island.train([5.0] * H, own=5.0, anchors=5.2) for _ in range(3)] == [None] * 3
-    assert island.compared == 1
+    assert [island.train([5.0] * 10, present=4.9, anchors=5.1) for _ in range(20)] == [SEND] * 20
+    assert island.states == ["healthy"]
 
 
-@pytest.mark.parametrize("own", [4.0, 3.0], ids=["worse", "overfitted"])
-def test_a_loss_above_the_anchors_is_rejected(own):
-    assert Scripted().train([4.0] * H, own=own).rejected
+def test_a_lasting_rise_is_rejected_after_the_wait_however_well_the_weights_fit_their_batches():
+    island = waiting()
+    verdicts = [island.train([3.3]) for _ in range(WAIT_STEPS)]
+    assert verdicts[:-1] == [DEFER] * (WAIT_STEPS - 1) and verdicts[-1].is_rejected
+    assert verdicts[-1].outlier == "its loss on the latest batches is 0.3 above the global model's 3.000"
+    assert island.states == ["waiting", "rejected"]
 
 
-def test_losses_from_before_a_new_anchor_are_no_evidence():
+def test_the_wait_lasts_at_most_half_an_interval():
+    island = Scripted(interval=10)
+    assert [island.train([4.0]).action for _ in range(6)] == ["defer"] * 5 + ["reject"]
+
+
+def test_a_spike_is_sent_as_soon_as_it_has_passed():
+    island = waiting()
+    assert [island.train([loss]) for loss in (6.0, 3.5, 3.0, 3.0)] == [DEFER] * 3 + [SEND]
+    assert island.states == ["waiting", "healthy"]
+
+
+def test_a_rise_within_the_margin_does_not_hide_a_further_one():
     island = Scripted()
-    island.pending, island.answer = [(4.0, 1.0)] * H, (3.0, 3.0)
-    island.guard.anchor_loaded()
-    assert island.guard.check(50, H) is None and island.compared == 1
+    assert island.train([3.25] * 10, anchors=3.1) == SEND
+    assert island.train([3.4] * 10, anchors=3.1) == DEFER
 
 
-@pytest.mark.parametrize("later, rejected", [(3.0, False), (4.0, True)])
-@pytest.mark.parametrize("steps", [1, 3])
-def test_a_large_rise_at_a_new_anchor_is_rejected_only_if_it_lasts(steps, later, rejected):
+def test_a_comparison_uses_no_batch_that_was_part_of_a_send():
     island = Scripted()
-    island.guard.anchor_loaded()
-    assert island.train([5.0] * steps, own=5.0) is None and island.guard.withholds
-    assert bool(island.train([later] * 4, own=later)) == rejected and not island.guard.withholds
+    assert island.train([3.15]) == SEND and island.train([3.25]) == DEFER
+    assert island.trace.events[0]["loss"] == pytest.approx(3.25)
 
 
-def test_a_jump_of_the_rate_waits_for_the_losses_that_show_it_also_after_a_restart():
-    island = Scripted(0, Scripted().guard.state())
-    island.step = 40
-    assert island.train([3.0], rate=100.0) is None and island.guard.withholds
-    assert island.train([4.0] * 4, rate=100.0).rejected
+def test_a_comparison_is_recorded_with_both_losses():
+    island = waiting()
+    island.train([math.nan], present=math.nan)
+    first, second = island.trace.events
+    assert (first["loss"], first["global_loss"], second["loss"]) == (pytest.approx(3.3), 3.0, None)
+    common = {"t": 0.0, "island": 0, "incarnation": "job", "step": 1}
+    assert event_schema.problems([common | first, common | second]) == []
 
 
-@pytest.mark.parametrize("steps", [1, 2, 3, 4, 5])
-def test_a_send_waits_until_four_losses_have_followed_the_jump(steps):
-    island, waited = Scripted(), 0
-    island.train([3.0] * steps, rate=100.0)
-    while island.guard.defers:
-        assert island.train([3.0], rate=100.0) is None
-        waited += 1
-    assert steps + waited == 5 and island.compared <= 2
+def test_a_guard_that_only_warns_never_waits():
+    island = Scripted(mode="warn")
+    verdict = island.train([4.0] * 10)
+    assert verdict.action == "send" and verdict.outlier
+    assert island.train([3.0], rate=100.0).action == "send"
 
 
-@pytest.mark.parametrize("own, rejected", [(3.0, False), (3.15, True)])
-@pytest.mark.parametrize("waited", [False, True])
-def test_a_send_that_cannot_wait_is_judged_at_once(waited, own, rejected):
+@pytest.mark.parametrize("loss, action", [(3.0, "send"), (4.0, "defer")])
+@pytest.mark.parametrize("resumes", [False, True])
+def test_a_jump_of_the_rate_waits_for_two_losses_that_show_it(resumes, loss, action):
+    island = Scripted().resumed() if resumes else Scripted()
+    assert [island.train([each], rate=100.0).action for each in (3.0, loss, loss)] == [
+        "defer",
+        "defer",
+        action,
+    ]
+    assert len(island.states) == 1
+
+
+@pytest.mark.parametrize("present, action", [(3.0, "send"), (4.0, "reject")])
+@pytest.mark.parametrize("steps", [[], [3.0]])
+def test_a_send_that_cannot_wait_is_judged_at_once(steps, present, action):
     island = Scripted()
-    if waited:
-        island.train([3.0], rate=100.0)
-    assert bool(island.train([3.0], own=own, rate=100.0, can_wait=False)) == rejected
-    assert not island.guard.withholds
+    assert island.train([3.0], rate=100.0) == DEFER
+    assert island.train(steps, present=present, rate=100.0, can_wait=False).action == action
 
 
-def test_a_wait_ends_when_no_further_step_can_follow():
-    island = Scripted()
-    assert island.train([3.0], rate=100.0) is None and island.guard.defers
-    assert island.train([], can_wait=False) is None and not island.guard.withholds
+def test_a_new_job_is_judged_by_its_latest_update_too():
+    assert Scripted().resumed().train([3.0], present=9.0) == DEFER
 
 
-def with_new_anchor(island, before, after):
-    """Train ``before``, load an anchor, and train two steps at the loss ``after``."""
-    for _ in before:
-        island.guard.count_step()
-    island.guard.anchor_loaded()
-    for _ in range(2):
-        island.guard.count_step()
-    island.pending, island.answer = [(loss, 1.0) for loss in (*before, after, after)], (after, 3.0)
-    island.step += len(island.pending)
-    return island.guard.check(island.step, H)
+def test_a_wait_continues_in_the_next_job():
+    island = waiting().resumed()
+    assert island.train([]) == DEFER and island.train([3.3] * WAIT_STEPS).is_rejected
+    assert waiting().resumed().train([3.0] * 2) == SEND
 
 
-@pytest.mark.parametrize("before, after, waits", [(3.0, 3.6, False), (3.6, 3.6, True), (3.0, 4.5, True)])
-@pytest.mark.parametrize("lasts", [False, True])
-def test_only_a_small_rise_that_came_with_an_anchor_is_sent_and_it_must_pass(before, after, waits, lasts):
-    island = Scripted()
-    assert with_new_anchor(island, [before] * 3, after) is None and island.guard.withholds == waits
-    later = after if lasts else 3.0
-    assert bool(island.train([later] * 4, own=later)) == lasts and island.compared == 2
+def test_a_resumed_wait_sends_nothing_if_no_step_is_left():
+    assert waiting().resumed().train([], can_wait=False) == WITHHOLD
 
 
 def test_a_rejected_island_withholds_a_whole_interval_across_a_restart():
-    island = Scripted()
-    island.guard.restart(H)
-    island.train([3.0] * (H - 1))
-    resumed = Scripted(0, island.guard.state())
-    assert resumed.guard.withholds
-    assert resumed.train([3.0]) is None and not resumed.guard.withholds
+    island = rejected()
+    assert island.train([3.0] * (H - 2)) == WITHHOLD
+    island = island.resumed()
+    assert [island.train(steps).action for steps in ([], [3.0], [3.0])] == ["withhold", "withhold", "send"]
 
 
-def test_the_margin_is_halved_until_a_rejected_island_contributes_again():
-    island = Scripted()
-    island.guard.restart(H)
-    assert island.train([3.15] * H, own=3.15).rejected
-    island.guard.restart(H)
-    assert island.train([3.0] * H) is None and island.train([3.3] * H, own=3.3, anchors=3.15) is None
+@pytest.mark.parametrize(
+    "usual, later, action",
+    [(3.0, 3.05, "send"), (3.0, 3.15, "reject"), (3.12, 3.15, "send"), (3.15, 3.22, "reject")],
+)
+def test_a_probation_allows_half_the_margin_above_the_usual_rise(usual, later, action):
+    island = Scripted().resumed()
+    assert island.train([usual] * 10) == SEND
+    assert rejected(island).resumed().train([later] * H).action == action
 
 
-def test_the_margin_stays_halved_after_a_restart():
-    island = Scripted()
-    island.guard.restart(H)
-    island = Scripted(0, island.guard.state())
-    island.step = 40
-    assert island.train([3.15] * H, own=3.15).rejected
+@pytest.mark.parametrize(
+    "stored, held",
+    [
+        ({"withheld": 3, "strict": True, "rejected": True, "proven": 0}, "withhold"),
+        ({"withheld": 3, "strict": True, "rejected": False}, "defer"),
+        ({"withheld": 3, "strict": False, "rejected": False, "proven": 7}, "defer"),
+        ({"withheld": 0, "strict": True, "rejected": True, "proven": 0}, "send"),
+    ],
+    ids=["probation", "jump of the rate", "overshoot", "after a rollback"],
+)
+def test_a_checkpoint_of_0_4_0_resumes_where_it_was(stored, held):
+    island = Scripted(stored | {"lr": 1.0})
+    assert [island.train([3.0]).action for _ in range(3)] == [held, held, "send"]
+    assert Scripted(stored | {"lr": 1.0}).train([4.0] * 3).action in ("defer", "reject")
 
 
 def test_weights_that_are_not_finite_are_left_to_the_sync_unless_they_are_withheld():
-    island = Scripted()
-    island.weight.fill_(math.nan)
-    assert island.train([math.nan], own=math.nan) is None
-    island.guard.restart(H)
-    assert island.train([math.nan], own=math.nan).rejected
+    for island, action in (Scripted(), "send"), (waiting(), "reject"), (rejected(), "reject"):
+        island.weight.fill_(math.nan)
+        assert island.train([math.nan], present=math.nan).action == action
+
+
+def test_finite_weights_whose_loss_is_not_finite_are_rejected_at_once():
+    assert "not finite" in Scripted().train([math.inf], present=math.inf).outlier
 
 
 @pytest.mark.parametrize("losses", [[math.nan, *[9.0] * 9], [*[9.0] * 9, math.nan]])
-@pytest.mark.parametrize("own", [3.0, 9.0, math.nan])
-def test_a_loss_that_is_not_finite_hides_no_rise(losses, own):
-    assert Scripted().train(losses, own=own).rejected
+def test_a_loss_that_is_not_finite_hides_no_rise(losses):
+    assert Scripted().train(losses) == DEFER
 
 
 @pytest.mark.parametrize("again", [3.0, math.nan], ids=["passing", "bad batch"])
-def test_a_skipped_step_is_no_fault_and_keeps_the_history(again):
+def test_a_skipped_step_is_no_fault_and_ends_no_probation(again):
     island = Scripted()
-    assert island.train([math.nan], own=again, anchors=again) is None
-    assert island.train([9.0] * H, own=9.0).rejected
+    assert island.train([math.nan], present=again, anchors=again) == SEND
+    assert rejected(island).train([math.nan], present=again, anchors=again) == WITHHOLD
 
 
-@pytest.mark.parametrize("before, after, rejected", [(4.0, 4.0, True), (3.0, 4.0, False), (4.0, 3.0, False)])
-def test_a_fault_is_rejected_if_an_anchor_lands_one_step_before_each_send(before, after, rejected):
-    island, verdicts = Scripted(), []
-    for _ in range(2):
-        island.guard.anchor_loaded()
-        island.guard.count_step()
-        island.pending, island.step = [(before, 1.0)] * 4 + [(after, 1.0)], island.step + 5
-        verdicts.append(bool(island.guard.check(island.step, H)))
-    assert verdicts == [False, rejected] and not island.guard.withholds
+@pytest.mark.parametrize("rate, vouched", [(1.0, False), (10.0, True)])
+def test_only_a_higher_rate_exempts_a_resumed_job_from_the_norm_check(rate, vouched):
+    island = Scripted().resumed()
+    assert island.train([3.0] * 10, rate=rate) == Verdict("send", vouched)
+    assert island.resumed().guard.verdict.vouched == vouched
 
 
-def resumed():
-    island = Scripted(0, Scripted().guard.state())
-    island.step = 40
-    return island
-
-
-@pytest.mark.parametrize("later, rejected", [(3.0, False), (4.0, True)])
-def test_a_resumed_job_may_overshoot_for_four_steps(later, rejected):
-    island = resumed()
-    assert [island.train([loss], own=loss) for loss in (4.0, 5.0)] == [None] * 2 and island.guard.defers
-    assert bool(island.train([later] * 4, own=later)) == rejected
-
-
-def test_a_resumed_job_with_100_times_the_rate_may_not_overshoot():
-    assert resumed().train([3.0], own=4.0, rate=100.0).rejected
-
-
-@pytest.mark.parametrize("rate, vouches", [(1.0, False), (10.0, True)])
-def test_only_a_higher_rate_exempts_a_resumed_job_from_the_norm_check(rate, vouches):
-    island = resumed()
-    assert island.train([3.0] * H, rate=rate) is None and island.guard.vouches == vouches
-    assert Scripted(0, island.guard.state()).guard.vouches == vouches
-
-
-@pytest.mark.parametrize("own, vouches", [(3.0, True), (3.1, False)])
-def test_a_higher_rate_is_vouched_for_if_it_does_as_well_as_the_anchors(own, vouches):
+@pytest.mark.parametrize("loss, vouched", [(3.0, True), (3.1, False)])
+def test_a_higher_rate_is_vouched_for_if_it_does_as_well_as_the_anchors(loss, vouched):
     island = Scripted()
-    assert island.train([3.0] * H, own=own, rate=10.0) is None and island.guard.vouches == vouches
-    island.train([3.0] * 4 * H, rate=10.0)
-    assert not island.guard.vouches
+    assert island.train([loss] * 10, rate=10.0) == Verdict("send", vouched)
+    assert island.train([3.0] * 4 * H, rate=10.0) == SEND
+
+
+def test_a_joiner_and_an_island_after_its_probation_are_vouched_for():
+    assert Scripted({}).train([3.0] * 10).vouched and rejected().train([3.0] * H).vouched
+
+
+# ---- synthetic losses at H = 200 with 20 fragments ---------------------------------------------------------------------
+
+each_site = pytest.mark.parametrize("every", loss_replay.SITES.values(), ids=loss_replay.SITES)
+
+
+@each_site
+def test_lasting_damage_is_rejected_within_an_interval(every):
+    caught, sent = zip(*(loss_replay.lasting_damage(seed, every, 0.3) for seed in range(20)), strict=True)
+    assert fmean(caught) >= 0.95 and fmean(sent) < 3
+
+
+@each_site
+def test_noisy_healthy_losses_cost_under_a_percent_and_never_wait(every):
+    outcome = loss_replay.healthy_run(0, every, 4000, gap=0.1)
+    assert outcome.passes < 40 and not outcome.waits and not outcome.rejections
+
+
+@each_site
+def test_spikes_that_pass_end_no_island(every):
+    short, long = (loss_replay.spiking_run(0, every, 4000, longest) for longest in (30, 150))
+    assert short.waits and not short.rejections
+    assert long.rejections and not long.has_exited

@@ -1,5 +1,7 @@
 """What becomes of progress that the guard withholds, on virtual sites with scripted losses."""
 
+import math
+
 import pytest
 
 from benchmarks.harness.events import events
@@ -7,19 +9,24 @@ from benchmarks.harness.guarded_runs import Case, GuardedSite, Island, run
 from benchmarks.harness.virtual_sites import virtual_network
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.exchange.transport import Outcome
+from torchtitan_diloco.observe.tape import read_tape
+from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 
 METHODS = ("diloco", "decoupled")
 
 
 class Scripted(Counting):
-    """Its loss is 3 as the anchors' is, but 6 in the ``high`` steps. Its learning rate jumps at step ``jump``."""
+    """Its loss is 3 as the anchors' is, but ``height`` in the ``high`` steps. Its learning rate jumps at ``jump``."""
 
-    def __init__(self, island, high=(), jump=0, fragments=2):
+    def __init__(self, island, high=(), jump=0, fragments=2, height=6.0):
         super().__init__(island, fragments)
         self.high, self.jump, self.steps, self.loss = high, jump, [], 3.0
+        self.height = height
 
     def train(self, step):
-        self.loss = 6.0 if step in self.high else 3.0
+        self.loss = self.height if step in self.high else 3.0
         self.steps.append((self.loss, 1.0 if step < self.jump else 100.0))
         return super().train(step)
 
@@ -33,9 +40,9 @@ class Scripted(Counting):
 
 @pytest.fixture
 def fleet_of(tmp_path):
-    def make(method, learners, steps=20, **settings):
+    def make(method, learners, steps=20, step_s=None, **settings):
         settings = {"sync_every": 8, "method": method, "fragments": 2, "overlap": 1} | settings
-        fleet = Fleet(network, tmp_path, (1.0,) * len(learners), steps, **settings)
+        fleet = Fleet(network, tmp_path, step_s or (1.0,) * len(learners), steps, **settings)
         for site, learner in zip(fleet.sites, learners, strict=True):
             site.learner = learner
         return fleet
@@ -118,7 +125,7 @@ def test_a_gossip_round_waits_for_the_verdict(tmp_path, jump, restarts):
 
 @pytest.mark.parametrize("method", METHODS)
 def test_the_warm_up_after_a_rejection_at_a_stop_is_left_to_the_next_job(fleet_of, method):
-    fleet = fleet_of(method, [Scripted(0, range(29, 32), jump=29)], 48)
+    fleet = fleet_of(method, [Scripted(0, range(29, 32), height=math.inf)], 48)
     (site,) = fleet.sites
     fleet.run(lambda: site.run_job(30.9))
     assert site.method.rewarm.state() == {"rewarm": [0, 20]}
@@ -149,3 +156,59 @@ def test_a_restart_rereads_rejected_samples_from_the_checkpoint_or_earlier(
     assert all("the guard" in each.cause for each in lost())
     # The run may end before it has read all of them again.
     assert not all(any(each.begin <= at < each.end for each in lost()) for at in range(16, saved + 1))
+
+
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("stop_s", [21.5, 100.0])
+def test_a_spike_that_passes_loses_nothing(fleet_of, tmp_path, method, stop_s):
+    fleet = fleet_of(method, [Scripted(0, range(20, 22))], 48, overlap=0)
+    (site,) = fleet.sites
+    fleet.run(lambda: site.run_job(stop_s) == "done" or site.run_job())
+    states = [event["state"] for event in events(tmp_path / "island-0", "comparison")]
+    assert states[0] == "waiting" and states[-1] == "healthy" and "rejected" not in states
+    assert site.done and not fleet.check_accounts().total()
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("faulty", [0, 1], ids=["the fast site", "the slow site"])
+@pytest.mark.parametrize("lasts", [False, True])
+def test_twenty_fragments_wait_out_a_spike_and_keep_out_lasting_damage(fleet_of, tmp_path, faulty, lasts):
+    """One site has a fifth of the other's speed. The spike lasts 25 of its steps."""
+    step_s = (1.0, 5.0)
+    high = range(300, 300 + int((45 if lasts else 25) * step_s[faulty]))
+    learners = [Scripted(i, high if i == faulty else (), fragments=20) for i in range(2)]
+    fleet = fleet_of("decoupled", learners, 600, step_s, sync_every=200, fragments=20, overlap=9)
+    assert fleet.run() == ["done"] * 2
+    comparisons = events(tmp_path / f"island-{faulty}", "comparison")
+    states = [event["state"] for event in comparisons if event["step"] >= high.start]
+    assert states[:2] == ["waiting", "rejected" if lasts else "healthy"]
+    tape = read_tape(str(tmp_path), faulty)
+    assert not [line for line in tape if line["kind"] == "send" and line["steps"] and line["step"] in high]
+    assert bool(fleet.check_accounts()["rejected"]) == lasts
+
+
+@pytest.mark.parametrize("high, is_withheld", [((), False), (range(18, 22), True)])
+def test_a_slot_that_is_sent_again_after_a_heal_is_judged_again(fleet_of, monkeypatch, high, is_withheld):
+    """The slot of step 16 finds the island behind three steps later, but the heal brings no newer state."""
+    fleet = fleet_of("diloco", [Scripted(0, high)], 32, sync_every=16, overlap=3)
+    sends, send, await_result = [], DiLoCo.send, DiLoCo.await_result
+
+    def recording(self, slot):
+        send(self, slot)
+        sends.append((slot, self.flights[0].withheld))
+        if len(sends) == 3:
+            raise Resumable("the test has seen the slot again")
+
+    def behind_once(self, flight, at_once):
+        return Outcome(1, "behind") if len(sends) == 2 else await_result(self, flight, at_once)
+
+    monkeypatch.setattr(DiLoCo, "send", recording)
+    monkeypatch.setattr(DiLoCo, "await_result", behind_once)
+    monkeypatch.setattr(DiLoCo, "_load_state", unless_healing(DiLoCo._load_state))
+    monkeypatch.setattr(DiLoCo, "pause", lambda self: None)
+    fleet.run()
+    assert sends == [(0, False), (1, False), (1, is_withheld)]
+
+
+def unless_healing(load_state):
+    return lambda self, enter, step, settled=(): step if settled else load_state(self, enter, step)
