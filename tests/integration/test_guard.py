@@ -44,8 +44,8 @@ def test_run_finishes_without_an_island_at_100_times_the_rate(tmp_path, corpus):
     assert [run.state(island)["state"] for island in range(3)] == ["done", "done", "fatal"]
     assert len(run.incarnations(2)) == 1 and event_schema.problems(run.events(2)) == []
     assert [event["participants"] for event in run.events(0, "round")] == [[0, 1]] * 4
-    assert [event["step"] for event in run.events(2, "outlier")] == [5]
-    assert run.events(2, "account")[-1]["counts"]["lost"] == {"rejected": 5 * 64}
+    assert [event["step"] for event in run.events(2, "outlier")] == [8], "a wait of half an interval comes first"
+    assert run.events(2, "account")[-1]["counts"]["lost"] == {"rejected": 8 * 64}
     assert audit_run([run.path]).problems == []
 
 
@@ -57,7 +57,7 @@ def test_gossip_finishes_without_the_work_of_an_island_at_100_times_the_rate(tmp
     with local_run(tmp_path, config, *settings.split()) as run:
         run.end(360)
     assert [run.state(island)["state"] for island in range(2)] == ["done"] * 2, run.output + run.errors
-    assert run.events(0, "outlier") == [] and run.events(1, "outlier")[0]["step"] == 5
+    assert run.events(0, "outlier") == [] and run.events(1, "outlier")[0]["step"] == 8
     assert run.events(1, "account")[-1]["counts"]["lost"] == {"rejected": 10 * 64}
     rounds = run.events(0, "round")
     assert [event["weights"] for event in rounds[:2]] == [[1.0, 0.0]] * 2

@@ -22,7 +22,7 @@ from torchtitan_diloco.island.parameters import local_part
 from torchtitan_diloco.observe.summary.folder import RunFolder
 from torchtitan_diloco.observe.views.alerts import has_diverged
 from torchtitan_diloco.observe.views.status import headline, run_status
-from torchtitan_diloco.semi_sync import loss_guard
+from torchtitan_diloco.semi_sync.loss_guard import LossLevel
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
 from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
@@ -49,10 +49,10 @@ def compared(*, folder: str, options: dict[str, Any]) -> dict[str, Any]:
         return lambda *arguments: seen[name].append(method(*arguments)) or seen[name][-1]
 
     with (
-        mock.patch.object(loss_guard, "has_risen", return_value=True),
+        mock.patch.object(LossLevel, "has_risen", return_value=True),
         mock.patch.multiple(StepLosses, take=recording("take"), compare=recording("compare")),
     ):
-        return on_ranks(folder=folder, steps=8, options=options) | seen
+        return on_ranks(folder=folder, steps=4, options=options | {"semi_sync.sync_every": 2}) | seen
 
 
 def with_bad_step(*, folder: str, options: dict[str, Any]) -> dict[str, Any]:
@@ -105,7 +105,7 @@ def test_the_guard_reads_the_logged_losses(folder: Path) -> None:
     assert taken == [pytest.approx([event["loss"], event["lr"]], rel=1e-5) for event in logged]
     # The first step of each interval was trained from the anchor.
     assert [anchors[0] for _, anchors in seen["compare"]] == pytest.approx(
-        [taken[0][0], taken[4][0]], rel=1e-5
+        [taken[0][0], taken[2][0]], rel=1e-5
     )
     assert all(sum(own) < sum(anchors) for own, anchors in seen["compare"])
 
@@ -132,13 +132,34 @@ def test_a_lone_island_keeps_its_model_when_its_next_job_has_100_times_the_rate(
     ):
         faulty = train(tmp_path, 24, lr=1.0, **constant)
     assert faulty["weights"] == healthy["weights"]
-    assert [rate for rate in rates if rate][3:6] == pytest.approx([1.0, 0.05, 0.1]), "it warms up"
+    assert [rate for rate in rates if rate][5:8] == pytest.approx([1.0, 0.05, 0.1]), "it warms up"
     assert (
-        events(tmp_path, "outlier")[0]["step"] == 20
+        events(tmp_path, "outlier")[0]["step"] == 22
         and event_schema.problems(events(tmp_path, "outlier")) == []
     )
     assert not any(event["committed"] for event in events(tmp_path, "round")[4:])
     assert events(tmp_path, "account")[-1]["counts"]["lost"]["rejected"] > 0
+
+
+@pytest.mark.ci
+def test_a_comparison_signals_progress_between_its_passes(tmp_path: Path) -> None:
+    """The island's watchdog counts the polls of the drain flag, and the hub the calls of the transport."""
+    signals, passes = [], Trainer.forward_backward_step
+
+    def watched(self: Any, **batch: Any) -> Any:
+        signals.append((self.drain.asked, keep_alive.call_count))
+        return passes(self, **batch)
+
+    with (
+        mock.patch.object(LossLevel, "has_risen", return_value=True),
+        mock.patch.object(Trainer, "forward_backward_step", watched),
+        mock.patch.object(DiLoCo, "keep_alive", autospec=True, side_effect=DiLoCo.keep_alive) as keep_alive,
+    ):
+        train(tmp_path, 4)
+    polls, calls = zip(*signals, strict=True)
+    assert len(set(polls)) == len(polls) == 8 and len(set(calls[3:])) == 5
+    (comparison,) = events(tmp_path, "comparison")
+    assert event_schema.problems([comparison]) == [] and comparison["seconds"] > 0
 
 
 def with_jump(folder: Path, corpus: Path, lr: float, jump: int) -> list[int]:
@@ -163,7 +184,7 @@ def test_a_slot_waits_for_the_damage_of_its_last_step(tmp_path: Path, corpus: Pa
 
 
 def test_a_healthy_jump_of_the_rate_loses_no_step(tmp_path: Path, corpus: Path) -> None:
-    assert with_jump(tmp_path, corpus, 2e-5, jump=8) == [4, 8, 4] and events(tmp_path, "outlier") == []
+    assert with_jump(tmp_path, corpus, 2e-5, jump=8) == [4, 6, 2, 4] and events(tmp_path, "outlier") == []
     assert events(tmp_path, "account")[-1]["counts"]["lost"] == {}
 
 
@@ -184,7 +205,7 @@ def test_an_island_of_two_ranks_waits_over_gloo_and_loses_no_step(tmp_path: Path
     with LighthouseProcess(tmp_path, **PATIENT) as lighthouse:
         run_cases(tmp_path, {"wait": case | {"lighthouse": lighthouse.address}})
     assert len({rank["weights"] for rank in facts(tmp_path, "wait")} - {None}) == 1
-    for island, steps in enumerate([[4, 8, 0, 4], [4, 4, 4, 4]]):
+    for island, steps in enumerate([[4, 6, 2, 4], [4, 4, 4, 4]]):
         folder = run / f"island-{island}"
         assert [event.get("local_steps", 0) for event in events(folder, "round")] == steps
         assert events(folder, "outlier") == [] and events(folder, "account")[-1]["counts"]["lost"] == {}

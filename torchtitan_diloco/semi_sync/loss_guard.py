@@ -92,7 +92,8 @@ class LossLevel:
     def __init__(self) -> None:
         self._level = math.inf
         self._recent: deque[float] = deque(maxlen=LEVEL_STEPS)
-        self._changes: deque[float] = deque([0.0], maxlen=NOISE_STEPS)
+        # The zeros keep a fault in a job's first steps from passing as noise.
+        self._changes: deque[float] = deque([0.0] * (LEVEL_STEPS // 2), maxlen=NOISE_STEPS)
 
     def reset(self, level: float) -> None:
         """Take ``level`` as the usual loss, and forget the losses so far."""

@@ -246,7 +246,8 @@ FAULTS = {
 @pytest.mark.parametrize("name", FAULTS)
 def test_the_model_is_that_of_a_run_without_the_faulty_steps(tmp_path, name):
     faulty, without = (run(case, tmp_path / str(i)) for i, case in enumerate(FAULTS[name]))
-    assert faulty.loss < 1.01 * without.loss
+    # The wait before a rejection costs steps, which gossip rounds up to one of this run's 24 intervals.
+    assert faulty.loss < (1.015 if "gossip" in name and "all islands" in name else 1.01) * without.loss
     assert event_schema.problems(faulty.of("outlier")) == [] and "stuck" not in faulty.ends
     if "all islands" not in name:
         assert {e["island"] for e in faulty.of("outlier")} == {len(faulty.ends) - 1}
@@ -260,7 +261,8 @@ def test_a_risen_loss_withholds_every_fragment_until_an_interval_and_the_warm_up
     result = run(Case((spike,), METHODS[method], steps=84), tmp_path)
     (outlier,) = result.of("outlier")
     sent = [e["step"] for e in result.of("round") if "local_steps" in e and e["round"] >= outlier["round"]]
-    assert outlier["step"] + 20 <= min(sent) <= outlier["step"] + 24 and result.ends == ["done"]
+    latest = 29 if method == "gossip" else 24  # a wait ends between two of its rounds
+    assert outlier["step"] + 20 <= min(sent) <= outlier["step"] + latest and result.ends == ["done"]
     assert [e["rejected"] for e in result.of("round") if "rejected" in e] == [[0]]
     assert result.of("account")[-1]["counts"]["lost"]["rejected"] > 0
 
