@@ -27,8 +27,8 @@ transport.kind = "hub"
 [semi_sync]
 method = "decoupled"
 num_islands = 1
-sync_every = 4
-fragments = 2
+sync_every = 8
+fragments = 4
 outer = {{adaptive = true, lr = 0.8, momentum = 0.3}}
 """
 
@@ -55,13 +55,13 @@ def of(trace: list[dict], kind: str) -> list[dict]:
 
 @pytest.mark.timeout(1200)
 def test_a_sound_rate_is_merged_without_a_wait(tmp_path: Path, model: Path) -> None:  # noqa: F811
-    trace = train(tmp_path, model, lr=5e-5, steps=16)
+    trace = train(tmp_path, model, lr=5e-5, steps=24)
     assert {event["state"] for event in of(trace, "comparison")} <= {"healthy"}
-    assert of(trace, "outlier") == [] and of(trace, "account")[-1]["counts"]["merged"] == 16 * 64
+    assert of(trace, "outlier") == [] and of(trace, "account")[-1]["counts"]["merged"] == 24 * 64
 
 
 @pytest.mark.timeout(1200)
 def test_nothing_of_a_ruinous_rate_is_merged(tmp_path: Path, model: Path) -> None:  # noqa: F811
-    trace = train(tmp_path, model, lr=5e-3, steps=6)
+    trace = train(tmp_path, model, lr=5e-3, steps=8)
     assert [event["state"] for event in of(trace, "comparison")][:2] == ["waiting", "rejected"]
     assert of(trace, "outlier")[0]["rejected"] and of(trace, "account")[-1]["counts"]["merged"] == 0
