@@ -14,11 +14,11 @@ class GuardConfig:
     """A delta is an outlier above this multiple of the other islands' norms and of the recent ones
     (docs/monitoring.md#the-guard)."""
     max_rejections: int = 5
-    """Rejections, with fewer than 8 clean sync intervals between them, after which the island exits; 0 = no limit.
+    """Rejections after which the island exits, unless it has contributed for a sync interval in between; 0 = no limit.
     A large delta with a healthy loss does not count."""
     loss_rise: float = 0.2
     """Progress is an outlier if the island's loss exceeds the global model's on the same batches by this many nats per
-    token; 0 = judge by the norm alone."""
+    token, and does not recover within 32 steps or half a sync interval; 0 = judge by the norm alone."""
     skip_bad_steps: bool = False
     """Skip the update of a step whose loss or gradient norm is more than 6 standard deviations above the last 128 steps'
     mean, whatever `mode` is."""
