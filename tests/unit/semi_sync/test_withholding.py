@@ -212,3 +212,18 @@ def test_a_slot_that_is_sent_again_after_a_heal_is_judged_again(fleet_of, monkey
 
 def unless_healing(load_state):
     return lambda self, enter, step, settled=(): step if settled else load_state(self, enter, step)
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_a_comparison_can_tell_the_hub_that_the_island_is_not_stuck(fleet_of, monkeypatch, method):
+    fleet = fleet_of(method, [Scripted(0, range(12, 14))], 16)
+    (site,), idle = fleet.sites, []
+
+    def slow_compare(self, steps):
+        fleet.clock.sleep(3.0)
+        site.method.keep_alive()
+        idle.append(fleet.clock.now - site.method.session.transport._connection.last_alive)
+        return [self.loss] * steps, [3.0] * steps
+
+    monkeypatch.setattr(Scripted, "compare", slow_compare)
+    assert fleet.run() == ["done"] and set(idle) == {0.0}
