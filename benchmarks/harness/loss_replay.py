@@ -111,7 +111,8 @@ class Replay:
         guard = LossGuard(self)
         deltas = DeltaGuard(self.guard, self.trace, FRAGMENTS, judges_loss=True)
         outcome = self._outcome
-        for slot, self._step in enumerate(range(every, len(self._excess) - 1, every), 1000):
+        for slot, step in enumerate(range(every, len(self._excess) - 1, every), 1000):
+            self._step = step
             verdict = guard.check(slot * SYNC_EVERY // FRAGMENTS, SYNC_EVERY)
             outcome.waits += verdict.action == "defer"
             if verdict.action == "send":

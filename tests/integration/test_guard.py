@@ -44,7 +44,9 @@ def test_run_finishes_without_an_island_at_100_times_the_rate(tmp_path, corpus):
     assert [run.state(island)["state"] for island in range(3)] == ["done", "done", "fatal"]
     assert len(run.incarnations(2)) == 1 and event_schema.problems(run.events(2)) == []
     assert [event["participants"] for event in run.events(0, "round")] == [[0, 1]] * 4
-    assert [event["step"] for event in run.events(2, "outlier")] == [8], "a wait of half an interval comes first"
+    assert [event["step"] for event in run.events(2, "outlier")] == [8], (
+        "a wait of half an interval comes first"
+    )
     assert run.events(2, "account")[-1]["counts"]["lost"] == {"rejected": 8 * 64}
     assert audit_run([run.path]).problems == []
 
