@@ -78,6 +78,12 @@ KINDS: dict[str, dict[str, Check]] = {
         "limit_s": SECONDS,
         "action": lambda v: v in ("reconnect", "restart", "merged"),
     },
+    "comparison": {
+        "loss": maybe(NUMBER),
+        "global_loss": maybe(NUMBER),
+        "seconds": SECONDS,
+        "state": lambda v: v in ("healthy", "untested", "waiting", "rejected", "probation"),
+    },
     "skip": {"count": POSITIVE},
     "error": {"kind": TEXT, "message": TEXT},
     "end": {"tokens": POSITIVE},
