@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.helpers.doc_pages import DOCS, blocks, follow
-from tests.helpers.megatron import some_documents, write_megatron
+from tests.helpers.token_files import documents_of, write_tokens
 from torchtitan_diloco.cli import validate
 from torchtitan_diloco.config.load import load_config
 
@@ -18,8 +18,8 @@ def test_the_documented_examples_work(
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     Path("notes.txt").write_text("A note.\nOf two lines.\n\n" * 400)
     Path("news.jsonl").write_text('{"body": "Something happened today."}\n' * 400)
-    Path("data").mkdir()
-    write_megatron(Path("data/web_text_document"), some_documents())
+    for part in range(2):
+        write_tokens(Path(f"data/web/part-{part}"), documents_of(part, 400, bos=True))
 
     transcript = follow(blocks("data.md"), tmp_path)
 
@@ -34,7 +34,7 @@ def test_the_documented_examples_work(
     assert all(column in transcript.of("data audit") for column in columns)
 
     mixture = Path("mixture.toml").read_text()
-    Path("megatron.toml").write_text(mixture.replace("data/notes", "data/web_text_document.bin"))
+    Path("megatron.toml").write_text(mixture.replace("data/notes", "data/web/*.bin"))
     capsys.readouterr()
     assert validate.main(["megatron.toml"]) == 0
     assert "warning" not in "".join(capsys.readouterr())

@@ -3,12 +3,13 @@
 import json
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
+import numpy as np
 import tyro
 
 from torchtitan_diloco import units
@@ -20,10 +21,13 @@ from torchtitan_diloco.cli.arguments import (
 )
 from torchtitan_diloco.cli.sources import run_folders
 from torchtitan_diloco.data.auditing.run_audit import audit_run, describe
-from torchtitan_diloco.data.megatron import is_megatron, megatron_paths, read_index
+from torchtitan_diloco.data.megatron import read_index
 from torchtitan_diloco.data.preparing.formats import Format
 from torchtitan_diloco.data.preparing.prepare import Manifest, Progress, Settings, load_manifest, prepare
-from torchtitan_diloco.data.stamp import open_corpus, verify_megatron, verify_once
+from torchtitan_diloco.data.stamp import open_corpus, verify_once
+from torchtitan_diloco.data.tokens.formats import TokenFile
+from torchtitan_diloco.data.tokens.listing import FORMATS, Location, is_token_source
+from torchtitan_diloco.data.tokens.source import TokenSource, described_files
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.launcher.signals import interruptible
 from torchtitan_diloco.observe.summary.folder import read_folders
@@ -87,7 +91,7 @@ class Push:
     """Copy corpora, tokenizers or checkpoints to a cluster with rsync. Run the same command to resume."""
 
     paths: Annotated[tuple[Path, ...], tyro.conf.Positional, shown("PATH...")]
-    """The folders or files to copy. For a Megatron corpus, give its prefix or its .bin file."""
+    """The folders or files to copy. A token file, or a quoted pattern of them, is copied with its index."""
     site: Annotated[str, shown("SITE")]
     """Name of the cluster's site profile."""
     to: Annotated[str, shown_as_output("FOLDER"), Also("--to")]
@@ -100,7 +104,17 @@ class Push:
     def run(self) -> None:
         """Raises UserError when the cluster cannot be reached, or refuses."""
         place = Place.at(load_site(self.site), self.to, self.host)
-        for files in [Files.of(path) for path in self.paths]:
+        for path, files in [(path, Files.of(path)) for path in self.paths]:
+            if (
+                not files.lists
+                and not Location.of(path).is_single
+                and is_token_source(path)
+                and described_files(path)
+            ):
+                print(
+                    f"warning: {path} has no file list, so a partial copy would look complete; `data verify` writes one",
+                    file=sys.stderr,
+                )
             self._push(files, place)
 
     def _push(self, files: Files, place: Place) -> None:
@@ -123,22 +137,26 @@ class Push:
 
 @dataclass(kw_only=True, slots=True)
 class Verify:
-    """Read every byte of a corpus and compare it with its manifest, or with its copy on a cluster.
+    """Read every byte of a corpus and compare it with its manifest or file list, or with its copy on a cluster.
 
     Without --site, the result is stored, so that jobs need not verify the corpus again.
     """
 
     path: Annotated[Path, tyro.conf.Positional, shown("CORPUS")]
-    """The corpus folder, or the prefix or .bin file of a Megatron corpus. With --site, any folder or file."""
+    """A prepared corpus, or token files: one file, a folder or a quoted pattern. With --site, any folder or file."""
     site: Annotated[str | None, shown("SITE", "compare with the manifest")] = None
     """Compare with the copy on the cluster that has this site profile."""
     to: Annotated[str, shown_as_output("FOLDER", "none"), Also("--to")] = ""
     """With --site, the destination folder that was given to `data push`. Nothing is written there."""
     host: Annotated[tuple[str, ...], shown("[USER@]HOST...", "those of the site profile")] = ()
     """With --site, the cluster's hosts that read the copy."""
+    update: tyro.conf.FlagCreatePairsOff[bool] = False
+    """Accept token files that were added, removed or changed since the first verification, and store a new file list."""
 
     def run(self) -> None:
         """Raises UserError when something is missing or changed."""
+        if self.update and (self.site or not is_token_source(self.path)):
+            raise UserError("--update: applies only to token files on this machine; leave it out")
         if self.site:
             files, place = Files.of(self.path), Place.at(load_site(self.site), self.to, self.host)
             if wrong := Transfer(files, place, 4).differing():
@@ -147,13 +165,12 @@ class Verify:
                 )
             print(f"{place.folder}{files.below}: {len(files.names)} files, all identical")
             return
-        if is_megatron(self.path):
-            largest = verify_megatron(self.path, setting="CORPUS", force=True)["largest"]
-            index = read_index(megatron_paths(self.path)[0], setting="CORPUS")
-            print(
-                f"{self.path}: {len(index.lengths)} sequences, {index.tokens} tokens, index and tokens agree; "
-                f"largest id {largest}"
-            )
+        if is_token_source(self.path):
+            source = TokenSource(self.path, "CORPUS", update=self.update)
+            scanned = source.verify(force=True)
+            source.file_list.write(scanned, replace=self.update)
+            largest = max(file.largest for file in scanned)
+            print(f"{self.path}: {_token_summary(scanned)}, no damage found; largest id {largest}")
             return
         manifest = verify_once(self.path, setting="CORPUS", force=True)
         # Opening counts the sequences, which detects an incomplete file list, and stores the layout.
@@ -169,16 +186,12 @@ class Inspect:
     """Show a corpus's size, tokenizer and digest."""
 
     path: Annotated[Path, tyro.conf.Positional, shown("CORPUS")]
-    """The corpus folder, or the prefix or .bin file of a Megatron corpus."""
+    """A prepared corpus, or token files: one file, a folder or a quoted pattern."""
 
     def run(self) -> None:
-        """Reads the manifest, or the head of a Megatron index, only."""
-        if is_megatron(self.path):
-            index = read_index(megatron_paths(self.path)[0], setting="CORPUS")
-            print(
-                f"{self.path}: Megatron corpus, {len(index.documents) - 1} documents in {len(index.lengths)} sequences, "
-                f"{index.tokens} tokens ({index.dtype.name})"
-            )
+        """Reads the manifest, or the headers of token files, only."""
+        if is_token_source(self.path):
+            print(f"{self.path}: {_token_summary(TokenSource(self.path, 'CORPUS').describe())}")
             return
         print(_summary(self.path, load_manifest(self.path, setting="CORPUS")))
 
@@ -222,6 +235,16 @@ def main(argv: list[str]) -> int:
     command, _ = PARSER.parse(argv)
     with interruptible():
         return command.run() or 0
+
+
+def _token_summary(files: Sequence[TokenFile]) -> str:
+    first = max(files, key=lambda file: file.tokens)
+    kind = FORMATS[first.path.suffix] + (" corpus" if len(files) == 1 else f" corpus of {len(files)} files")
+    documents = "" if first.documents is None else f"{sum(file.documents or 0 for file in files)} documents, "
+    if len(files) == 1 and first.path.suffix == ".bin":
+        sequences = len(read_index(first.path.with_suffix(".idx"), setting="CORPUS").lengths)
+        documents = f"{first.documents} documents in {sequences} sequences, "
+    return f"{kind}, {documents}{sum(file.tokens for file in files)} tokens ({np.dtype(first.dtype).name})"
 
 
 def _summary(path: Path, manifest: Manifest) -> str:

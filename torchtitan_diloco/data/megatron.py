@@ -4,27 +4,18 @@ The index ("MMIDIDX", version 1; ``megatron/core/datasets/indexed_dataset.py`` o
 little-endian: magic of 9 bytes, version uint64, dtype code uint8, number of sequences S uint64, number of documents D + 1
 uint64, then S lengths in tokens int32, S offsets in bytes int64, D + 1 indexes of each document's first sequence int64. (A
 multimodal corpus has S modes int8 after them.)
-
-Samples are windows of seq_len + 1 tokens, each beginning at the last token of the one before, in the order of the file, as
-Megatron's GPT dataset cuts them; tokens after the last whole window are left out. Positions restart at documents, so that
-attention does not cross them, which Megatron leaves to its ``reset_position_ids``. A document's last token predicts the first
-of the next.
 """
 
-import hashlib
 import os
 import struct
-from bisect import bisect_left
 from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
 
-from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.data.corpus import Sequences
 from torchtitan_diloco.data.manifest import FILE_NAME
-from torchtitan_diloco.data.mapping import map_file, prefetch
+from torchtitan_diloco.data.mapping import map_file
 from torchtitan_diloco.errors import Absent, UserError
 
 MAGIC = b"MMIDIDX\x00\x00"
@@ -33,8 +24,7 @@ DTYPES: dict[int, type[np.generic]] = {
     1: np.uint8, 2: np.int8, 3: np.int16, 4: np.int32, 5: np.int64, 6: np.float64, 7: np.float32, 8: np.uint16,
 }  # fmt: skip
 _SUFFIXES = (".bin", ".idx")
-_PIECE = 1 << 24  # bytes read at once
-_SCANNED = 1 << 22  # tokens or sequences scanned at once
+_SCANNED = 1 << 22  # sequences scanned at once
 
 
 def is_megatron(path: str | Path) -> bool:
@@ -44,11 +34,6 @@ def is_megatron(path: str | Path) -> bool:
     return any(os.path.isfile(f"{path}{end}") for end in _SUFFIXES) and not os.path.isfile(
         Path(path, FILE_NAME)
     )
-
-
-def only_megatron(config: RunConfig) -> bool:
-    """Whether all training data is in Megatron corpora, whose tokens are read unchanged."""
-    return bool(config.data.sources) and all(is_megatron(source.path) for source in config.data.sources)
 
 
 def megatron_paths(path: Path) -> tuple[Path, Path]:
@@ -139,69 +124,3 @@ def check_megatron(path: Path, *, setting: str = "data.sources.path") -> Index:
     index = read_index(idx, setting=setting)
     check_index(index, idx, tokens.stat().st_size, setting=setting)
     return index
-
-
-def scan_tokens(path: Path, index: Index, *, setting: str = "data.sources.path") -> tuple[str, int]:
-    """(SHA-256, largest id; -1 without tokens) of a .bin, all of which is read.
-
-    Raises UserError naming ``setting`` for negative ids, and when it cannot be read.
-    """
-    largest, hashed = -1, hashlib.sha256()
-    try:
-        with open(path, "rb") as file:
-            while piece := file.read(_PIECE):
-                hashed.update(piece)
-                values = np.frombuffer(piece, index.dtype)
-                largest = max(largest, int(values.max()))
-                if int(values.min()) < 0:
-                    raise UserError(
-                        f"{setting}: {path} holds negative token ids; it is damaged, copy it again"
-                    )
-    except OSError as error:
-        raise UserError(f"{setting}: cannot read {path}: {error.strerror or error}") from error
-    return hashed.hexdigest(), largest
-
-
-class MegatronCorpus:
-    """Windows of ``seq_len + 1`` tokens of a Megatron corpus. digest, vocab_size: see ``stamp.identify_megatron``."""
-
-    def __init__(self, path: Path, seq_len: int, digest: str, vocab_size: int) -> None:
-        self.index = read_index(path.with_suffix(".idx"), read_ahead=False)
-        self._seq_len, self._digest, self._vocab_size = seq_len, digest, vocab_size
-        self._tokens = np.frombuffer(map_file(path.with_suffix(".bin")), self.index.dtype, self.index.tokens)
-
-    @property
-    def digest(self) -> str:
-        return self._digest
-
-    @property
-    def vocab_size(self) -> int:
-        """Largest id in it plus one."""
-        return self._vocab_size
-
-    def __len__(self) -> int:
-        return max(0, (self.index.tokens - 1) // self._seq_len)
-
-    def read(self, ids: npt.NDArray[np.int64]) -> Sequences:
-        """The windows with these ids ([B], any order). Raises IndexError for an id that is not there."""
-        if ids.size and not 0 <= int(ids.min()) <= int(ids.max()) < len(self):
-            raise IndexError(f"sequence ids must be in [0, {len(self)})")
-        length = self._seq_len
-        tokens = np.empty((ids.size, length + 1), dtype=np.int64)
-        starts = np.zeros((ids.size, length), dtype=np.int64)
-        item, documents = self.index.dtype.itemsize, self.index.documents
-        for begin in (ids * length).tolist():
-            prefetch(self._tokens[begin : begin + length + 1])
-        for row, number in enumerate(ids.tolist()):
-            begin = number * length
-            tokens[row] = self._tokens[begin : begin + length + 1]
-            # Find the sequences that start in the window, then those among them that start a document.
-            # The index's arrays are unaligned, so np.searchsorted would copy them whole on every call.
-            low, high = (bisect_left(self.index.begins, token * item) for token in (begin, begin + length))
-            first = documents[bisect_left(documents, low) : bisect_left(documents, high)]
-            columns = self.index.begins[first] // item - begin if len(first) else np.empty(0, np.int64)
-            starts[row, columns] = columns
-        np.maximum.accumulate(starts, axis=1, out=starts)
-        return Sequences(
-            np.ascontiguousarray(tokens[:, :-1]), np.arange(length) - starts, tokens[:, 1:].copy()
-        )

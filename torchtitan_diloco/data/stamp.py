@@ -18,8 +18,7 @@ from typing import Any
 
 from torchtitan_diloco.data.atomic import exclusive
 from torchtitan_diloco.data.corpus import Corpus
-from torchtitan_diloco.data.manifest import FILE_NAME, Manifest, load_manifest, sha256_file, verify
-from torchtitan_diloco.data.megatron import check_megatron, is_megatron, megatron_files, scan_tokens
+from torchtitan_diloco.data.manifest import FILE_NAME, Manifest, load_manifest, verify
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError
 
@@ -115,14 +114,13 @@ def once(name: Path, files: Sequence[Path], check: Callable[[], dict[str, Any]])
     return Stamp(name, files).get(check)
 
 
-def is_verified(path: str | Path) -> bool:
-    """Return whether a job can use the corpus without reading all of it. Raises UserError if files are missing."""
-    if is_megatron(path):
-        return _megatron_stamp(Path(path), _SETTING).read() is not None
-    return _corpus_stamp(Path(path), load_manifest(path), _SETTING).read() is not None
+def has_stamp(folder: Path) -> bool:
+    """Return whether a prepared corpus has been verified. Raises UserError if files are missing."""
+    return _corpus_stamp(folder, load_manifest(folder), _SETTING).read() is not None
 
 
-def _beside(corpus: Path, check: str) -> Path:
+def beside(corpus: Path, check: str) -> Path:
+    """Return the place of a stamp beside a corpus's folder or file."""
     corpus = corpus.resolve()
     return corpus.parent / SHARED_FOLDER / f"{corpus.name}.{check}.json"
 
@@ -151,7 +149,7 @@ def open_corpus(folder: Path, *, setting: str = _SETTING, force: bool = False) -
     ``force`` ignores the stored layout. Raises UserError as `Corpus` does.
     """
     files = _corpus_files(folder, load_manifest(folder, setting=setting), setting)
-    stamp = Stamp(folder / "layout", files, _beside(folder, "layout"))
+    stamp = Stamp(folder / "layout", files, beside(folder, "layout"))
     stored = stamp.get(lambda: {"batches": Corpus(folder, setting=setting).layout.tolist()}, force=force)
     return Corpus(folder, setting=setting, layout=stored["batches"])
 
@@ -164,11 +162,11 @@ def mark_verified(folder: Path, manifest: Manifest) -> None:
 def source_stamp(corpus: Path, source: Path, files: Sequence[Path]) -> Stamp:
     """Return the stamp for the hashes of a corpus's input files."""
     # Use a synthetic path so that the cache entry cannot collide with that of a corpus at the same path.
-    return Stamp(source / "as a source", files, _beside(corpus, "sources"))
+    return Stamp(source / "as a source", files, beside(corpus, "sources"))
 
 
 def _corpus_stamp(folder: Path, manifest: Manifest, setting: str) -> Stamp:
-    return Stamp(folder, _corpus_files(folder, manifest, setting), _beside(folder, "verified"))
+    return Stamp(folder, _corpus_files(folder, manifest, setting), beside(folder, "verified"))
 
 
 def _corpus_files(folder: Path, manifest: Manifest, setting: str) -> list[Path]:
@@ -176,38 +174,3 @@ def _corpus_files(folder: Path, manifest: Manifest, setting: str) -> list[Path]:
     if missing := [str(file) for file in files if not file.exists()]:
         raise Absent(f"{setting}: {folder} is damaged: {', '.join(missing)} is missing; prepare it again")
     return files
-
-
-# ---- Megatron corpora ----------------------------------------------------------------------------------------------
-
-
-def verify_megatron(path: Path, *, setting: str = _SETTING, force: bool = False) -> dict[str, Any]:
-    """Return the hashes (``idx``, ``bin``) and the ``largest`` id, reading both files unless they have a stamp.
-
-    ``force`` ignores the stamp. Raises UserError if the files do not belong together.
-    """
-    idx, tokens = megatron_files(path, setting)
-
-    def check() -> dict[str, Any]:
-        logger.info("reading all of %s to verify it", tokens)
-        sha256, largest = scan_tokens(tokens, check_megatron(path, setting=setting), setting=setting)
-        return {"idx": sha256_file(idx), "bin": sha256, "largest": largest}
-
-    return _megatron_stamp(path, setting).get(check, force=force)
-
-
-def identify_megatron(
-    path: Path, tokenizer_sha256: str, seq_len: int, *, setting: str = "data.sources.path"
-) -> tuple[str, int]:
-    """Return (digest, largest id plus one) of a Megatron corpus. Raises UserError as `verify_megatron` does.
-
-    The digest covers the index, the tokens, the tokenizer and the sequence length.
-    """
-    found = verify_megatron(path, setting=setting)
-    record = ["megatron", seq_len, found["idx"], found["bin"], tokenizer_sha256]
-    return hashlib.sha256(json.dumps(record).encode()).hexdigest(), int(found["largest"]) + 1
-
-
-def _megatron_stamp(path: Path, setting: str) -> Stamp:
-    idx, tokens = megatron_files(path, setting)
-    return Stamp(idx.with_suffix(""), [idx, tokens], _beside(tokens, "verified"))

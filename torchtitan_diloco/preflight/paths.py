@@ -75,13 +75,15 @@ def _corpus(config: RunConfig, number: int) -> Probe:
     def look(until: float) -> list[Row]:
         # Import within the probe's time limit: imports can be slow on a shared file system.
         from torchtitan_diloco.data.manifest import verify_sizes
-        from torchtitan_diloco.data.megatron import check_megatron, is_megatron
         from torchtitan_diloco.data.preparing.compatibility import check_fits
+        from torchtitan_diloco.data.tokens.listing import reads_token_files
+        from torchtitan_diloco.data.tokens.source import TokenSource
 
         path = Path(source.path)
-        if is_megatron(path):
-            index = check_megatron(path, setting=setting)
-            return [probe.row("ok", f"{index.tokens} tokens; index and size agree")]
+        if reads_token_files(source):
+            files = TokenSource(path, setting).describe()
+            tokens = sum(file.tokens for file in files)
+            return [probe.row("ok", f"{tokens} tokens in {len(files)} file(s), none truncated")]
         if source.prepare_from and not path.exists():
             seen = f"the first job prepares it from {source.prepare_from}, while its GPUs wait"
             return [probe.row("warn", seen, "run `torchtitan-diloco data prepare` first")]

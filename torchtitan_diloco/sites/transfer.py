@@ -17,7 +17,8 @@ import psutil
 
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.data.manifest import FILE_NAME
-from torchtitan_diloco.data.megatron import is_megatron, megatron_paths
+from torchtitan_diloco.data.stamp import SHARED_FOLDER
+from torchtitan_diloco.data.tokens.listing import FILE_LIST, Location, companions, find_files, is_token_source
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.sites.load import Profile
 
@@ -63,17 +64,33 @@ class Files:
 
     @classmethod
     def of(cls, path: Path) -> "Files":
-        """List a folder tree, a file, or both files of a Megatron corpus. Raise UserError if a file is missing."""
+        """List a folder tree, a file, or token files with their companions. Raise UserError if a file is missing."""
         if path.is_dir():
             found = [file for file in sorted(path.rglob("*")) if file.is_file()]
+            # Stamps are valid only where they were written.
+            found = [file for file in found if SHARED_FOLDER not in file.relative_to(path).parts]
             return cls(
                 path, f"/{path.resolve().name}", {str(f.relative_to(path)): f.stat().st_size for f in found}
             )
-        files = sorted(megatron_paths(path)) if is_megatron(path) else [path]
+        place, files = Location.of(path), [path]
+        if is_token_source(path):
+            tokens = find_files(path, "PATH")
+            indexes = {file.with_suffix(".idx") for file in tokens if file.suffix == ".bin"}
+            optional = [
+                place.root / f"{place.key}.json",
+                *(each for file in tokens for each in companions(file)),
+            ]
+            files = sorted({*tokens, *indexes, *filter(Path.is_file, optional)})
         for file in files:
             if not file.is_file():
                 raise UserError(f"{file}: there is no such file or folder")
-        return cls(path.parent, "", {file.name: file.stat().st_size for file in files})
+        below = "" if place.is_single else f"/{place.root.resolve().name}"
+        return cls(place.root, below, {place.name(file): file.stat().st_size for file in files})
+
+    @property
+    def lists(self) -> list[str]:
+        """The file lists of token sources."""
+        return [name for name in self.names if Path(name).match(f"{FILE_LIST}*.json")]
 
     def shares(self, count: int) -> list[list[str]]:
         """Split the files, except the manifest, into at most ``count`` groups of similar size."""
@@ -100,6 +117,8 @@ class Transfer:
         # Create the folder first, so that parallel connections do not race for it.
         self._rsync(0, [], ["--recursive", "--exclude=*"])
         options = ["--times", "--partial-dir=.partial", "--out-format=%l"]
+        if self._files.lists:  # first, so that a partial copy is known to lack files
+            self._rsync(0, self._files.lists, options, lambda line: moved(int(line)))
         self._all(options, lambda line: moved(int(line)))
 
     def differing(self) -> list[str]:

@@ -12,10 +12,10 @@ from torchtitan.components.tokenizer import BaseTokenizer
 
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.corpus import Sequences
-from torchtitan_diloco.data.reading.corpus_size import require_batch, require_vocabulary
+from torchtitan_diloco.data.reading.corpus_size import require_batch
 from torchtitan_diloco.data.reading.held_out import split
 from torchtitan_diloco.data.reading.lease_walk import LeaseWalk
-from torchtitan_diloco.data.reading.samples import Samples, open_samples, read_mixed
+from torchtitan_diloco.data.reading.samples import Samples, open_samples, read_mixed, require_embeddings
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH, Source, check_streams
 from torchtitan_diloco.data.reading.walk import Walk
 from torchtitan_diloco.errors import UserError
@@ -88,9 +88,13 @@ class CorpusDataLoader(BaseDataLoader):
                 f"not {type(tokenizer).__name__}"
             )
         self._config = config
-        self.samples: list[Samples] = [
-            split(open_samples(source, folder, seq_len), config.held_out)[0] for source in config.sources
-        ]
+        self.samples: list[Samples] = []
+        for source in config.sources:
+            whole = open_samples(source, folder, seq_len)
+            require_embeddings(
+                whole, source.path, size=config.model_vocab_size, written=config.vocab_size_is_written
+            )
+            self.samples.append(split(whole, config.held_out)[0])
         self.batch_size = dp_world_size * local_batch_size
         """Sequences that all ranks of the island read together for one micro-batch."""
         self._check(seq_len, dp_world_size, local_batch_size)
@@ -182,13 +186,6 @@ class CorpusDataLoader(BaseDataLoader):
 
     def _check(self, seq_len: int, ranks: int, local_batch_size: int) -> None:
         config = self._config
-        for source, samples in zip(config.sources, self.samples, strict=True):
-            require_vocabulary(
-                path=source.path,
-                needed=samples.vocab_size,
-                size=config.model_vocab_size,
-                written=config.vocab_size_is_written,
-            )
         require_batch(
             path=", ".join(source.path for source in config.sources),
             sequences=sum(map(len, self.samples)),

@@ -57,7 +57,7 @@ class Scorer:
                     logits.flatten(0, 1).float(), labels.flatten(), reduction="sum"
                 )
             )
-            tokens += labels.numel()
+            tokens += int((labels >= 0).sum())
         return total / tokens, tokens
 
     @torch.no_grad()

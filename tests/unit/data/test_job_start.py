@@ -16,7 +16,8 @@ from torchtitan_diloco.data.corpus import Corpus
 from torchtitan_diloco.data.mapping import map_file
 from torchtitan_diloco.data.preparing import compatibility, writer
 from torchtitan_diloco.data.preparing.prepare import prepare
-from torchtitan_diloco.data.reading.samples import open_samples
+from torchtitan_diloco.data.reading.samples import is_verified, open_samples
+from torchtitan_diloco.data.tokens import source
 from torchtitan_diloco.errors import UserError
 
 SEQ_LEN = 8
@@ -29,7 +30,7 @@ def corpus(text_file: Path, tokenizer_dir: Path, tmp_path: Path) -> Path:
 
 
 def forbid_scans(monkeypatch: pytest.MonkeyPatch) -> None:
-    scans = (stamp, "verify"), (stamp, "check_megatron"), (compatibility, "sha256_file"), (Corpus, "_scan")
+    scans = (stamp, "verify"), (source, "scan"), (compatibility, "sha256_file"), (Corpus, "_scan")
     for owner, name in scans:
         monkeypatch.setattr(owner, name, lambda *_, **__: pytest.fail("the job scanned the data"))
 
@@ -57,7 +58,7 @@ def test_verify_stamps_copies_and_megatron_corpora(
     copy = shutil.copytree(corpus.parent, tmp_path / "copy") / corpus.name  # with stamps and file times
     paths = [copy, write_megatron(tmp_path / "web", some_documents())]
     for path in paths:
-        assert not stamp.is_verified(path)
+        assert not is_verified(path)
         assert dispatch(["data", "verify", str(path)]) == 0
     forbid_scans(monkeypatch)
     for path in paths:
@@ -65,7 +66,7 @@ def test_verify_stamps_copies_and_megatron_corpora(
 
 
 def test_a_stamp_holds_under_another_mount_point(corpus: Path, tmp_path: Path) -> None:
-    assert stamp.is_verified(corpus.parent.rename(tmp_path / "mounted") / corpus.name)
+    assert is_verified(corpus.parent.rename(tmp_path / "mounted") / corpus.name)
 
 
 def test_verify_finds_silent_corruption_and_removes_the_stamp(
@@ -75,7 +76,7 @@ def test_verify_finds_silent_corruption_and_removes_the_stamp(
     before = shutil.copy2(file, tmp_path / "before")
     file.write_bytes(file.read_bytes()[::-1])
     shutil.copystat(before, file)
-    assert stamp.is_verified(corpus)
+    assert is_verified(corpus)
     assert dispatch(["data", "verify", str(corpus)]) == 2
     with pytest.raises(UserError, match="has changed"):
         open_samples(DataSource(path=str(corpus)), tokenizer_dir, SEQ_LEN)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.token_files import write_folder
 from torchtitan_diloco.cli import data
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.sites import transfer
@@ -108,6 +109,23 @@ def test_both_files_of_a_megatron_corpus_are_copied(log: Path, tmp_path: Path) -
         (tmp_path / name).write_bytes(b"tokens")
     push(tmp_path / "text.bin", tmp_path / "there")
     assert sorted(path.name for path in (tmp_path / "there").iterdir()) == ["text.bin", "text.idx"]
+
+
+def test_a_pattern_is_copied_with_its_companions_and_its_file_list(
+    log: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    write_folder(tmp_path / "web", "datatrove")
+    push(pattern := tmp_path / "web" / "part-[01].ds", tmp_path / "there")
+    assert "has no file list" in capsys.readouterr().err
+    data.main(["verify", str(pattern)])
+    push(pattern, tmp_path / "there")
+    copied = sorted((tmp_path / "there" / "web").iterdir())
+    assert len(copied) == 7 and copied[-1].name.startswith("token_files")
+    for file in copied[:3]:
+        file.unlink()
+    with pytest.raises(UserError, match=r"lacks part-0\.ds"):
+        data.main(["verify", str(tmp_path / "there" / "web" / pattern.name)])
 
 
 @pytest.mark.parametrize(

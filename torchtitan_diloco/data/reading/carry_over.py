@@ -4,12 +4,12 @@ from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.data.manifest import load_manifest
-from torchtitan_diloco.data.megatron import is_megatron, megatron_paths, read_index
 from torchtitan_diloco.data.reading.streams import shard_size
+from torchtitan_diloco.data.tokens.listing import is_token_source
+from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.outer.data_assignment import split, stream
 
@@ -35,9 +35,12 @@ def described(path: str, samples: int) -> dict[str, Any]:
 def text_identity(path: str) -> str:
     """Identify a corpus's tokens, whatever sequence length they are cut to; "" if it is unreadable. Reads only headers."""
     with suppress(UserError):
-        if is_megatron(path):
-            index = read_index(megatron_paths(Path(path))[0], read_ahead=False)
-            return f"megatron {len(index.documents) - 1} {index.tokens}"
+        if is_token_source(path):
+            files = TokenSource(path).describe()
+            tokens = sum(file.tokens for file in files)
+            if files[0].documents is None:  # such files are often cut to one size
+                return f"tokens {min(file.sha256 for file in files)[:16]} {tokens}"
+            return f"megatron {sum(file.documents or 0 for file in files)} {tokens}"
         manifest = load_manifest(path)
         counts = manifest.counts
         return f"{manifest.tokenizer.sha256[:16]} {counts.documents} {counts.tokens + counts.dropped_tokens}"

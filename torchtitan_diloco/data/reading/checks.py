@@ -1,4 +1,4 @@
-"""Check a configuration's corpora before a job is submitted. Reads only manifests and stamps, and skips absent corpora."""
+"""Check a configuration's corpora before a job is submitted, from manifests, headers and stamps. Skips absent corpora."""
 
 import os
 import shlex
@@ -9,14 +9,19 @@ from pathlib import Path
 from torchtitan_diloco import assets
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.config.parsing.islands import for_island
-from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.run import RunConfig, ValidationConfig
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
 from torchtitan_diloco.errors import UserError
 
 
 def corpus_problems(config: RunConfig) -> Iterator[str]:
-    """Yield a message for each prepared corpus with a damaged manifest, another sequence length or another tokenizer."""
+    """Yield a message for each corpus that is damaged, or was made for another sequence length or tokenizer."""
     tokenizer, seq_len = config.model.hf_assets_path, config.training.seq_len
+    for setting, path in _token_sources(config):
+        try:
+            _check_token_files(path, tokenizer, setting)
+        except UserError as error:
+            yield str(error)
     for setting, path in _corpora(config):
         if not os.access(Path(path, FILE_NAME), os.R_OK):
             continue
@@ -35,10 +40,30 @@ def corpus_problems(config: RunConfig) -> Iterator[str]:
             yield str(error)
 
 
+def _check_token_files(path: str, tokenizer: str, setting: str) -> None:
+    """Check the files' headers and, if they have been verified, their ids. Raises UserError."""
+    from torchtitan_diloco.data.tokens.reader import require_tokenizer  # slow: imports Arrow
+    from torchtitan_diloco.data.tokens.source import TokenSource
+    from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
+
+    files = TokenSource(path, setting).describe()
+    if os.access(assets.resolve(tokenizer) / "tokenizer.json", os.R_OK):
+        require_tokenizer(files, vocabulary_of(tokenizer), tokenizer, setting)
+
+
+def document_warnings(config: RunConfig) -> list[str]:
+    """Return the warnings about how the documents of an island's sources begin and end."""
+    if not any(_token_sources(config)):
+        return []
+    from torchtitan_diloco.data.reading.framing import framing_warnings  # slow: imports Arrow
+
+    return list(framing_warnings(config))
+
+
 def unverified_corpora(config: RunConfig) -> Iterator[str]:
     """Yield a warning for each corpus that the first job would have to read in full."""
     for setting, path in _corpora(config):
-        from torchtitan_diloco.data.stamp import is_verified  # slow: imports Arrow
+        from torchtitan_diloco.data.reading.samples import is_verified  # slow: imports Arrow
 
         with suppress(UserError, OSError):  # absent or incomplete: it may still be in transfer
             if not is_verified(path):
@@ -59,6 +84,20 @@ def initial_load_warnings(config: RunConfig) -> list[str]:
         return branch_warnings([with_cooldown(view) for view in views])
     except UserError as error:  # an island with a checkpoint of its own does not need it
         return [str(error)]
+
+
+def _token_sources(config: RunConfig) -> Iterator[tuple[str, str]]:
+    """Yield (setting, path) of the corpora that are token files on this machine."""
+    is_dataset = config.validation.dataset != ValidationConfig().dataset
+    for setting, path in _corpora(config):
+        from torchtitan_diloco.data.tokens.listing import is_present, is_token_source  # slow: imports NumPy
+
+        if (
+            not (is_dataset and setting.startswith("validation"))
+            and is_token_source(path)
+            and is_present(path)
+        ):
+            yield setting, path
 
 
 def _corpora(config: RunConfig) -> Iterator[tuple[str, str]]:

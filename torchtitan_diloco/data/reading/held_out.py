@@ -1,6 +1,7 @@
 """Held-out data: a share of each training source, or a separate corpus."""
 
 import hashlib
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,10 +13,14 @@ from torchtitan_diloco.config.schema.run import DataSource, RunConfig, Validatio
 from torchtitan_diloco.data.corpus import Sequences
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
 from torchtitan_diloco.data.megatron import is_megatron
-from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
+from torchtitan_diloco.data.reading.framing import reframed
 from torchtitan_diloco.data.reading.order import permute
-from torchtitan_diloco.data.reading.samples import Samples, open_samples, read_mixed
+from torchtitan_diloco.data.reading.samples import Samples, open_samples, read_mixed, require_embeddings
+from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.errors import UserError
+
+_ENDING = re.compile(r"(/\*+)*(\.(bin|idx|ds|npy))?$")
+"""The end of a path that says nothing about its corpus, as in ``web/**/*.ds``."""
 
 
 class SampleRange:
@@ -48,6 +53,10 @@ class SampleSubset:
         return self._whole.read(self._ids[ids])
 
 
+def held_out_count(size: int, share: float) -> int:
+    return max(1, round(share * size)) if share else 0
+
+
 def split(samples: Samples, share: float) -> tuple[Samples, Samples]:
     """Return the training part and the held-out part, which has at least one sequence unless ``share`` is 0.
 
@@ -59,7 +68,7 @@ def split(samples: Samples, share: float) -> tuple[Samples, Samples]:
     size = len(samples)
     if not share:
         return samples, SampleRange(samples, size, size)
-    boundary = size - max(1, round(share * size))
+    boundary = size - held_out_count(size, share)
     if boundary < 1:
         raise UserError(
             f"data.held_out: {share} leaves none of a source's {size} sequences for training; lower it"
@@ -78,12 +87,16 @@ class HeldOutSet:
     share: float = 0.0
     sequences: int = 0
     """``validation.sequences``."""
+    bos: bool | None = None
+    """Whether the documents of ``corpus`` are to begin with BOS, as those of training did; None leaves them as they are."""
 
     @classmethod
     def of(cls, config: RunConfig) -> "HeldOutSet | None":
         """Return the set that ``config`` selects, or None if it leaves validation to TorchTitan's loader."""
         path, named = config.validation.dataset_path, config.validation.dataset != ValidationConfig().dataset
-        if path and (_is_corpus(Path(path)) or (not named and _is_missing(Path(path)))):
+        if path and (
+            _is_corpus(Path(path)) or (not named and (is_token_source(path) or _is_missing(Path(path))))
+        ):
             return cls(corpus=path, sequences=config.validation.sequences)
         if config.data.held_out and config.data.sources and not (path or named):
             return cls(
@@ -96,13 +109,13 @@ class HeldOutSet:
         if not self.corpus:
             return [split(open_samples(s, tokenizer_dir, seq_len), self.share)[1] for s in self.sources]
         try:
-            if not is_megatron(self.corpus):
+            if not is_token_source(self.corpus):
                 load_manifest(self.corpus)  # open_samples would suggest prepare_from
             samples = open_samples(DataSource(path=self.corpus), tokenizer_dir, seq_len)
         except UserError as error:
             raise type(error)(str(error).replace("data.sources.path", self.setting)) from error
-        require_vocabulary(path=self.corpus, needed=samples.vocab_size, size=vocab_size, written=False)
-        return [samples]
+        require_embeddings(samples, self.corpus, size=vocab_size, written=False)
+        return [reframed(samples, tokenizer_dir, self.bos)]
 
     def sample(self, parts: Sequence[Samples], limit: int | None = None) -> dict[str, Samples]:
         """Select the sequences that `batches` reads from the opened ``parts``, and group them by source name.
@@ -128,7 +141,7 @@ class HeldOutSet:
 
 def source_names(paths: Sequence[str]) -> list[str]:
     """Name each corpus by the shortest end of its path that is unique, since sites keep corpora in different folders."""
-    pieces = [Path(path.removesuffix(".bin").removesuffix(".idx")).parts for path in paths]
+    pieces = [Path(_ENDING.sub("", path)).parts for path in paths]
     for depth in range(1, max(map(len, pieces), default=0) + 1):
         names = [Path(*piece[-depth:]).as_posix() for piece in pieces]
         if len(set(names)) == len(names):

@@ -7,13 +7,14 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
-from torchtitan_diloco import assets
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.corpus import Sequences
-from torchtitan_diloco.data.megatron import MegatronCorpus, is_megatron
 from torchtitan_diloco.data.preparing.prepare import ensure_prepared
-from torchtitan_diloco.data.preparing.tokenizer import load_tokenizer, tokenizer_sha256
-from torchtitan_diloco.data.stamp import identify_megatron, open_corpus, verify_once
+from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
+from torchtitan_diloco.data.stamp import has_stamp, open_corpus, verify_once
+from torchtitan_diloco.data.tokens.listing import is_token_source, reads_token_files
+from torchtitan_diloco.data.tokens.reader import TokenCorpus, open_token_corpus
+from torchtitan_diloco.data.tokens.source import TokenSource
 from torchtitan_diloco.errors import UserError
 
 
@@ -31,25 +32,29 @@ class Samples(Protocol):
     def read(self, ids: npt.NDArray[np.int64]) -> Sequences: ...
 
 
+def is_verified(path: str | Path) -> bool:
+    """Return whether a job can use the corpus without reading all of it. Raises UserError if files are missing."""
+    return TokenSource(path).is_verified() if is_token_source(path) else has_stamp(Path(path))
+
+
 def source_digest(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> str:
     """Digest of a source, which is prepared and checked first where that has not been done.
 
     Raises UserError when it is absent, damaged, or was made for another tokenizer or sequence length.
     """
-    if is_megatron(source.path):
-        return _identify(source, tokenizer_dir, seq_len)[0]
+    if reads_token_files(source):
+        return _open_tokens(source, tokenizer_dir, seq_len).digest
     ensure_prepared(source.path, source.prepare_from, tokenizer_dir, seq_len)
     return verify_once(source.path).digest
 
 
 def open_samples(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> Samples:
     """The samples of a source, which is prepared and checked first. Raises UserError as ``source_digest`` does."""
-    if is_megatron(source.path):
-        digest, vocab_size = _identify(source, tokenizer_dir, seq_len)
-        corpus = MegatronCorpus(Path(source.path), seq_len, digest, vocab_size)
+    if reads_token_files(source):
+        corpus = _open_tokens(source, tokenizer_dir, seq_len)
         if len(corpus) == 0:
             raise UserError(
-                f"data.sources.path: {source.path} has {corpus.index.tokens} tokens, fewer than one sequence of "
+                f"data.sources.path: {source.path} has {corpus.tokens} tokens, fewer than one sequence of "
                 f"training.seq_len {seq_len}"
             )
         return corpus
@@ -57,29 +62,20 @@ def open_samples(source: DataSource, tokenizer_dir: str | Path, seq_len: int) ->
     return open_corpus(Path(source.path))
 
 
-def _identify(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> tuple[str, int]:
+def _open_tokens(source: DataSource, tokenizer_dir: str | Path, seq_len: int) -> TokenCorpus:
     if source.prepare_from:
         raise UserError(
-            f"data.sources.prepare_from: {source.path} is a Megatron corpus, which is used as it is; remove the setting, "
-            "or give a folder as path"
+            f"data.sources.prepare_from: {source.path} names token files, which are used as they are; remove the "
+            "setting, or give a new folder as path"
         )
-    folder = assets.resolve(tokenizer_dir)
-    digest, vocab_size = identify_megatron(Path(source.path), tokenizer_sha256(folder), seq_len)
-    entries = _entries(folder)
-    if entries is not None and vocab_size > entries:
-        raise UserError(
-            f"model.hf_assets_path: {source.path} holds the id {vocab_size - 1}, but the tokenizer {tokenizer_dir} "
-            f"has only {entries} entries; the corpus was made with another tokenizer"
-        )
-    return digest, vocab_size
+    return open_token_corpus(source.path, tokenizer_dir, seq_len)
 
 
-def _entries(folder: Path) -> int | None:
-    """Return a tokenizer's vocabulary size, or None if only TorchTitan can load it."""
-    file = folder / "tokenizer.json"
-    if not file.is_file():
-        return None
-    return max(load_tokenizer(file, "model.hf_assets_path").get_vocab().values()) + 1
+def require_embeddings(samples: Samples, path: str, *, size: int, written: bool) -> None:
+    """Like `require_vocabulary` for an opened source. Of token files, the one with the largest id is named."""
+    if isinstance(samples, TokenCorpus):
+        path = str(max(samples.files, key=lambda file: file.largest).path)
+    require_vocabulary(path=path, needed=samples.vocab_size, size=size, written=written)
 
 
 def read_mixed(

@@ -1,0 +1,106 @@
+"""The file list of a source: the names and hashes that its files had when it was first verified.
+
+A folder or a pattern says nothing about which files should be there. Without the list, a copy that lacks one, or a folder
+that a scratch purge has thinned out, would be a sound but different corpus. The list is stored in the source's folder, so
+that it is copied with the files, or in the user's cache if that folder is read-only.
+"""
+
+import hashlib
+import json
+import logging
+import os
+import shlex
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from torchtitan_diloco.data.stamp import cache_folder
+from torchtitan_diloco.data.tokens.formats import TokenFile, reading
+from torchtitan_diloco.data.tokens.listing import SETTING, Location
+from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.errors import Absent, UserError
+
+logger = logging.getLogger(__name__)
+FORMAT = 1
+_NAMED = 5  # files in one message
+
+
+class FileList:
+    """The stored list of the source at ``path``. A source of one file has none."""
+
+    def __init__(self, path: str | Path, setting: str = SETTING) -> None:
+        self._path = path
+        self._setting = setting
+        self._place = Location.of(path)
+        self._shared = self._place.root / f"{self._place.key}.json"
+        where = hashlib.sha256(os.fsencode(self._place.root.resolve())).hexdigest()[:32]
+        self._own = cache_folder() / f"{where}-{self._shared.name}"
+
+    def require_names(self, paths: Sequence[Path]) -> None:
+        """Raise UserError naming the files that are missing or new."""
+        if (listed := self._read()) is None:
+            return
+        names = {self._place.name(path) for path in paths}
+        if missing := listed.keys() - names:
+            raise Absent(self._problem("lacks", missing, "copy the missing files again"))
+        if added := names - listed.keys():
+            raise UserError(self._problem("has gained", added, "move the new files away"))
+
+    def require_contents(self, files: Sequence[TokenFile]) -> None:
+        """Raise UserError naming the scanned files that differ from the list."""
+        listed, found = self._read() or {}, self._entries(files)
+        if changed := {name for name in listed if found.get(name) != listed[name]}:
+            raise UserError(self._problem("has other contents in", changed, "copy these files again"))
+
+    def write(self, files: Sequence[TokenFile], *, replace: bool = False) -> None:
+        """Store the list, unless there is one that is not to be replaced. Logs a warning if that fails."""
+        if self._place.is_single or (self._stored() and not replace):
+            return
+        content = {"format": FORMAT, "selection": self._place.selection, "files": self._entries(files)}
+        data = json.dumps(content, indent=1).encode()
+        try:
+            write_whole(self._shared, [data])
+        except OSError:
+            try:
+                self._own.parent.mkdir(parents=True, exist_ok=True)
+                write_whole(self._own, [data])
+            except OSError as error:
+                logger.warning("cannot store the file list of %s (%s)", self._path, error)
+        else:
+            with suppress(OSError):
+                self._own.unlink()
+
+    def _entries(self, files: Sequence[TokenFile]) -> dict[str, list[str]]:
+        return {self._place.name(file.path): [file.sha256, file.index_sha256] for file in files}
+
+    def _stored(self) -> Path | None:
+        places = () if self._place.is_single else (self._own, self._shared)
+        return next(filter(os.path.exists, places), None)
+
+    def _read(self) -> dict[str, list[str]] | None:
+        if (stored := self._stored()) is None:
+            return None
+        try:
+            with reading(stored, self._setting):
+                content = json.loads(stored.read_bytes())
+            if content["format"] != FORMAT:
+                raise ValueError(f"it has format {content['format']!r}, and this release reads {FORMAT}")
+            return msgspec.convert(content["files"], dict[str, list[str]])
+        except (ValueError, KeyError, TypeError, RecursionError, msgspec.ValidationError) as error:
+            raise UserError(
+                f"{self._setting}: {stored} is damaged ({error}); copy it again, or run {self._update}"
+            ) from error
+
+    @property
+    def _update(self) -> str:
+        return f"`torchtitan-diloco data verify {shlex.quote(str(self._path))} --update`"
+
+    def _problem(self, verb: str, names: set[str], remedy: str) -> str:
+        shown = ", ".join(sorted(names)[:_NAMED])
+        more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
+        return (
+            f"{self._setting}: {self._path} {verb} {shown}{more}, compared with {self._stored()}; {remedy}. If the "
+            f"change is intended, run {self._update}, but a run cannot resume on a corpus whose tokens have changed"
+        )

@@ -1,0 +1,166 @@
+"""Find the token files that a source's path names: one file, a folder or a glob pattern."""
+
+import glob
+import hashlib
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.config.schema.run import DataSource, RunConfig
+from torchtitan_diloco.data.manifest import FILE_NAME
+from torchtitan_diloco.data.megatron import is_megatron, megatron_paths
+from torchtitan_diloco.errors import Absent, UserError
+
+SETTING = "data.sources.path"
+FORMATS = {".bin": "Megatron", ".ds": "datatrove", ".npy": "NumPy"}
+"""The name of each format, by the suffix of the file that holds its tokens."""
+COMPANIONS = {".bin": (".idx",), ".ds": (".ds.index", ".ds.metadata", ".ds.loss"), ".npy": (".csv.gz",)}
+"""The suffixes of the files that describe a token file. The first one lists its documents."""
+FILE_LIST = "token_files"
+"""Start of the name of a source's file list; see ``file_list``."""
+
+_WILDCARD = re.compile(r"[*?[]")
+_MEGATRON_CACHE = re.compile(r"(doc|document|sample|shuffle|dataset)_(idx|index)\.npy$")
+_EVALUATION = re.compile(r"(?<![a-z])(test|val|valid|validation|dev)(?![a-z])", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Location:
+    """The folder ``root`` that holds all files of a source, and their ``selection`` in it.
+
+    The selection is a file's name, a pattern, or "" for the whole folder.
+    """
+
+    root: Path
+    selection: str
+    is_single: bool = False
+
+    @classmethod
+    def of(cls, path: str | Path) -> "Location":
+        given = Path(path)
+        prefix = megatron_paths(given)
+        if is_megatron(given) and any(map(os.path.isfile, prefix)):
+            return cls(given.parent, prefix[1].name, is_single=True)
+        if os.path.isdir(given):
+            return cls(given, "")
+        if not _is_pattern(given):
+            return cls(given.parent, (prefix[1] if is_megatron(given) else given).name, is_single=True)
+        fixed = list(takewhile(lambda part: not _is_pattern(part), given.parts))
+        while os.path.isdir(Path(*given.parts[: len(fixed) + 1])):  # a folder may have brackets in its name
+            fixed.append(given.parts[len(fixed)])
+        return cls(Path(*fixed), Path(*given.parts[len(fixed) :]).as_posix())
+
+    @property
+    def key(self) -> str:
+        """A name for what is stored about the source in ``root``."""
+        if not self.selection:
+            return FILE_LIST
+        return f"{FILE_LIST}-{hashlib.sha256(os.fsencode(self.selection)).hexdigest()[:8]}"
+
+    def name(self, file: Path) -> str:
+        return file.relative_to(self.root).as_posix()
+
+
+def is_token_source(path: str | Path) -> bool:
+    """Return whether a path means token files. If nothing is there, its form decides."""
+    if is_megatron(path):
+        return True
+    if os.path.isdir(path):
+        with suppress(OSError):
+            if not os.path.lexists(Path(path, FILE_NAME)):
+                return any(file.suffix in (*FORMATS, ".idx") for file in _below(Path(path)))
+        return False
+    return Path(path).suffix in FORMATS or _is_pattern(path)
+
+
+def reads_token_files(source: DataSource) -> bool:
+    """Like `is_token_source`, except that a corpus which is yet to be prepared may have any name."""
+    if source.prepare_from and not os.path.exists(source.path):
+        return is_megatron(source.path)
+    return is_token_source(source.path)
+
+
+def only_token_files(config: RunConfig) -> bool:
+    """Return whether all training data is in token files, whose tokens are read unchanged."""
+    return bool(config.data.sources) and all(map(reads_token_files, config.data.sources))
+
+
+def is_present(path: str | Path) -> bool:
+    """Return whether anything that a source's path names is on this machine."""
+    place = Location.of(path)
+    if place.is_single:
+        return os.path.exists(path) or os.path.exists(place.root / place.selection)
+    return not place.selection or any(_matches(place))
+
+
+def find_files(path: str | Path, setting: str = SETTING) -> list[Path]:
+    """Return the files that hold a source's tokens, in name order.
+
+    Raises:
+        UserError: There is none, a companion is there without its tokens, or the files are not one corpus.
+    """
+    place = Location.of(path)
+    if place.is_single:
+        return [place.root / place.selection]
+    try:
+        found = {file for match in _matches(place) for file in (_below(match) if match.is_dir() else [match])}
+    except OSError as error:
+        raise UserError(f"{setting}: cannot read {error.filename}: {error.strerror}") from error
+    found = {file for file in found if not _MEGATRON_CACHE.search(file.name)}
+    found |= {file.with_suffix(".bin") for file in found if file.suffix == ".idx"}
+    found |= {file.with_suffix("") for file in found if file.name.endswith(".ds.index")}
+    if any(file.suffix == ".npy" for file in found):
+        found |= {file.with_suffix("").with_suffix(".npy") for file in found if file.name.endswith(".csv.gz")}
+    files = sorted((file for file in found if file.suffix in FORMATS), key=str)
+    if not files:
+        raise Absent(f"{setting}: {path} has no token files ({', '.join(FORMATS)})")
+    _require_one_kind(path, "formats", {file.suffix: file for file in files}, setting)
+    if not place.selection:
+        splits = {bool(_EVALUATION.search(place.name(file))): file for file in files}
+        _require_one_kind(path, "training and evaluation splits", splits, setting)
+    return files
+
+
+def companions(file: Path) -> list[Path]:
+    """Return the paths of the files that may describe a token file."""
+    return [file.with_name(file.stem + suffix) for suffix in COMPANIONS.get(file.suffix, ())]
+
+
+def _require_one_kind(path: str | Path, what: str, examples: Mapping[Any, Path], setting: str) -> None:
+    if len(examples) > 1:
+        raise UserError(
+            f"{setting}: {path} mixes {what} ({', '.join(map(str, examples.values()))}); select the files with a "
+            "glob pattern"
+        )
+
+
+def _is_pattern(path: str | Path) -> bool:
+    return bool(_WILDCARD.search(str(path))) and not os.path.exists(path)
+
+
+def _matches(place: Location) -> Iterator[Path]:
+    """Yield the files and folders of a selection. A pattern may also match the prefixes of Megatron files."""
+    if not place.selection:
+        yield place.root
+        return
+    is_complete = place.selection.endswith(("*", ".idx", *FORMATS))
+    for pattern in [place.selection, *([] if is_complete else [f"{place.selection}.bin"])]:
+        yield from (place.root / name for name in glob.iglob(pattern, root_dir=place.root, recursive=True))
+
+
+def _below(folder: Path, above: frozenset[str] = frozenset()) -> Iterator[Path]:
+    """Yield the visible files below a folder, through links. Raises OSError, where glob would skip a subfolder."""
+    if (real := os.path.realpath(folder)) in above:
+        return
+    with os.scandir(folder) as listing:
+        entries = [entry for entry in listing if not entry.name.startswith(".")]
+    for entry in entries:
+        if entry.is_dir():
+            yield from _below(folder / entry.name, above | {real})
+        else:
+            yield folder / entry.name

@@ -1,0 +1,139 @@
+"""Describe and verify all token files of a source.
+
+One stamp holds what is known about every file, so a job opens a verified source with one ``stat`` per file.
+"""
+
+import logging
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import fields, replace
+from functools import partial
+from multiprocessing.pool import ThreadPool
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.data.megatron import megatron_files
+from torchtitan_diloco.data.stamp import SHARED_FOLDER, Stamp, beside
+from torchtitan_diloco.data.tokens.file_list import FileList
+from torchtitan_diloco.data.tokens.formats import (
+    TokenFile,
+    index_of,
+    read_header,
+    reading,
+    require_consistent,
+    scan,
+)
+from torchtitan_diloco.data.tokens.listing import SETTING, Location, find_files
+from torchtitan_diloco.errors import Absent, UserError
+
+logger = logging.getLogger(__name__)
+
+OWN_STAMP_BYTES = 1 << 26
+"""A file of this size also has a stamp of its own, so that an interrupted verification of terabytes resumes."""
+_THREADS = 8
+_STORED = [field.name for field in fields(TokenFile) if field.name != "path"]
+
+
+class TokenSource:
+    """The token files at ``path``, in name order. All methods raise UserError naming ``setting`` and the file at fault.
+
+    ``update`` accepts files that differ from the source's file list.
+    """
+
+    def __init__(self, path: str | Path, setting: str = SETTING, *, update: bool = False) -> None:
+        self.path = path
+        self.file_list = FileList(path, setting)
+        self._setting = setting
+        self._update = update
+        self._paths = find_files(path, setting)
+        if not update:
+            self.file_list.require_names(self._paths)
+        place = Location.of(path)
+        try:
+            with reading(Path(path), setting):
+                parts = [part for file in self._paths for part in _parts(file)]
+                shared = place.root / SHARED_FOLDER / f"{place.key}.verified.json"
+                self._stamp = Stamp(place.root / place.key, parts, shared)
+        except Absent:
+            for file in self._paths if self._paths[0].suffix == ".bin" else ():
+                megatron_files(file, setting)  # its message explains the pair
+            raise
+
+    def is_verified(self) -> bool:
+        """Return whether a job can use the source without reading all of it."""
+        if self._stamp.read() is not None:
+            return True
+        with reading(Path(self.path), self._setting):
+            return all(file_stamp(path).read() is not None for path in self._paths)
+
+    def describe(self) -> list[TokenFile]:
+        """Return the files without reading them in full. They have the results of a scan if the source has a stamp."""
+        stored = self._stamp.read()
+        return self._headers() if stored is None else self._restore(stored)
+
+    def verify(self, *, force: bool = False) -> list[TokenFile]:
+        """Return the scanned files, which are read in full unless they have a stamp. ``force`` ignores the stamps."""
+        return self._restore(self._stamp.get(partial(self._scan, force), force=force))
+
+    def _headers(self) -> list[TokenFile]:
+        files = [read_header(path, self._setting) for path in self._paths]
+        require_consistent(files, self._setting)
+        return files
+
+    def _scan(self, force: bool) -> dict[str, Any]:
+        files = self._headers()
+        logger.info("verifying the %d token file(s) of %s", len(files), self.path)
+        # Unlike an executor's, these threads do not delay an interrupt until they have read their files.
+        with ThreadPool(min(_THREADS, len(files), 2 * (os.cpu_count() or 1))) as pool:
+            files = list(pool.imap(partial(self._scan_file, force), files))
+        for warning in duplicates(files):
+            logger.warning("%s: %s", self._setting, warning)
+        return {"files": [[getattr(file, name) for name in _STORED] for file in files]}
+
+    def _scan_file(self, force: bool, file: TokenFile) -> TokenFile:
+        check = partial(scan, file, self._setting)
+        if file.size < OWN_STAMP_BYTES and len(self._paths) > 1:
+            found = check()
+        else:
+            with reading(file.path, self._setting):
+                found = file_stamp(file.path).get(check, force=force)
+        return replace(file, sha256=found["bin"], index_sha256=found["idx"], largest=found["largest"])
+
+    def _restore(self, stored: dict[str, Any]) -> list[TokenFile]:
+        files = [
+            TokenFile(path=path, **dict(zip(_STORED, values, strict=True)))
+            for path, values in zip(self._paths, stored["files"], strict=True)
+        ]
+        if not self._update:
+            self.file_list.require_contents(files)
+        return files
+
+
+def described_files(path: str | Path) -> list[TokenFile]:
+    """Like `TokenSource.describe`, but empty if the source is absent or damaged."""
+    with suppress(UserError):
+        return TokenSource(path).describe()
+    return []
+
+
+def file_stamp(path: Path) -> Stamp:
+    """Return the stamp of one token file. Raises OSError."""
+    name = path.with_suffix("") if path.suffix == ".bin" else path
+    return Stamp(name, _parts(path), beside(path, "verified"))
+
+
+def duplicates(files: Sequence[TokenFile]) -> Iterator[str]:
+    """Yield one warning if scanned files are copies of each other."""
+    first: dict[str, TokenFile] = {}
+    copies = [file for file in files if file.tokens and first.setdefault(file.sha256, file) is not file]
+    if copies:
+        yield (
+            f"{len(copies)} file(s) repeat another, so an epoch has their tokens twice: {copies[0].path} equals "
+            f"{first[copies[0].sha256].path}"
+        )
+
+
+def _parts(path: Path) -> list[Path]:
+    index = index_of(path)
+    return [index, path] if index else [path]
