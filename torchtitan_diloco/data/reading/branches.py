@@ -9,9 +9,8 @@ from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.data.reading.carry_over import SampleOrder, carry_over, described
 from torchtitan_diloco.data.reading.held_out import split
-from torchtitan_diloco.data.reading.samples import open_samples
+from torchtitan_diloco.data.reading.samples import is_verified, open_samples
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
-from torchtitan_diloco.data.stamp import is_verified
 from torchtitan_diloco.errors import UserError
 
 
