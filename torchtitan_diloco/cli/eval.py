@@ -30,7 +30,7 @@ class Eval:
     data: Annotated[Path | None, shown("CORPUS", "validation.dataset_path, or the data.held_out share")] = (
         None
     )
-    """The prepared or Megatron corpus to evaluate on."""
+    """The prepared corpus or the token files to evaluate on."""
     sequences: Annotated[int | None, shown("N", "validation.sequences, or all; with --data, all")] = None
     """Evaluate a fixed sample of this many sequences."""
     batch_size: Annotated[int, shown("N")] = 1

@@ -20,7 +20,12 @@ from torchtitan_diloco.config.parsing.expansion import SLURM_PATHS, require_expa
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.held_out import held_out_warnings
 from torchtitan_diloco.config.validation.paths import absent_paths
-from torchtitan_diloco.data.reading.checks import corpus_problems, initial_load_warnings, unverified_corpora
+from torchtitan_diloco.data.reading.checks import (
+    corpus_problems,
+    document_warnings,
+    initial_load_warnings,
+    unverified_corpora,
+)
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.net.reachability import missing_rendezvous
 from torchtitan_diloco.observe.reading import read_island, read_state
@@ -150,8 +155,8 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
         )
     for absent in (*absent_paths(config), *unexpanded(config, SLURM_PATHS)):
         warn(f"{absent}; the jobs will fail if it is also missing on the compute nodes")
-    for unverified in unverified_corpora(config):
-        warn(unverified)
+    for warning in (*unverified_corpora(config), *document_warnings(config)):
+        warn(warning)
     kind = kind_at(config, profile)
     lacks = missing_rendezvous(replace(config, transport=replace(config.transport, kind=kind)))
     refused = []

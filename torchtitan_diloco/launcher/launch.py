@@ -18,6 +18,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
 from torchtitan_diloco.config.validation.held_out import held_out_warnings
 from torchtitan_diloco.config.validation.titan_version import require_supported
+from torchtitan_diloco.data.reading.checks import document_warnings
 from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
 from torchtitan_diloco.hub.storage.ownership import folder_of, set_aside
 from torchtitan_diloco.launcher.alerts import LocalAlerts
@@ -77,9 +78,8 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
     Raises:
         UserError: A source is invalid, or the corpora do not fill a batch.
     """
-    from torchtitan_diloco.data.reading.corpus_size import require_vocabulary
     from torchtitan_diloco.data.reading.held_out import HeldOutSet
-    from torchtitan_diloco.data.reading.samples import open_samples
+    from torchtitan_diloco.data.reading.samples import open_samples, require_embeddings
 
     tokenizer = tokenizer_digest(config.model.hf_assets_path)
     manifests: dict[str, str] = {}  # path -> digest
@@ -94,9 +94,7 @@ def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
         manifests |= {source.path: s.digest for source, s in zip(view.data.sources, samples, strict=True)}
         for source, opened in zip(view.data.sources, samples, strict=True):
             # Check only an explicit size: the default would need TorchTitan, which takes seconds to import.
-            require_vocabulary(
-                path=source.path, needed=opened.vocab_size, size=view.model.vocab_size, written=True
-            )
+            require_embeddings(opened, source.path, size=view.model.vocab_size, written=True)
         if samples:
             paths = ", ".join(source.path for source in view.data.sources)
             require_full_batches(view, [ranks[number]], sum(map(len, samples)), paths)
@@ -188,7 +186,7 @@ def _prepare_folder(
         say(console, decision.why)
         # The hub requires this flag to change the island count, as a guard against stale files. Local islands share one file.
         config.island.amend = True
-    for warning in held_out_warnings(config):
+    for warning in (*held_out_warnings(config), *document_warnings(config)):
         say(console, f"warning: {warning}")
     config_text = _config_text(request)
     record = run_record(

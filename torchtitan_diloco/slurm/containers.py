@@ -67,7 +67,8 @@ def run_mounts(job: Job, written: Mapping[str, str]) -> Iterator[Mount]:
         # The job expands its paths again, except for the dump folder.
         text = as_written(path) if key == DUMP_FOLDER else written.get(path, as_written(path))
         text = re.sub(r"^~[^/]+", lambda user: as_written(_home_of(user[0])), with_home(text))
-        if key.endswith(".prepare_from"):
+        is_corpus = key.startswith("data.sources") or key == "validation.dataset_path"
+        if is_corpus and path not in created:  # it may be a pattern
             yield Mount(shell_word(_WILDCARD.sub("", text) or "."))
         elif path in created:
             yield Mount(f'"$(dirname -- {shell_word(text)})"', create=True)

@@ -16,9 +16,10 @@ class DataSource:
     """One [[data.sources]] table."""
 
     path: str
-    """Folder of a prepared corpus (`torchtitan-diloco data prepare`), or a Megatron corpus's prefix, `.bin` or `.idx`."""
+    """Folder of a prepared corpus (`torchtitan-diloco data prepare`), or Megatron, datatrove or OLMo token files: one file,
+    a folder or a glob pattern (docs/data.md#use-tokenized-files)."""
     weight: float = 1.0
-    """Share of the samples, relative to the other sources."""
+    """Share of the samples, relative to the other sources, whatever their sizes."""
     prepare_from: str = ""
     """Text, JSONL or Parquet file, Hugging Face datasets folder or "bundled:kjv", prepared into `path` on first use; "" =
     `path` must exist."""

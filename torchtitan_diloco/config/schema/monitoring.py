@@ -63,7 +63,7 @@ class ValidationConfig:
     """Dataset of TorchTitan's loader. If `dataset` and `dataset_path` are not changed, data.held_out is used instead, if
     set."""
     dataset_path: str | None = None
-    """Prepared or Megatron corpus, or the local path of `dataset`."""
+    """Prepared corpus or token files, or the local path of `dataset`."""
     freq: int = 10
     """Inner steps between two validations. An island that skips past a multiple validates at its next step. The first and
     the last step are validated too."""

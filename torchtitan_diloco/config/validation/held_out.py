@@ -76,10 +76,13 @@ def _islands(config: RunConfig) -> list[RunConfig]:
 def _marks(corpus: str) -> set[str]:
     """Identify a corpus by its path and, if it is on this machine, by its contents and input files."""
     from torchtitan_diloco.data.manifest import load_manifest
+    from torchtitan_diloco.data.tokens.listing import find_files, is_token_source
 
     marks = set()
     with suppress(UserError, OSError, ValueError):
         marks.add(os.path.realpath(corpus).removesuffix(".bin").removesuffix(".idx"))
+        if is_token_source(corpus):
+            return marks | {os.path.realpath(file) for file in find_files(corpus)}
         manifest = load_manifest(corpus)
         marks.add(manifest.content_sha256)
         marks |= {f"{file.sha256} {manifest.text_key}" for file in manifest.sources if file.bytes}

@@ -31,7 +31,7 @@ def broken_muon(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
 
 def shape_problems(config: RunConfig, shape: Shape) -> Iterator[str]:
     """Yield a message for each of an island's settings that does not fit the model."""
-    if (needed := _tokenizer_size(config.model.hf_assets_path)) > shape.vocab_size and not _only_megatron(
+    if (needed := _tokenizer_size(config.model.hf_assets_path)) > shape.vocab_size and not _only_token_files(
         config
     ):
         yield (
@@ -46,11 +46,11 @@ def shape_problems(config: RunConfig, shape: Shape) -> Iterator[str]:
         yield f"parallelism.tensor_parallel_degree: must divide the model's {heads} key/value heads"
 
 
-def _only_megatron(config: RunConfig) -> bool:
-    """Megatron corpora need only the ids that occur in them, which the island checks at startup."""
-    from torchtitan_diloco.data.megatron import only_megatron
+def _only_token_files(config: RunConfig) -> bool:
+    """Token files need only the ids that occur in them, which the island checks at startup."""
+    from torchtitan_diloco.data.tokens.listing import only_token_files
 
-    return only_megatron(config)
+    return only_token_files(config)
 
 
 def _tokenizer_size(path: str) -> int:

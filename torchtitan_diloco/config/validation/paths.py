@@ -24,7 +24,7 @@ def absent_paths(config: RunConfig) -> Iterator[str]:
         if made_from and not found and _absent(made_from) and _absent(source.path):
             yield f'data.sources[{i}].prepare_from: "{made_from}" does not exist'
         elif not made_from and _absent(source.path):
-            yield f'data.sources[{i}].path: folder "{source.path}" does not exist; make it with `data prepare`'
+            yield from _absent_corpus(source.path, f"data.sources[{i}].path")
     for key, path in (
         ("checkpoint.initial_load_path", config.checkpoint.initial_load_path),
         ("training.dataset_path", None if config.data.sources else config.training.dataset_path),
@@ -32,6 +32,16 @@ def absent_paths(config: RunConfig) -> Iterator[str]:
     ):
         if path and "://" not in path and _absent(path):
             yield f'{key}: "{path}" does not exist'
+
+
+def _absent_corpus(path: str, key: str) -> Iterator[str]:
+    """A Megatron prefix or a pattern names files without being one."""
+    from torchtitan_diloco.data.tokens.listing import is_present, is_token_source  # slow: imports NumPy
+
+    if not is_token_source(path):
+        yield f'{key}: folder "{path}" does not exist; make it with `data prepare`'
+    elif not is_present(path):
+        yield f'{key}: "{path}" does not exist'
 
 
 def _absent(path: str) -> bool:
