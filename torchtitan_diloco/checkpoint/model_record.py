@@ -19,6 +19,7 @@ import xxhash
 from torchtitan_diloco.checkpoint.commit_marker import Files, checkpoints
 from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.folders import island_folder
+from torchtitan_diloco.config.schema.diloco import DataConfig
 from torchtitan_diloco.config.schema.fields import as_data
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.durable import write_whole
@@ -28,6 +29,8 @@ from torchtitan_diloco.outer.identity import Identity
 RECORD_FILE = "model_record.json"
 TOKENIZER = "tokenizer"
 FORMAT = 1
+BOS = "documents_begin_with_bos"
+"""The key in the settings for ``framing.trains_with_bos``. Records from before 0.5.0 lack it."""
 MAX_PACKED_BYTES = 1 << 28
 """Limit of a record that an island sends to the hub, before and after compression."""
 
@@ -123,15 +126,35 @@ class ModelRecord:
 
 def recorded_settings(config: RunConfig) -> dict[str, Any]:
     """Return the sections from which ``export`` and ``eval`` rebuild the model, its fragments and its held-out data."""
-    from torchtitan_diloco.data.megatron import only_megatron
+    from torchtitan_diloco.data.reading.framing import trains_with_bos
+    from torchtitan_diloco.data.tokens.listing import only_token_files
 
     sections = ("model", "training", "data", "validation", "semi_sync")
     return {
-        "pretokenized": only_megatron(config),
+        "pretokenized": only_token_files(config),
+        BOS: trains_with_bos(config),
         "job": {"base": config.job.base},
         "parallelism": {"expert_parallel_comm_backend": config.parallelism.expert_parallel_comm_backend},
         **{name: as_data(getattr(config, name)) for name in sections},
     }
+
+
+def trained_with_bos(record: ModelRecord | None, config: RunConfig) -> bool | None:
+    """Return whether a model's training documents began with BOS; None if that is unknown or there is no such token.
+
+    If the record does not say, its sources are examined, or those of ``config`` if they have moved.
+    """
+    from torchtitan_diloco.data.reading.framing import trains_with_bos
+
+    if record and BOS in record.settings:
+        recorded: bool | None = record.settings[BOS]
+        return recorded
+    if record and "data" in record.settings:
+        as_trained = replace(config, data=msgspec.convert(record.settings["data"], DataConfig))
+        found = trains_with_bos(as_trained)
+        if found is not None or not as_trained.data.sources:
+            return found
+    return trains_with_bos(config)
 
 
 def resumed_record(config: RunConfig) -> ModelRecord | None:

@@ -2,10 +2,12 @@
 
 import json
 import logging
+from dataclasses import replace
 from pathlib import Path
 
 import torch.distributed.checkpoint as dcp
 
+from torchtitan_diloco.checkpoint.model_record import trained_with_bos
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
 from torchtitan_diloco.data.reading.held_out import HeldOutSet, batches, split
@@ -45,6 +47,8 @@ def evaluate_sources(
         logger.warning("note: %s", note)
     model, config = trained.model, trained.config
     tokenizer = tokenizer_folder(config.model.hf_assets_path)
+    if data.corpus:
+        data = replace(data, bos=trained_with_bos(trained.record, config))
     parts = data.open(tokenizer, config.training.seq_len, model.spec.model.vocab_size)
     with reading(checkpoint):
         if data.share:

@@ -20,11 +20,14 @@ from torchtitan_diloco.data.preparing.tokenizer_files import TOKENIZER_FILES, re
 SETTING = "model.hf_assets_path"
 
 
-def write_tokenizer(trained: CorpusTokenizer, folder: Path, add_bos: bool) -> None:
-    """Adapt the copy of ``trained`` in ``folder``. ``add_bos``: the loader started each document with BOS."""
+def write_tokenizer(trained: CorpusTokenizer, folder: Path, add_bos: bool | None) -> None:
+    """Adapt the copy of ``trained`` in ``folder``.
+
+    ``add_bos`` is whether the training documents began with BOS. With None, the tokenizer's post-processor decides.
+    """
     tokenizer = Tokenizer.from_str(trained.to_json())
     before, after = special_ids_around(tokenizer)
-    prefix = [*trained.prefix, *before] if add_bos else before
+    prefix = {True: [*trained.prefix, *before], False: [], None: before}[add_bos]
     # After a prompt that ends with EOS, the model would start another document.
     file = folder / "tokenizer.json"
     saved = load_tokenizer(file, SETTING) if file.is_file() else None
