@@ -22,7 +22,7 @@ def trainer_config(resolved: Resolved) -> Any:
     require_supported(resolved.config)
     cpu.install()
     from torchtitan_diloco.checkpoint.cooldown import with_cooldown
-    from torchtitan_diloco.checkpoint.model_record import recorded_settings
+    from torchtitan_diloco.checkpoint.model_record import BOS, recorded_settings
     from torchtitan_diloco.config.tokenizer import tokenizer_folder
     from torchtitan_diloco.config.validation.consistency import agreement, inner_settings, lockstep_agreement
     from torchtitan_diloco.data.reading.chat import chat_encoding, chat_file
@@ -100,6 +100,7 @@ def trainer_config(resolved: Resolved) -> Any:
     trainer.checkpoint.chosen_rope = [key for key in ROPE_KEYS if getattr(config.model, key)]
     trainer.checkpoint.bytes_per_parameter = sum(checkpoint_size(config, 1).values())
     if config.validation.enable and (held_out := HeldOutSet.of(config)):
+        held_out.bos = trainer.recorded_settings[BOS]
         # Report a wrong corpus now, before the island joins the run.
         held_out.open(trainer.hf_assets_path, config.training.seq_len, spec.model.vocab_size)
         trainer.validator.dataloader = HeldOutLoader.Config(data=held_out)

@@ -1,5 +1,6 @@
 """Export a run's global parameters in TorchTitan or Hugging Face format."""
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -7,10 +8,12 @@ from typing import Literal
 import torch
 
 from torchtitan_diloco.assets import resolve
+from torchtitan_diloco.checkpoint.model_record import ModelRecord, trained_with_bos
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.atomic import appearing_folder
-from torchtitan_diloco.data.megatron import only_megatron
 from torchtitan_diloco.data.reading.chat import EARLIER, chat_file
+from torchtitan_diloco.data.tokens.listing import only_token_files
+from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
 from torchtitan_diloco.errors import UserError, unwritable
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
 from torchtitan_diloco.titan import cpu
@@ -80,14 +83,12 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
             else:
                 formats.write_safetensors(folder, map(model.adapter().to_hf, parts))
                 source = resolve(config.model.hf_assets_path)
-                recorded = trained.record.settings if trained.record else {}
-                pretokenized = recorded.get("pretokenized", only_megatron(config))
                 done.notes += write_assets(
                     source,
                     folder,
                     shape_of(model.spec.model),
                     dtype,
-                    not pretokenized,
+                    _adds_bos(trained.record, config, done),
                     chat == "transformers",
                 )
                 done.for_transformers = (folder / "config.json").is_file()
@@ -95,6 +96,21 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
     except OSError as error:
         raise unwritable(to, error, "--output") from None
     return done
+
+
+def _adds_bos(record: ModelRecord | None, config: RunConfig, done: Exported) -> bool | None:
+    """Return whether the exported tokenizer must start a text with BOS; None leaves that to the tokenizer."""
+    if (bos := trained_with_bos(record, config)) is not None:
+        return bos
+    if not (record.settings if record else {}).get("pretokenized", only_token_files(config)):
+        return True
+    with suppress(UserError):
+        if vocabulary_of(config.model.hf_assets_path).bos_id is not None:
+            done.warnings.append(
+                "this checkpoint does not record whether its documents began with BOS, and its corpora are not here. "
+                "The exported tokenizer may start a prompt differently than training did"
+            )
+    return None
 
 
 def _changed_outputs(buffers: list[str]) -> str:

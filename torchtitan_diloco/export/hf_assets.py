@@ -18,7 +18,7 @@ _SPECIAL = ("bos_token", "eos_token", "pad_token")
 
 
 def write_assets(
-    source: Path, folder: Path, shape: Shape, dtype: str, add_bos: bool = True, chat: bool = False
+    source: Path, folder: Path, shape: Shape, dtype: str, add_bos: bool | None = True, chat: bool = False
 ) -> list[str]:
     """Write the tokenizer and the configs. Outside Llama and Qwen, config.json must come from ``source``. Return notes.
 
