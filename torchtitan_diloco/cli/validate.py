@@ -25,11 +25,17 @@ from torchtitan_diloco.config.validation.merging import merging_warnings
 from torchtitan_diloco.config.validation.model import shape_problems
 from torchtitan_diloco.config.validation.paths import absent_paths
 from torchtitan_diloco.config.validation.titan_version import require_supported
-from torchtitan_diloco.data.reading.checks import corpus_problems, initial_load_warnings
+from torchtitan_diloco.data.reading.checks import corpus_problems, document_warnings, initial_load_warnings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
 from torchtitan_diloco.planning.batches import estimated_shares, share_warnings
 from torchtitan_diloco.planning.display import share_lines
+from torchtitan_diloco.planning.epochs import (
+    epoch_warnings,
+    estimated_island_tokens,
+    source_lines,
+    source_uses,
+)
 from torchtitan_diloco.planning.length import estimated_clock_warnings
 from torchtitan_diloco.preflight.disk_space import parameters
 from torchtitan_diloco.sites.load import site_names
@@ -44,6 +50,7 @@ class ValidateOptions:
 
     Any setting can be overridden with --section.key value, after the files. All errors in all files are reported at once,
     with exit code 2. Prepared corpora that exist on this machine must match training.seq_len and the tokenizer.
+    Each source is shown with its share of the tokens and its epochs.
 
     A path that does not exist on this machine is only a warning, because the run may start elsewhere. An unset variable
     in a path is an error, except in a file with [[islands]], where it is a warning unless --island selects that island.
@@ -179,10 +186,12 @@ def render_islands(resolved: Resolved) -> Iterator[Text]:
 
 
 def remarks(resolved: Resolved) -> Iterator[Text]:
-    """The islands' shares, the warnings about paths and sites, each once for all islands, and then the notes."""
+    """The islands' and sources' shares, the warnings about paths and sites, each once for all islands, and then the notes."""
     config, views = resolved.config, _views(resolved)
     warnings = (
-        s for view in views for s in (*absent_paths(view), *unexpanded(view, HUB_PATHS + SLURM_PATHS))
+        s
+        for view in views
+        for s in (*absent_paths(view), *unexpanded(view, HUB_PATHS + SLURM_PATHS), *document_warnings(view))
     )
     clock = estimated_clock_warnings(config, resolved.path)
     merging = merging_warnings(config, parameters(config))
@@ -190,7 +199,13 @@ def remarks(resolved: Resolved) -> Iterator[Text]:
     if shares:
         yield Text("  Estimated shares while all islands train; `plan --step-s` takes measured step times:")
     yield from (Text(f"    {line}") for line in share_lines(shares))
-    others = *merging, *clock, *share_warnings(shares), *initial_load_warnings(config)
+    uses = source_uses(config, estimated_island_tokens(config, resolved.path))
+    if uses:
+        yield Text(
+            "  Sources at the run's length; an island whose size the file leaves open counts as one rank:"
+        )
+    yield from (Text(f"    {line}") for line in source_lines(uses))
+    others = *merging, *clock, *share_warnings(shares), *epoch_warnings(uses), *initial_load_warnings(config)
     for warning in (*dict.fromkeys(warnings), *others):
         yield Text(f"warning: {warning}", style="bold yellow")
     known = site_names(resolved.path)

@@ -1,0 +1,182 @@
+"""Each source's share of a run's tokens, and how often the run reads it."""
+
+import os
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.planning.batches import estimated_shares
+from torchtitan_diloco.planning.scenario import DEFAULT_SITE, has_stated_size, tokens_per_step
+from torchtitan_diloco.sites.load import load_site
+from torchtitan_diloco.slurm.job import Job
+
+MOST_EPOCHS = 4
+"""Repeated data is nearly as good as new data up to here (Muennighoff et al. 2023, arXiv:2305.16264)."""
+_NAMED = 5  # sources in the warning
+
+
+@dataclass(frozen=True, slots=True)
+class SourceUse:
+    """A run's use of one source.
+
+    Attributes:
+        share: Of all tokens that the islands read.
+        tokens: The size of the part that is trained on; None if the corpus is not on this machine.
+        epochs: Those of its most often read shards; None without ``tokens``.
+    """
+
+    path: str
+    share: float
+    tokens: int | None
+    epochs: float | None
+
+
+@dataclass(slots=True)
+class _Corpus:
+    """One corpus, which islands may keep under different paths, and the tokens that each of them reads from it."""
+
+    path: str
+    tokens: int | None
+    reads: list[float] = field(default_factory=list)
+
+
+def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[SourceUse]:
+    """Return the use of each source, if the islands read these numbers of tokens."""
+    views = [
+        (view, tokens) for i, tokens in island_tokens.items() if (view := for_island(config, i)).data.sources
+    ]
+    if not views:
+        return []
+    from torchtitan_diloco.data.reading.held_out import source_names  # slow: imports Arrow
+    from torchtitan_diloco.data.reading.mixture import shares_of
+
+    sizes: dict[str, int | None] = {}
+    corpora: dict[str, list[_Corpus]] = defaultdict(list)
+    first = source_names([source.path for source in views[0][0].data.sources])
+    for view, tokens in views:
+        sources = view.data.sources
+        names = source_names([source.path for source in sources])
+        if config.data.shared and len(names) == len(first) and set(names) != set(first):
+            names = first  # the same corpora under other names
+        shares = shares_of({number: source.weight for number, source in enumerate(sources)})
+        for number, source in enumerate(sources):
+            if source.path not in sizes:
+                sizes[source.path] = _training_tokens(source.path, view)
+            corpus = _find(corpora[names[number]], source.path, sizes[source.path])
+            corpus.reads.append(shares[number] * tokens)
+    total = sum(tokens for _, tokens in views) or 1
+    return [
+        SourceUse(each.path, sum(each.reads) / total, each.tokens, _epochs(each, config))
+        for namesakes in corpora.values()
+        for each in namesakes
+    ]
+
+
+def _find(namesakes: list[_Corpus], path: str, tokens: int | None) -> _Corpus:
+    """Corpora of one name count as one, unless their sizes are known to differ."""
+    for corpus in namesakes:
+        if None in (tokens, corpus.tokens) or tokens == corpus.tokens:
+            corpus.tokens = corpus.tokens or tokens
+            return corpus
+    namesakes.append(_Corpus(path, tokens))
+    return namesakes[-1]
+
+
+def _epochs(corpus: _Corpus, config: RunConfig) -> float | None:
+    """Without elastic data the islands have equal parts of a source, so the fastest one repeats its part most often."""
+    if not corpus.tokens:
+        return None
+    read = sum(corpus.reads) if config.data.assignment == "elastic" else max(corpus.reads) * len(corpus.reads)
+    return read / corpus.tokens
+
+
+def _training_tokens(path: str, config: RunConfig) -> int | None:
+    from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
+    from torchtitan_diloco.data.reading.held_out import held_out_count
+    from torchtitan_diloco.data.tokens.listing import is_token_source
+    from torchtitan_diloco.data.tokens.reader import window_count
+    from torchtitan_diloco.data.tokens.source import described_files
+
+    seq_len, sequences = config.training.seq_len, 0
+    if is_token_source(path):
+        sequences = window_count(sum(file.tokens for file in described_files(path)), seq_len)
+    elif os.path.isfile(Path(path, FILE_NAME)):
+        with suppress(UserError):
+            sequences = load_manifest(path).counts.tokens // seq_len
+    return max(0, sequences - held_out_count(sequences, config.data.held_out)) * seq_len or None
+
+
+def estimated_island_tokens(config: RunConfig, file: Path | None) -> dict[int, float]:
+    """Return the tokens that each island reads from its sources, from the run's file alone.
+
+    An island counts as one rank if the file states neither its size nor its global batch.
+    """
+    if not (config.data.sources or any("data.sources" in table.settings for table in config.islands)):
+        return {}
+    sync, training = config.semi_sync, config.training
+    ids = [table.id for table in config.islands] or list(range(sync.num_islands))
+    views = {i: for_island(config, i) for i in ids}
+    at_full_length = {
+        i: training.steps
+        * _batch_tokens(view, file)
+        * (view.island.own_sync_every or sync.sync_every)
+        / sync.sync_every
+        for i, view in views.items()
+    }
+    budget = training.tokens or training.cooldown_tokens
+    if budget and sync.traits.standalone:
+        return dict.fromkeys(ids, budget)
+    shares = {i: tokens / (sum(at_full_length.values()) or 1) for i, tokens in at_full_length.items()}
+    if sync.traits.hub_clock:  # islands step at their own speeds, and the fastest one counts the run's steps
+        by_speed = {each.island: each.tokens for each in estimated_shares(config, file)}
+        shares = by_speed if by_speed.keys() == shares.keys() else shares
+    total = budget or min((at_full_length[i] / shares[i] for i in ids if shares[i]), default=0)
+    return {i: share * total for i, share in shares.items()}
+
+
+def _batch_tokens(view: RunConfig, file: Path | None) -> int:
+    site = next((table.site for table in view.islands if table.id == view.island.id), "")
+    for name in (site or DEFAULT_SITE, DEFAULT_SITE):
+        with suppress(UserError):  # the site's profile may be elsewhere
+            job = Job.of_island(view, load_site(name, file))
+            if has_stated_size(job) or view.training.global_batch_size > 0:
+                return tokens_per_step(job)
+    return view.training.local_batch_size * view.training.seq_len
+
+
+def source_lines(uses: Sequence[SourceUse]) -> Iterator[str]:
+    for each in uses:
+        size = (
+            "its size is not known here"
+            if each.epochs is None
+            else f"{_count(each.epochs)} epochs of its {each.tokens:,} tokens"
+        )
+        yield f"Source {each.path}: {100 * each.share:.3g}% of all tokens, {size}"
+
+
+def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[str]:
+    """Yield one warning for the sources that are repeated more than ``MOST_EPOCHS`` times."""
+    repeated = sorted(((each.epochs or 0, each.path) for each in uses), reverse=True)
+    named = [f"{path} for {_count(epochs)} epochs" for epochs, path in repeated if epochs > MOST_EPOCHS]
+    if not named:
+        return
+    more = f" and {len(named) - _NAMED} more sources" if len(named) > _NAMED else ""
+    remedy = "shorten the run or add data"
+    if len(uses) > 1:
+        remedy = (
+            "weights do not follow the sizes of the sources, so lower the weight, or give the files of one corpus as "
+            "one source (a folder or a pattern)"
+        )
+    yield (
+        f"data.sources: the run repeats {', '.join(named[:_NAMED])}{more}, and data loses its value after about "
+        f"{MOST_EPOCHS}; {remedy}"
+    )
+
+
+def _count(epochs: float) -> str:
+    return f"{epochs:,.0f}" if epochs >= 100 else f"{epochs:.3g}"
