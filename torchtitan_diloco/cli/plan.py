@@ -20,6 +20,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.planning import failures
 from torchtitan_diloco.planning.calibration import check_calibration, measured_paces
 from torchtitan_diloco.planning.display import show_goodput, show_plan
+from torchtitan_diloco.planning.epochs import epoch_warnings, source_uses
 from torchtitan_diloco.planning.estimate import estimate
 from torchtitan_diloco.planning.link import parse_link, parse_rate
 from torchtitan_diloco.planning.recommend import recommend
@@ -142,7 +143,8 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
         return True
 
     plan, advice = estimate(scenario), recommend(scenario, is_valid)
-    plan.warnings.extend(warnings)
+    plan.sources.extend(source_uses(config, {island.id: island.tokens for island in plan.islands}))
+    plan.warnings.extend([*warnings, *epoch_warnings(plan.sources)])
     if options.json:
         print(json.dumps(asdict(plan) | {"recommendation": asdict(advice)}, indent=1))
     else:

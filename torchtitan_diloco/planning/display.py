@@ -7,6 +7,7 @@ from rich.console import Console
 from rich.table import Table
 
 from torchtitan_diloco.planning.batches import Batch, Share
+from torchtitan_diloco.planning.epochs import source_lines
 from torchtitan_diloco.planning.estimate import Estimate
 from torchtitan_diloco.planning.failures import Availability
 from torchtitan_diloco.planning.recommend import Recommendation
@@ -61,6 +62,7 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console) -> None:
         f"Disk of island {largest.id}: {_itemized(largest.disk) or 'negligible'}",
         *_gpu_lines(plan),
         *share_lines(plan.shares),
+        *source_lines(plan.sources),
         *(f"warning: {warning}" for warning in plan.warnings),
         f"\nRecommended: {settings}",
         f"  {advice.utilization:.1%} utilization, bottleneck: {advice.bottleneck}",

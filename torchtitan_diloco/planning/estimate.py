@@ -8,6 +8,7 @@ from torchtitan_diloco.config.traits import transport_traits
 from torchtitan_diloco.outer.registry import MERGE, OUTER, SHIPPED, WIRE_SETTINGS
 from torchtitan_diloco.planning import length, resources
 from torchtitan_diloco.planning.batches import Share, share_warnings, shares
+from torchtitan_diloco.planning.epochs import SourceUse
 from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY, capacity, gpu_memory, unverified
 from torchtitan_diloco.planning.merging import merge_cost, merge_warnings
 from torchtitan_diloco.planning.model_size import known_shape
@@ -70,6 +71,7 @@ class Estimate:
     hub_core_s: float = 0.0
     """The hub's CPU time per sync interval, on all threads together."""
     shares: list[Share] = field(default_factory=list)
+    sources: list[SourceUse] = field(default_factory=list)
 
 
 def estimate(scenario: Scenario) -> Estimate:
