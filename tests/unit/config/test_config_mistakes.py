@@ -257,8 +257,8 @@ ONE_MISTAKE = {
         "FILE:3: data.sources[0].wieght: unknown key; did you mean data.sources[0].weight?",
     ),
     "range in an inline table": (
-        "[data]\nsources = [\n  {path = 'a'},\n  {path = 'b', weight = 0},\n]",
-        "FILE:4: data.sources[1].weight: must be greater than 0, got 0.0",
+        "[data]\nsources = [\n  {path = 'a'},\n  {path = 'b', weight = -1},\n]",
+        "FILE:4: data.sources[1].weight: must be at least 0, got -1.0",
     ),
     "longer than milliseconds can count": (
         "[transport]\nexchange_timeout_s = 1e30",
@@ -385,7 +385,7 @@ COMMAND_LINE = {
     ),
     "range in JSON": (
         ["--data.sources", '[{"path": "a", "weight": -1}]'],
-        "data.sources[0].weight: must be greater than 0, got -1.0",
+        "data.sources[0].weight: must be at least 0, got -1.0",
     ),
 }
 

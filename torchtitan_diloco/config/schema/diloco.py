@@ -18,7 +18,7 @@ class DataSource:
     path: str
     """Folder of a prepared corpus (`torchtitan-diloco data prepare`), or a Megatron corpus's prefix, `.bin` or `.idx`."""
     weight: float = 1.0
-    """Share of the samples, relative to the other sources."""
+    """Share of the samples, relative to the other sources; 0 disables the source."""
     prepare_from: str = ""
     """Text, JSONL or Parquet file, Hugging Face datasets folder or "bundled:kjv", prepared into `path` on first use; "" =
     `path` must exist."""

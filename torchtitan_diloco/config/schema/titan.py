@@ -264,6 +264,8 @@ class CheckpointConfig:
     """Checkpoint or milestone to begin from when the island has none of its own."""
     initial_load_model_only: bool = True
     """Load only the model from the initial checkpoint."""
+    initial_load_amendments: bool = True
+    """A branch that keeps its run's step also inherits the amendments of the settings that its file leaves unchanged."""
     allow_changes: list[str] = field(default_factory=list)
     """Parts of the model's identity that may differ from the initial checkpoint's, such as "tokenizer.eos_token"."""
     initial_load_in_hf: bool = False

@@ -307,7 +307,7 @@ RANGES: dict[str, Range] = {
 TABLE_RANGES: dict[type, dict[str, Range]] = {
     DataSource: {
         "path": NOT_EMPTY,
-        "weight": POSITIVE,
+        "weight": AT_LEAST_0,
         "present": Range(
             lambda v: not v or bool(shards(v)), 'ranges of shards such as "0-31,40", or "" for all'
         ),

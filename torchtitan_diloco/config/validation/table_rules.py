@@ -17,6 +17,11 @@ def broken_tables(config: RunConfig) -> Iterator[Broken]:
     """Yield each rule violation in an array entry."""
     yield from _present_beyond_the_shards(config)
     yield from _twice("data.sources", "path", [source.path for source in config.data.sources], _place)
+    if config.data.sources and not any(source.weight for source in config.data.sources):
+        yield (
+            ("data.sources[0].weight",),
+            "is 0, and no other source has a weight; give at least one a weight above 0",
+        )
     yield from _twice("islands", "name", [table.name for table in config.islands])
     yield from _broken_mirrors(config)
 
