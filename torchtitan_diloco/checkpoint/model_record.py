@@ -129,6 +129,7 @@ def recorded_settings(config: RunConfig) -> dict[str, Any]:
     return {
         "pretokenized": only_megatron(config),
         "job": {"base": config.job.base},
+        "optimizer": {"lr": config.optimizer.lr},  # a branch compares it with its own
         "parallelism": {"expert_parallel_comm_backend": config.parallelism.expert_parallel_comm_backend},
         **{name: as_data(getattr(config, name)) for name in sections},
     }
