@@ -2,7 +2,7 @@
 
 import json
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,8 +10,9 @@ from typing import Any
 
 from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, Files, read_marker
+from torchtitan_diloco.checkpoint.model_record import ModelRecord
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.outer.amendments import in_order
+from torchtitan_diloco.outer.amendments import Amendment, amended, history, in_order
 from torchtitan_diloco.outer.budget import AgreedBudget, merged_tokens
 from torchtitan_diloco.outer.description import amendments_of
 from torchtitan_diloco.outer.leases import run_positions
@@ -108,7 +109,7 @@ class BranchPoint:
         if "outer" not in description:
             return None if "origin" in description else description.get("tokens")  # "none" counts its own
         entries = description["outer"]["fragments"]
-        if not AgreedBudget.of(in_order(a for entry in entries for a in amendments_of(entry))).tokens:
+        if not AgreedBudget.of(self._amendments).tokens:
             return None
         parts = parts_by_tensor(description["tensors"])
         sizes = [
@@ -116,6 +117,24 @@ class BranchPoint:
             for i in range(len(entries))
         ]
         return merged_tokens([entry["tokens"] for entry in entries], sizes)
+
+    def amended(self) -> dict[str, tuple[Any, Any]]:
+        """Return the first and the latest value of each amended setting. The token budget is not among them."""
+        amendments = self._amendments
+        values = {key: history(amendments, key, None) for key in sorted(amended(amendments))}
+        return {key: (each[0][1], each[-1][1]) for key, each in values.items()}
+
+    def settings(self) -> Mapping[str, Any]:
+        """Return the settings in the model record, which releases before 0.4.0 do not write. Raises UserError."""
+        record = ModelRecord.read(self.stored.folder, self.stored.files, SETTING, tokenizer=False)
+        return record.settings if record else {}
+
+    def configured_lr(self) -> float | None:
+        """Return the run's ``optimizer.lr``. Release 0.4.0 stores it only with the optimizer's state."""
+        if recorded := self.settings().get("optimizer"):
+            return float(recorded["lr"])
+        keys = sorted(key for key in self._titan_keys() if key.endswith(".initial_lr"))
+        return float(self._titan_values(keys[:1])[keys[0]]) if keys else None
 
     def anchors(self) -> list[tuple[Stored, float]]:
         """Return the states whose weighted mean is the global model; none if TorchTitan's files hold it."""
@@ -167,6 +186,11 @@ class BranchPoint:
             )
 
     @property
+    def _amendments(self) -> tuple[Amendment, ...]:
+        entries = self.stored.description.get("outer", {}).get("fragments", ())
+        return in_order(amendment for entry in entries for amendment in amendments_of(entry))
+
+    @property
     def _islands(self) -> list[Stored]:
         return [self.stored, *self.peers]
 
@@ -188,22 +212,31 @@ class BranchPoint:
 
     def _loader_state(self) -> dict[str, Any] | None:
         """Read the state of ``CorpusDataLoader`` from TorchTitan's files."""
-        if self.anchors_only:
+        keys = {f"dataloader.{key}" for key in ("positions", "seed", "shards")}
+        if not keys <= self._titan_keys():
             return None
-        import torch.distributed.checkpoint as dcp
+        return {key.removeprefix("dataloader."): value for key, value in self._titan_values(keys).items()}
 
+    def _titan_keys(self) -> set[str]:
+        """Return the flat keys in TorchTitan's files."""
+        if self.anchors_only:
+            return set()
         from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
 
-        state = {f"dataloader.{key}": None for key in ("positions", "seed", "shards")}
-        if not state.keys() <= stored_keys(str(self.stored.folder), SETTING):
-            return None
+        return stored_keys(str(self.stored.folder), SETTING)
+
+    def _titan_values(self, keys: Iterable[str]) -> dict[str, Any]:
+        """Read values other than tensors from TorchTitan's files."""
+        import torch.distributed.checkpoint as dcp
+
+        state: dict[str, Any] = dict.fromkeys(keys)
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", message="torch.distributed is")
             try:
                 dcp.load(state, checkpoint_id=str(self.stored.folder), no_dist=True)
             except dcp.CheckpointException as error:
                 raise UserError(f"{SETTING}: {self.stored.folder} is damaged; copy it again") from error
-        return {key.removeprefix("dataloader."): value for key, value in state.items()}
+        return state
 
 
 def _order_of(stored: Stored) -> Mapping[str, Any]:

@@ -217,10 +217,18 @@ class OuterState:
             clock=clock,
         )
 
-    def begin(self, progress: int, slot: int, positions: Mapping[str, int], tokens: int = 0) -> None:
+    def begin(
+        self,
+        progress: int,
+        slot: int,
+        positions: Mapping[str, int],
+        tokens: int = 0,
+        inherited: Sequence[Amendment] = (),
+    ) -> None:
         """Mark this initial state as pretrained, starting at ``progress``, before ``slot``, with streams at ``positions``.
 
         Pretrained weights count as ``tokens``, and at least as one, so that they take precedence over random weights.
+        A branch's ``inherited`` amendments enter the lineage, so that islands which differ in them settle on one state.
         """
         self.slot, self.positions = slot, {name: position for name, position in positions.items() if position}
         # No slot has adopted the token budget yet, but the first outer steps already need it.
@@ -229,8 +237,8 @@ class OuterState:
             replace(
                 state,
                 tokens=max(1, tokens),
-                amendments=budget,
-                lineage=link("", progress, i, state.digest, [], ()),
+                amendments=(*budget, *inherited),
+                lineage=link("", progress, i, state.digest, [], (), [each.to_json() for each in inherited]),
             )
             for i, state in enumerate(self.states)
         ]

@@ -21,6 +21,7 @@ from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.registry import METHOD, Registry
+from torchtitan_diloco.outer.amendments import Amendment
 from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.semi_sync.data_assignment import SampleFeed
 
@@ -118,6 +119,8 @@ class SemiSync(ABC):
 
     inherited_tokens: int | None = None
     """In a branch of a run with a token budget, the tokens that it had merged."""
+    inherited_amendments: tuple[Amendment, ...] = ()
+    """In a branch, the amendments of the initial outer state. They are set before ``begin``."""
 
     @abstractmethod
     def __init__(self, setup: Setup) -> None: ...

@@ -187,8 +187,9 @@ class OuterLoop(SemiSync):
             self.session.adopt(self._initial_state(anchors))
             if self.begun is not None:
                 feed, tokens = self.setup.feed, self._initial_tokens(self.begun)
+                positions = feed.positions() if feed else {}
                 self.session.state.begin(
-                    self.begun, self.clock.reached(step), feed.positions() if feed else {}, tokens
+                    self.begun, self.clock.reached(step), positions, tokens, self.inherited_amendments
                 )
 
     def _initial_state(self, anchors: list[torch.Tensor]) -> OuterState:

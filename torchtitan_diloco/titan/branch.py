@@ -8,12 +8,15 @@ from typing import Any
 import torch
 from torchtitan.components.checkpointer import DATALOADER, MODEL, TRAIN_STATE
 
+from torchtitan_diloco.checkpoint.branch_amendments import BranchSettings, Inheritance, inheritance
 from torchtitan_diloco.checkpoint.branch_point import RECORD, SETTING, BranchPoint
 from torchtitan_diloco.checkpoint.outer import State
 from torchtitan_diloco.data.reading.branches import branch_positions
 from torchtitan_diloco.data.reading.carry_over import SampleOrder, described
 from torchtitan_diloco.data.reading.streams import check_streams
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.amendment_requests import require_exchange
+from torchtitan_diloco.outer.amendments import SYNC_EVERY, Amendment
 from torchtitan_diloco.outer.fragments import layout_of
 from torchtitan_diloco.semi_sync.base import SemiSync, Setup
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
@@ -46,6 +49,8 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
                         "count towards the budget; raise training.tokens"
                     )
                 method.inherit_tokens(tokens)
+            if checkpoints.inherits_amendments and point.amended():
+                warnings += _inherit_amendments(checkpoints, point, method, setup, step)
         if DATALOADER not in checkpoints.exclude_from_loading:
             warnings += _seek(point, setup, keep=wanted(DATALOADER))
     if checkpoints.began_with is not None:
@@ -54,6 +59,48 @@ def start_branch(checkpoints: WarmStart, method: SemiSync, setup: Setup, step: i
             logger.warning("%s", warning)
         setup.trace.event("branch", step=step, path=checkpoints.began_with, warnings=warnings)
     return step
+
+
+def _inherit_amendments(
+    checkpoints: WarmStart, point: BranchPoint, method: SemiSync, setup: Setup, progress: int
+) -> list[str]:
+    """Give the run's amendments to the branch's initial outer state, and return the warnings.
+
+    The outer state carries them to the islands that lack the checkpoint, and through restarts.
+    """
+    found: Inheritance | UserError | None = None
+    if setup.group.is_gateway:
+        try:
+            found = inheritance(point, _own_settings(checkpoints, setup))
+        except UserError as error:
+            found = error
+    inherited: Inheritance | UserError = setup.group.broadcast(found)
+    if isinstance(inherited, UserError):
+        raise inherited
+    for key, pair in inherited.changes.items():
+        assert isinstance(method, OuterLoop)
+        slot = 0
+        if key == SYNC_EVERY:  # the branch's first slot is already scheduled
+            slot = method.clock.reached(method.clock.own_step(progress)) + 1
+            try:
+                require_exchange({key: pair}, slot - 1, method.clock, setup.config.overlap, setup.steps)
+            except ValueError:
+                inherited.warnings.append(
+                    f"the run's {key} was amended to {pair[1]}, which does not fit the branch's fragments, overlap or "
+                    f"length, so it uses {pair[0]}"
+                )
+                continue
+        method.inherited_amendments += (Amendment(f"inherited-{key}", slot, {key: pair}),)
+    return inherited.warnings
+
+
+def _own_settings(checkpoints: WarmStart, setup: Setup) -> BranchSettings:
+    settings = checkpoints.record.settings if checkpoints.record else {}
+    sources = {}
+    if isinstance(feed := setup.feed, CorpusDataLoader):
+        order = _order_of(feed)
+        sources = {one.name: {**order.sources[one.name], "weight": one.weight} for one in feed.sources}
+    return BranchSettings(setup.config, settings.get("optimizer", {}).get("lr"), sources)
 
 
 def _require_floating_point(checkpoints: WarmStart, setup: Setup) -> None:

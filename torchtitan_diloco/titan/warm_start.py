@@ -47,6 +47,9 @@ class WarmStart(CheckpointManager):
         allow_changes: list[str] = field(default_factory=list)
         """Other parts of the model's identity that may differ from the initial checkpoint's."""
 
+        initial_load_amendments: bool = True
+        """Whether a branch inherits its run's amendments."""
+
     _ranks: Ranks
     _config: Config
 
@@ -58,6 +61,10 @@ class WarmStart(CheckpointManager):
     """Its run's state, if it is a local folder other than Hugging Face weights."""
     warnings: tuple[str, ...] = ()
     """The states that it could not restore, and the changes to its model."""
+
+    @property
+    def inherits_amendments(self) -> bool:
+        return self._config.initial_load_amendments
 
     def _load(self, step: int = -1) -> bool:
         path = self.initial_load_path or (self.sd_adapter.hf_assets_path if self.initial_load_in_hf else None)

@@ -3,7 +3,9 @@
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
+from torchtitan_diloco.checkpoint.branch_amendments import SWITCH, BranchSettings, inheritance
 from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
@@ -56,15 +58,31 @@ def _island_warnings(config: RunConfig) -> Iterator[str]:
         return
     point = BranchPoint.read(Path(path))
     yield from point.warnings()
+    sources = _ready_sources(config)
     if config.data.sources and "dataloader" not in checkpoint.exclude_from_loading:
-        sources = {}
-        for source in config.data.sources:
-            with suppress(UserError, OSError):  # the island checks the sources that are not ready here
-                if is_verified(source.path):
-                    whole = open_samples(
-                        DataSource(path=source.path), config.model.hf_assets_path, config.training.seq_len
-                    )
-                    samples = split(whole, config.data.held_out)[0]
-                    sources[samples.digest[:NAME_LENGTH]] = described(source.path, len(samples))
         order = SampleOrder(config.data.seed, config.data.shards, sources)
         yield from branch_positions(point, order, not checkpoint.initial_load_model_only)[1]
+    keeps_step = not (checkpoint.initial_load_model_only or "train_state" in checkpoint.exclude_from_loading)
+    if keeps_step and checkpoint.initial_load_amendments:
+        inherited = inheritance(point, BranchSettings(config.semi_sync, config.optimizer.lr, sources))
+        yield from inherited.warnings
+        if inherited.in_file:
+            yield (
+                f"the branch inherits the run's amendments, as if its file had {' and '.join(inherited.in_file)}; set "
+                f"{SWITCH} = false to drop them"
+            )
+
+
+def _ready_sources(config: RunConfig) -> dict[str, dict[str, Any]]:
+    """Describe the sources that are verified on this machine, by name. The island checks the others."""
+    sources = {}
+    for source in config.data.sources:
+        with suppress(UserError, OSError):
+            if is_verified(source.path):
+                whole = open_samples(
+                    DataSource(path=source.path), config.model.hf_assets_path, config.training.seq_len
+                )
+                samples = split(whole, config.data.held_out)[0]
+                entry = described(source.path, len(samples)) | {"weight": source.weight}
+                sources[samples.digest[:NAME_LENGTH]] = entry
+    return sources

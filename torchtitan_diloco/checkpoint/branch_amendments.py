@@ -1,0 +1,152 @@
+"""Decide which of a run's amendments a branch inherits.
+
+A branch continues the run as it was amended. A setting to which the branch's file gives another value than the run's file
+did is the user's choice for the branch, so its amendment is not inherited.
+"""
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import reduce
+from typing import Any
+
+from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
+from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.amendments import LR_SCALE, SYNC_EVERY, WEIGHTS
+
+SWITCH = "checkpoint.initial_load_amendments"
+
+
+@dataclass(frozen=True, slots=True)
+class BranchSettings:
+    """The amendable settings in a branch's own configuration.
+
+    Attributes:
+        lr: ``optimizer.lr``; None if the trainer was not configured from a TOML file.
+        sources: Name -> ``path``, ``text`` (see ``SampleOrder``) and ``weight`` of each of the island's sources.
+    """
+
+    semi_sync: SemiSyncConfig
+    lr: float | None
+    sources: Mapping[str, Mapping[str, Any]]
+
+
+@dataclass(slots=True)
+class Inheritance:
+    """The amendments with which a branch begins.
+
+    Attributes:
+        changes: Setting -> [the configured value, the inherited value].
+        in_file: For each of those, the keys and values that would have the same effect in the branch's file.
+        warnings: One for each amendment whose effect the branch loses.
+    """
+
+    changes: dict[str, list[Any]] = field(default_factory=dict)
+    in_file: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+def inheritance(point: BranchPoint, own: BranchSettings) -> Inheritance:
+    """Compare the amended run with the branch's settings. Raises UserError if the branch's method cannot be amended."""
+    found = Inheritance()
+    traits = own.semi_sync.traits
+    for key, (first, last) in point.amended().items():
+        if key == LR_SCALE:
+            _inherit_lr_scale(found, last, point, own.lr)
+        elif key == WEIGHTS:
+            _inherit_weights(found, last, point, own)
+        elif traits.shared_anchor and (key == SYNC_EVERY or not traits.plain_average):
+            _inherit_value(found, key, first, last, own.semi_sync)
+    if found.changes and not traits.shared_anchor:
+        raise UserError(
+            f'{SETTING}: the run was amended, and semi_sync.method = "{own.semi_sync.method}" cannot inherit '
+            f"amendments; set {' and '.join(found.in_file)}, or set {SWITCH} = false to drop them"
+        )
+    return found
+
+
+def _inherit_value(found: Inheritance, key: str, first: Any, last: Any, config: SemiSyncConfig) -> None:
+    configured = reduce(getattr, key.split(".")[1:], config)
+    if configured == last:
+        return
+    if configured == first:
+        found.changes[key] = [configured, last]
+        found.in_file.append(f"{key} = {last}")
+    else:
+        found.warnings.append(
+            f"the run's {key} was amended to {last}, and the branch sets it to {configured}"
+        )
+
+
+def _inherit_lr_scale(found: Inheritance, scale: float, point: BranchPoint, lr: float | None) -> None:
+    if scale == 1:
+        return
+    trained = point.configured_lr()
+    if trained is None or lr is None:
+        found.warnings.append(
+            f"the run was amended with --lr-scale {scale:g}, but its optimizer.lr is not recorded, so the branch does "
+            "not inherit the factor; make sure that the branch's optimizer.lr includes it"
+        )
+    elif lr == trained:
+        found.changes[LR_SCALE] = [1.0, scale]
+        found.in_file.append(f"optimizer.lr = {trained * scale:g}")
+    elif not math.isclose(lr, trained * scale, rel_tol=1e-5):
+        found.warnings.append(
+            f"the run's learning rate was amended to {trained * scale:g}, and the branch sets optimizer.lr = {lr:g}, "
+            f"which is used without the factor of {scale:g}"
+        )
+
+
+def _inherit_weights(
+    found: Inheritance, amended: Mapping[str, float], point: BranchPoint, own: BranchSettings
+) -> None:
+    """Inherit the mixture as a whole. Sources that the branch adds keep the share that its file gives them."""
+    former = dict(_former_names(amended, point, own.sources))
+    recorded = point.settings().get("data", {})
+    if not former:
+        if not recorded.get("shared", True):  # the amendment may be for another island's sources
+            if own.semi_sync.traits.shared_anchor:
+                found.changes[WEIGHTS] = [{}, dict(amended)]
+        elif own.sources:
+            found.warnings.append(
+                "the run's mixture was amended, but the branch has other sources, or another training.seq_len or "
+                "data.held_out, so it uses the weights in its file"
+            )
+        return
+    configured = {name: own.sources[name]["weight"] for name in former}
+    weights = {name: amended[before] for name, before in former.items()}
+    if any(weights.values()):
+        factor = sum(configured.values()) / sum(weights.values())
+        scaled = {name: weight * factor for name, weight in weights.items()}
+        if all(math.isclose(scaled[name], configured[name], rel_tol=1e-5) for name in former):
+            return
+        weights = scaled if len(own.sources) > len(former) else weights
+    elif not any(configured.values()):
+        return
+    listed = ", ".join(f"{weights[name]:g} for {own.sources[name]['path']}" for name in former)
+    tables = recorded.get("sources", [])
+    by_path = {table["path"]: table["weight"] for table in tables}
+    by_place = dict(zip(amended, (table["weight"] for table in tables), strict=False))
+    if all(
+        configured[name] == by_path.get(own.sources[name]["path"], by_place.get(before, 1.0))
+        for name, before in former.items()
+    ):
+        found.changes[WEIGHTS] = [{}, weights]
+        found.in_file.append(f"{WEIGHTS} = {listed}")
+    else:
+        found.warnings.append(
+            f"the run's {WEIGHTS} was amended to {listed}, and the branch uses the other weights that its file sets"
+        )
+
+
+def _former_names(
+    amended: Mapping[str, float], point: BranchPoint, own: Mapping[str, Mapping[str, Any]]
+) -> Iterator[tuple[str, str]]:
+    """Yield the name in the branch and in the amendment of each source. The sequence length is part of a name."""
+    stored = point.record.get("order", {}).get("sources", {})
+    for before in amended:
+        text = stored.get(before, {}).get("text")
+        same_text = (name for name, source in own.items() if text and source["text"] == text)
+        if name := before if before in own else next(same_text, None):
+            yield name, before
