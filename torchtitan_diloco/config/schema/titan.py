@@ -160,6 +160,24 @@ class LossConfig:
 
 
 @dataclass(kw_only=True, slots=True)
+class ParamGroup:
+    """One [[optimizer.param_groups]] table: other hyperparameters for some parameters"""
+
+    pattern: str
+    """Regular expression, searched for in parameter names, such as "tok_embeddings|norm". It must select a parameter."""
+    lr_factor: float = 1.0
+    """Learning rate of these parameters, as a multiple of optimizer.lr."""
+    beta1: float | None = None
+    """Absent = optimizer.beta1."""
+    beta2: float | None = None
+    """Absent = optimizer.beta2."""
+    eps: float | None = None
+    """Absent = optimizer.eps."""
+    weight_decay: float | None = None
+    """Absent = optimizer.weight_decay."""
+
+
+@dataclass(kw_only=True, slots=True)
 class OptimizerConfig:
     """[optimizer]: the inner optimizer"""
 
@@ -177,6 +195,8 @@ class OptimizerConfig:
     """Weight decay."""
     implementation: Literal["for-loop", "foreach", "fused", "fused_opt_states_bf16"] = "fused"
     """Kernel choice; "fused_opt_states_bf16" is new in TorchTitan 0.3 and keeps both moments in bfloat16."""
+    param_groups: list[ParamGroup] = field(default_factory=list)
+    """Exceptions for groups of parameters; the first match wins."""
 
 
 @dataclass(kw_only=True, slots=True)

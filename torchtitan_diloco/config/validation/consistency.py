@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from typing import Any
 
-from torchtitan_diloco.config.schema.fields import get, keys, options
+from torchtitan_diloco.config.dump import shown
+from torchtitan_diloco.config.schema.fields import get, is_array_of_tables, keys, options
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import SHAPE_KEYS
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
@@ -56,6 +57,7 @@ OMITTED_AT_DEFAULT = (
     *(f"semi_sync.outer.{key}" for key in ("beta2", "eps", "weight_decay", "adaptive")),
     *(f"semi_sync.codec.{key}" for key in ("error_decay", "result")),  # also result_feedback
     "semi_sync.optimizer_state.",
+    "optimizer.param_groups",
 )
 """Prefixes of agreed keys that release 0.1 lacks. Omitting their defaults lets its jobs and hub states match."""
 
@@ -152,7 +154,7 @@ def agreement(config: RunConfig) -> dict[str, Any]:
 def inner_settings(config: RunConfig) -> dict[str, str]:
     """Return the settings that shape an inner step, as text. Islands may differ in them, but rarely on purpose."""
     return {
-        key: str(get(config, key))
+        key: (shown if is_array_of_tables(key) else str)(get(config, key))
         for key in keys()
         if _reason(LOCKSTEP, key) == _UPDATE and key != "optimizer.implementation"
     }
@@ -160,9 +162,13 @@ def inner_settings(config: RunConfig) -> dict[str, str]:
 
 def lockstep_agreement(config: RunConfig) -> dict[str, Any]:
     """Return the additional settings that must match with method "sync": flat key -> JSON value."""
-    return {
-        key: get(config, key) for key in sorted(keys()) if must_agree_in_lockstep(key) and not must_agree(key)
-    }
+    return comparable(
+        {
+            key: get(config, key)
+            for key in sorted(keys())
+            if must_agree_in_lockstep(key) and not must_agree(key)
+        }
+    )
 
 
 def lockstep_differences(config: RunConfig, other: RunConfig) -> Iterator[tuple[str, Any, Any]]:

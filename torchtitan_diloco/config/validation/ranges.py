@@ -16,6 +16,7 @@ from torchtitan_diloco.config.schema.fields import get, is_array_of_tables, keys
 from torchtitan_diloco.config.schema.outer import MergeGroup
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
 from torchtitan_diloco.config.schema.shape import SHAPE_KEYS
+from torchtitan_diloco.config.schema.titan import ParamGroup
 from torchtitan_diloco.config.schema.titan_names import PIPELINE_SCHEDULES, is_schedule
 from torchtitan_diloco.config.validation.errors import CONTROL
 from torchtitan_diloco.outer import registry
@@ -316,6 +317,11 @@ TABLE_RANGES: dict[type, dict[str, Range]] = {
         "match": Range(_is_pattern, "a regular expression"),
         "method": _name(registry.MERGE),
         "lr_factor": OUTER_LR,
+    },
+    ParamGroup: {
+        "pattern": Range(_is_pattern, "a regular expression"),
+        "lr_factor": POSITIVE,
+        **{name: RANGES[f"optimizer.{name}"] for name in ("beta1", "beta2", "eps", "weight_decay")},
     },
     MirrorConfig: {"remote": NOT_EMPTY, "every_s": SECONDS, "bwlimit": ONE_LINE, "rsh": ONE_LINE},
     IslandTable: {"id": AT_LEAST_0, "nodes": AT_LEAST_1, "ranks": AT_LEAST_1},
