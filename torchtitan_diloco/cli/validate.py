@@ -135,7 +135,7 @@ def _checked_shape(config: RunConfig) -> Shape:
     if flavor and not (is_user_base(config.job.base) or config.model.freeze):
         shape = configured_shape(flavor, config.model)
         needs_tensors = sync.module_fqns_per_fragment or sync.merge.rules or sync.fragments > shape.n_layers
-        if not (partitioned and needs_tensors):
+        if not ((partitioned and needs_tensors) or config.optimizer.param_groups):
             return shape
     from torchtitan_diloco.titan import cpu
 
@@ -147,6 +147,7 @@ def _checked_shape(config: RunConfig) -> Shape:
 
     with without_hardware():
         model = BlankModel(config)
+    model.check_groups(config.optimizer.param_groups)
     if partitioned:
         omitted = () if config.island.exchange_frozen else model.frozen
         partition(sync, [spec for spec in model.specs if spec.name not in omitted])
