@@ -16,7 +16,7 @@ if TYPE_CHECKING or not V04:
     from torchtitan.components.checkpointer import CheckpointManager
     from torchtitan.components.dataloader import BaseDataLoader
     from torchtitan.components.metrics import MetricsProcessor
-    from torchtitan.components.optimizer import LRSchedulersContainer
+    from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer
     from torchtitan.components.validate import Validator
     from torchtitan.distributed import ParallelDims
     from torchtitan.protocols.model_spec import ModelSpec
@@ -27,7 +27,7 @@ else:
     # Grain warns at import that JAX is missing.
     logging.getLogger("absl").addFilter(lambda record: "jax profiler" not in str(record.msg))
 
-    from torchtitan.components.optim import LRSchedulersContainer
+    from torchtitan.components.optim import LRSchedulersContainer, OptimizersContainer
     from torchtitan.distributed import ParallelismContext as ParallelDims
     from torchtitan.models.base.module import Module
     from torchtitan.observability import metrics
@@ -54,6 +54,7 @@ __all__ = [
     "MetricsProcessor",
     "ModelSpec",
     "Module",
+    "OptimizersContainer",
     "ParallelDims",
     "Trainer",
     "Validator",

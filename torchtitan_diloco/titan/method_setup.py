@@ -26,6 +26,7 @@ from torchtitan_diloco.titan.api import Trainer
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.titan.lr_schedule import move_schedule
+from torchtitan_diloco.titan.param_groups import GroupedOptimizers, check_groups, group_numbers
 from torchtitan_diloco.titan.probe import probe_logits
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 
@@ -44,6 +45,9 @@ def build_setup(
     one_history = not config.semi_sync.traits.standalone or config.semi_sync.num_islands == 1
     keeps_ledger = feed is not None and group.is_gateway and one_history
     built_in, transport = config.semi_sync.traits.shared_anchor, config.transport.traits
+    if isinstance(trainer.optimizers, GroupedOptimizers) and (groups := trainer.optimizers.groups):
+        of_ranks = group.all_gather(group_numbers(groups, trainer.model_parts))
+        check_groups(groups, {name: number for numbers in of_ranks for name, number in numbers.items()})
     rewarm_steps = config.island.rewarm_steps
     if rewarm_steps is None:
         # A milestone has no inner optimizer state.

@@ -6,13 +6,14 @@ from typing import Any
 from torchtitan.components.optimizer import OptimizersContainer
 
 from torchtitan_diloco.island.muon import Muon, split_group
+from torchtitan_diloco.titan.param_groups import GroupedOptimizers
 
 
-class MuonOptimizers(OptimizersContainer):
+class MuonOptimizers(GroupedOptimizers):
     """Split each parameter group, configured with AdamW's arguments, between the two optimizers."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(OptimizersContainer.Config):
+    class Config(GroupedOptimizers.Config):
         """No further fields."""
 
     @staticmethod

@@ -23,6 +23,7 @@ from torchtitan_diloco.data.reading.chat import chat_file, chat_files, open_conv
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
 from torchtitan_diloco.titan.generate_catalog import optimizer_values
 from torchtitan_diloco.titan.muon import MuonOptimizers
+from torchtitan_diloco.titan.param_groups import GroupedOptimizers, container_options
 from torchtitan_diloco.titan.sections import config_class, from_section, initial_load, keeps_groups
 from torchtitan_diloco.titan.v03.chat import ChatLoader
 
@@ -62,11 +63,15 @@ def fill_fields(cls: type, c: RunConfig, base: Any, classes: dict[str, Any], giv
         print_config=c.job.print_config,
         save_config_file=c.job.save_config_file,
     )
+    adam = GroupedOptimizers if c.optimizer.param_groups else OptimizersContainer
+    container = classes["optimizer"] or (MuonOptimizers if c.optimizer.name == "Muon" else adam)
+    groups = _param_groups(c, base)
     fill(
         "optimizer",
-        classes["optimizer"] or (MuonOptimizers if c.optimizer.name == "Muon" else OptimizersContainer),
+        container,
         c.optimizer,
-        param_groups=_param_groups(c, base),
+        param_groups=groups,
+        **container_options(c, container, len(groups)),
     )
     fill("lr_scheduler", classes["lr_scheduler"] or LRSchedulersContainer, c.lr_scheduler)
     t, v = c.training, c.validation

@@ -9,6 +9,7 @@ from torchtitan.components import optim
 
 from torchtitan_diloco.config.schema.run import OptimizerConfig
 from torchtitan_diloco.island import muon
+from torchtitan_diloco.titan.param_groups import GroupedOptimizers
 from torchtitan_diloco.titan.tensors import CanonicalTensor, canonical_layout
 
 
@@ -60,11 +61,11 @@ class Muon(muon.Muon):
         return [part.view(shard) for part in parts]
 
 
-class MuonOptimizers(optim.OptimizersContainer):
+class MuonOptimizers(GroupedOptimizers):
     """Moves the matrices of the transformer layers from each AdamW to a Muon."""
 
     @dataclass(kw_only=True, slots=True)
-    class Config(optim.OptimizersContainer.Config):
+    class Config(GroupedOptimizers.Config):
         """No further fields."""
 
     optimizers: list[torch.optim.Optimizer]

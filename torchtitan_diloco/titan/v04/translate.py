@@ -17,6 +17,7 @@ from torchtitan_diloco.config.schema.titan_names import is_user_base
 from torchtitan_diloco.data.reading.chat import chat_file
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.errors import refused_by_torchtitan
+from torchtitan_diloco.titan.param_groups import GroupedOptimizers, container_options
 from torchtitan_diloco.titan.sections import config_class, from_section, initial_load, keeps_groups
 from torchtitan_diloco.titan.v04 import optim
 from torchtitan_diloco.titan.v04.bases import BALANCERS, remat_mode
@@ -92,8 +93,10 @@ def fill_fields(
     )
     if t.enable_cpu_offload and "dp_shard" not in given["debug"].distinct_seed_mesh_axes:
         given["debug"].distinct_seed_mesh_axes.append("dp_shard")
-    container = optim.MuonOptimizers if c.optimizer.name == "Muon" else OptimizersContainer
-    fill("optimizer", classes["optimizer"] or container, None, optimizers=_optimizers(c, base))
+    adam = GroupedOptimizers if c.optimizer.param_groups else OptimizersContainer
+    container = classes["optimizer"] or (optim.MuonOptimizers if c.optimizer.name == "Muon" else adam)
+    groups = _optimizers(c, base)
+    fill("optimizer", container, None, optimizers=groups, **container_options(c, container, len(groups)))
     fill("lr_scheduler", classes["lr_scheduler"] or LRSchedulersContainer, c.lr_scheduler)
     fill("optim", optim.Optim, t, optimizer=given.pop("optimizer"), lr_scheduler=given.pop("lr_scheduler"))
     if "dataloader" not in given:
