@@ -6,6 +6,7 @@ errors, and ``branch`` then replaces one island's weights and data positions by 
 
 import json
 import logging
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,8 +21,9 @@ from torchtitan.components.checkpointer.utils import canonical_fqn
 from torchtitan_diloco.checkpoint.branch_point import BranchPoint, Stored
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION, broken
 from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
+from torchtitan_diloco.checkpoint.initial_tensors import check_dcp, check_safetensors
 from torchtitan_diloco.checkpoint.milestones import FOLDER, is_milestone
-from torchtitan_diloco.checkpoint.model_record import ModelRecord
+from torchtitan_diloco.checkpoint.model_record import RECORD_FILE, ModelRecord
 from torchtitan_diloco.checkpoint.saving import Ranks
 from torchtitan_diloco.config.hf_config import require_same_architecture
 from torchtitan_diloco.errors import Absent, UserError
@@ -49,6 +51,9 @@ class WarmStart(CheckpointManager):
 
         initial_load_amendments: bool = True
         """Whether a branch inherits its run's amendments."""
+
+        initial_load_ignore: list[str] = field(default_factory=list)
+        """Tensors or modules of the initial weights for which the model need not have a place."""
 
     _ranks: Ranks
     _config: Config
@@ -117,6 +122,8 @@ class WarmStart(CheckpointManager):
                 f"{PATH}: {checkpoint_id} holds the model only, as with checkpoint.last_save_model_only; set "
                 "checkpoint.initial_load_model_only = true to load it, or give an earlier checkpoint"
             )
+        if "://" not in checkpoint_id and not Path(checkpoint_id, RECORD_FILE).exists():
+            self._require_places(Path(checkpoint_id), state_dict)  # a record has been compared already
         loader = state_dict.pop(DATALOADER, None)
         try:
             super().dcp_load(state_dict, checkpoint_id, *arguments, **named)
@@ -130,6 +137,27 @@ class WarmStart(CheckpointManager):
             return
         if why := go_on_reading(loader, checkpoint_id, held, self._ranks.group):
             self.warnings += (f"the data is read from its beginning, since {why}",)
+
+    def _require_places(self, folder: Path, state_dict: Mapping[str, torch.Tensor]) -> None:
+        """Raise UserError on all ranks if the initial weights hold a tensor that no rank would load."""
+        model = self.states[MODEL]
+        names = self.sd_adapter.to_hf(_blank(state_dict)) if self.initial_load_in_hf else model.state_dict()
+        is_tied = any(getattr(part, "enable_weight_tying", False) for part in model.model)
+        wanted = set().union(*self._ranks.collect(set(names)))
+        ignored = self._config.initial_load_ignore
+        found: str | UserError = ""
+        try:
+            if self._ranks.rank == 0 and self.initial_load_in_hf:
+                found = check_safetensors(folder, wanted, ignored, self.initial_load_in_hf_quantized)
+            elif self._ranks.rank == 0:
+                with warnings.catch_warnings():
+                    warnings.filterwarnings("ignore", message="torch.distributed is")
+                    found = check_dcp(folder, wanted, ignored, is_tied)
+        except UserError as error:
+            found = error
+        if isinstance(outcome := self._ranks.tell(found), UserError):
+            raise outcome
+        self.warnings += (outcome,) if outcome else ()
 
     def _require_names(self, state_dict: Mapping[str, torch.Tensor]) -> None:
         """Raise UserError if parameters would stay random because TorchTitan lacks their Hugging Face names."""
@@ -191,9 +219,12 @@ def require_undamaged(folder: Path, ranks: Ranks, anchors_only: bool = False) ->
 
 def unknown_to_hf(adapter: Any, state_dict: Mapping[str, torch.Tensor]) -> list[str]:
     """Return the names that a TorchTitan adapter silently drops in a round trip through the Hugging Face format."""
-    blank = {name: torch.empty(tensor.shape, device="meta") for name, tensor in state_dict.items()}
-    known = adapter.from_hf(adapter.to_hf(blank))
+    known = adapter.from_hf(adapter.to_hf(_blank(state_dict)))
     return [name for name in state_dict if name not in known]
+
+
+def _blank(state_dict: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+    return {name: torch.empty(tensor.shape, device="meta") for name, tensor in state_dict.items()}
 
 
 def names_in(folder: str) -> set[str]:

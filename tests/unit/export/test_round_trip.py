@@ -5,7 +5,9 @@ import shutil
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file, save_file
 
+from benchmarks.harness.events import events
 from tests.helpers import round_trip, tiny
 from tests.helpers.held_out_run import train, train_in_float32, validations
 from torchtitan_diloco import cli
@@ -58,6 +60,41 @@ def test_a_warm_start_refuses_another_architecture_with_equal_tensor_shapes(tmp_
         pytest.raises(UserError, match=r"heads is 4 in the file and 8.*do not override model.n_heads"),
     ):
         train(run=str(tmp_path), overrides=other)
+
+
+def add_tensors(model: Path, change) -> None:
+    tensors = load_file(model / "model.safetensors")
+    save_file(tensors | change(tensors), model / "model.safetensors", metadata={"format": "pt"})
+
+
+@pytest.mark.ci
+def test_an_output_layer_that_the_config_calls_tied_must_equal_the_embedding(tmp_path: Path) -> None:
+    model = save_model(tmp_path / "model", "llama", tie_word_embeddings=True)
+    round_trip.write_config(tmp_path, model, islands=1)
+    add_tensors(model, lambda held: {"lm_head.weight": held["model.embed_tokens.weight"] + 1})
+    with tiny.single_rank(), pytest.raises(UserError, match=r"lm_head.weight in .* differs from model.embed"):
+        train(run=str(tmp_path), overrides=[])
+    add_tensors(model, lambda held: {"lm_head.weight": held["model.embed_tokens.weight"].clone()})
+    with tiny.single_rank():
+        train(run=str(tmp_path), overrides=["--training.steps=1"])
+
+
+@pytest.mark.ci
+def test_a_tensor_without_a_place_in_the_model_is_refused_unless_it_is_listed(tmp_path: Path) -> None:
+    model = save_model(tmp_path / "model", "llama")
+    round_trip.write_config(tmp_path, model, islands=1)
+    names = [
+        f"model.layers.{i}.self_attn.{n}" for i in (0, 1) for n in ("q_proj.bias", "rotary_emb.inv_freq")
+    ]
+    add_tensors(model, lambda held: {name: held["model.norm.weight"].clone() for name in names})
+    message = r"no place for 2 tensor\(s\) in .*: model.layers.\*.self_attn.q_proj.bias\. "
+    with tiny.single_rank(), pytest.raises(UserError, match=message):
+        train(run=str(tmp_path), overrides=[])
+    flags = ["--checkpoint.initial_load_ignore=model.layers.*.self_attn.q_proj.bias", "--model.n_layers=1"]
+    with tiny.single_rank():
+        train(run=str(tmp_path), overrides=[*flags, "--training.steps=1"])
+    (warning,) = events(tmp_path / "run/island-0", "branch")[0]["warnings"]
+    assert "only the first 1 of 2 layers" in warning
 
 
 def test_rope_theta_of_loaded_weights_changes_only_if_it_is_set(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 import torch.distributed.checkpoint as dcp
 from torch.utils.data import IterableDataset
 from torchtitan.components.tokenizer import HuggingFaceTokenizer
@@ -14,6 +15,7 @@ from torchtitan.components.tokenizer import HuggingFaceTokenizer
 from tests.helpers import islands, tiny
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.checkpoint.commit_marker import SEAL
+from torchtitan_diloco.checkpoint.initial_tensors import check_dcp
 from torchtitan_diloco.config.schema.diloco import DataSource
 from torchtitan_diloco.data.preparing.prepare import prepare
 from torchtitan_diloco.errors import UserError
@@ -142,6 +144,30 @@ def test_an_unusable_initial_checkpoint_is_a_user_error(
     with pytest.raises(UserError, match=says) as caught, islands.signals_kept():
         train("diloco", tmp_path, checkpoint=begin_with(plain[0] / step, **settings), **options)
     assert len(str(caught.value).splitlines()) == 1
+
+
+def test_a_plain_checkpoint_with_an_output_layer_of_its_own_does_not_fit_a_tied_model(
+    plain: tuple[Path, list[tuple[float, float]]], tmp_path: Path
+) -> None:
+    start = begin_with(plain[0] / f"step-{LOADED}", initial_load_model_only=True)
+    with pytest.raises(UserError, match=r"lm_head.weight in .* differs from tok_embeddings.weight"):
+        train("diloco", tmp_path, tied=True, checkpoint=start)
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_a_plain_checkpoint_may_hold_other_states_but_no_other_parameters(tmp_path: Path) -> None:
+    names = [
+        "layers.0.wq.weight",
+        "layers.0.wq.bias",
+        "layers.1.wq.bias",
+        "freqs_cis",
+        "optimizer.state.a.weight",
+    ]
+    dcp.save({name: torch.ones(1) for name in names}, checkpoint_id=tmp_path, no_dist=True)
+    with pytest.raises(UserError, match=r"no place for 1 tensor\(s\) .*: layers.\*.wq.bias"):
+        check_dcp(tmp_path, names[:1], [], is_tied=False)
+    assert check_dcp(tmp_path, names[:2], [], is_tied=False) == "only the first 1 of 2 layers are loaded"
+    assert check_dcp(tmp_path, names[:1], ["layers"], is_tied=False) == ""
 
 
 @pytest.mark.parametrize(
