@@ -85,7 +85,7 @@ class Tokenizer(HuggingFaceTokenizer):
     def set_chat_template(self, template: Any) -> None:
         self.templates = {"default": template}
 
-    def render(self, name: str, **variables: Any) -> str:
+    def render(self, name: str, /, **variables: Any) -> str:
         """Render one of the ``templates``, with ``GENERATION_MARK`` around each generation block."""
         source = self.templates[name]
         if source not in self._compiled:
@@ -93,7 +93,7 @@ class Tokenizer(HuggingFaceTokenizer):
             environment = self._chat_template.environment
             environment.add_extension(_GenerationTags)
             self._compiled[source] = environment.from_string(source)
-        return self._compiled[source].render(**variables)
+        return self._compiled[source].render(variables)
 
     def apply_chat_template(self, messages: Any, **variables: Any) -> str:
         """Render as TorchTitan does, for its own loaders."""

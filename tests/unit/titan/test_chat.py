@@ -94,7 +94,21 @@ def test_a_file_saved_on_windows_reads_the_same(tmp_path: Path) -> None:
         (b'{"question": "How many?", "answer": 3}', "must be a string"),
         (json.dumps({"messages": MESSAGES[:1]}).encode(), "end with the assistant"),
         (json.dumps({"messages": MESSAGES}).encode().replace(b"user", b"human"), 'the role "human"'),
-        (json.dumps({"messages": [MESSAGES[0], MESSAGES[1] | {"weight": 0}]}).encode(), '"weight"'),
+        (json.dumps({"messages": [MESSAGES[0], MESSAGES[1] | {"weight": 2}]}).encode(), '"weight"'),
+        (json.dumps({"messages": [MESSAGES[0] | {"loss": True}, MESSAGES[1]]}).encode(), "a user message"),
+        (
+            json.dumps({"messages": [MESSAGES[0], MESSAGES[1] | {"loss": 0, "train": 1}]}).encode(),
+            "contradict",
+        ),
+        (json.dumps({"messages": MESSAGES, "loss_mask": [0, 1]}).encode(), "for the whole conversation"),
+        (json.dumps({"messages": MESSAGES, "history": [["Hi.", "Hello."]]}).encode(), '"history"'),
+        (json.dumps({"messages": MESSAGES, "label": False}).encode(), "an answer to avoid"),
+        (json.dumps({"messages": MESSAGES, "chat_template_kwargs": "{}"}).encode(), "must be an object"),
+        (json.dumps({"messages": MESSAGES, "chat_template_kwargs": {"messages": 1}}).encode(), "may not set"),
+        (
+            json.dumps({"system": "A", "messages": [{"role": "system", "content": "B"}, *MESSAGES]}).encode(),
+            "another system message",
+        ),
         (PAIR.replace(b"He.", rb"\ud800"), "surrogates not allowed"),
     ],
 )

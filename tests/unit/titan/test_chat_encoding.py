@@ -134,3 +134,44 @@ def test_rows_without_a_token_to_learn_are_skipped(tmp_path: Path, caplog: pytes
 def test_the_time_in_a_template_does_not_change_within_a_conversation(tmp_path: Path) -> None:
     folder = save_tokenizer(tmp_path, "{{ strftime_now('%f') }}" + tagged(PLAIN, False))
     assert answers(folder, turns("Who?", "He.")) == [f"He.{EOS}"]
+
+
+def encoded_row(folder: Path, row: dict) -> tuple[list[int], list[bool]]:
+    (folder / "row.jsonl").write_text(json.dumps(row))
+    return as_trained(folder, folder / "row.jsonl")[0]
+
+
+@pytest.mark.parametrize("tags", [False, True])
+@pytest.mark.parametrize("mark", [{"loss": False}, {"loss_mask": 0}, {"weight": 0}, {"masked": True}])
+def test_an_answer_that_is_marked_so_is_read_but_not_learned(mark: dict, tags: bool, tmp_path: Path) -> None:
+    folder = save_tokenizer(tmp_path, tagged(PLAIN) if tags else PLAIN.replace("«", "").replace("»", ""))
+    question = {"role": "user", "content": "Who?"}
+    wrong, right = ({"role": "assistant", "content": name} for name in ("Moses.", "Noah."))
+    ids, mask = encoded_row(folder, {"messages": [question | mark, wrong | mark, question, right]})
+    assert ids == encoded_row(folder, {"messages": [question, wrong, question, right]})[0]
+    learned = [token for token, is_target in zip(ids, mask, strict=True) if is_target]
+    assert open_tokenizer(folder).tokenizer.decode(learned, skip_special_tokens=False) == "Noah." + EOS
+
+
+def test_an_excluded_answer_needs_a_generation_block_of_its_own(tmp_path: Path) -> None:
+    folder = save_tokenizer(tmp_path, tagged(PLAIN.replace(" + eos_token }}»", " }}»«{{ eos_token }}»")))
+    messages = [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "He.", "loss": False}]
+    with pytest.raises(UserError, match=r"line 1: .* 2 generation blocks for 1 answers"):
+        encoded_row(folder, {"messages": messages})
+
+
+@pytest.mark.ci
+def test_a_rows_template_arguments_give_the_ids_of_transformers(tmp_path: Path) -> None:
+    from transformers import AutoTokenizer
+
+    template = "{{ name }} {{ 'thinks' if enable_thinking | default(true) else 'answers' }}" + tagged(PLAIN)
+    folder = save_tokenizer(tmp_path, template)
+    messages = [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "He."}]
+    options = {"enable_thinking": False, "name": "Noah"}
+    expected = AutoTokenizer.from_pretrained(folder).apply_chat_template(messages, **options)["input_ids"]
+    for fields in (
+        {"chat_template_kwargs": options | {"tools": None}},
+        {"chat_template_kwargs": {"name": "Noah"}, "enable_thinking": False},
+    ):
+        assert encoded_row(folder, {"messages": messages, **fields})[0] == expected
+    assert encoded_row(folder, {"messages": messages})[0] != expected

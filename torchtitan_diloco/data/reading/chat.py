@@ -26,10 +26,12 @@ from torchtitan_diloco.config.schema.titan_names import CHAT
 from torchtitan_diloco.config.tokenizer import tokenizer_digest, tokenizer_folder
 from torchtitan_diloco.data.preparing.tokenizer import open_tokenizer
 from torchtitan_diloco.data.reading.chat_template import (
+    LOSS_FIELDS,
     ChatTemplate,
     Conversation,
     Encoded,
     encode_as_torchtitan,
+    is_learned,
 )
 from torchtitan_diloco.durable import write_whole
 from torchtitan_diloco.errors import Absent, UserError, unwritable
@@ -47,6 +49,19 @@ COPIES = "chat"
 _PAIRS = (("question", "answer"), ("prompt", "completion"))
 _ROLES = ("system", "user", "assistant", "tool")
 _REASONING = ("reasoning_content", "thinking", "reasoning")
+_UNSUPPORTED = (
+    "history",
+    "functions",
+    "function_call",
+    "train_detail",
+    "training_detail",
+    "images",
+    "videos",
+    "audios",
+)
+"""Fields of rows or messages with which other trainers add to the text, or learn only a part of it."""
+_RESERVED = ("messages", "add_generation_prompt", "continue_final_message", "chat_template", "strftime_now")
+"""Arguments of ``apply_chat_template`` that a row may not set."""
 _SAMPLE = 1000
 """The earlier encoding measures about this many conversations at startup."""
 _BATCH = 512  # conversations
@@ -332,8 +347,12 @@ def _conversation(line: bytes, is_single_turn: bool = False) -> Conversation:
         raise ValueError(
             'needs a list of "messages", or "question" and "answer", or "prompt" and "completion"'
         )
-    if row.get("system") and not is_single_turn and not any(m.get("role") == "system" for m in messages):
-        messages.insert(0, {"role": "system", "content": row["system"]})
+    if row.get("system") and not is_single_turn:
+        system = [message.get("content") for message in messages if message.get("role") == "system"]
+        if not system:
+            messages.insert(0, {"role": "system", "content": row["system"]})
+        elif row["system"] not in system:
+            raise ValueError('has a "system" field and another system message; keep one of them')
     roles = [message.get("role") for message in messages]
     if is_single_turn and roles != ["user", "assistant"]:
         raise ValueError(
@@ -349,16 +368,47 @@ def _conversation(line: bytes, is_single_turn: bool = False) -> Conversation:
         if not (isinstance(content, str) or (content is None and message.get("tool_calls"))):
             raise ValueError(f"the {message['role']}'s content must be a string")
     if b"\\ud" in line.lower():  # raise for a lone surrogate, as the tokenizer would
-        json.dumps([messages, row.get("tools"), row.get("documents")], ensure_ascii=False).encode()
+        used = [row.get(name) for name in ("tools", "documents", "chat_template_kwargs")]
+        json.dumps([messages, used], ensure_ascii=False).encode()
     if is_single_turn:
         return {"messages": messages}
-    if any(message.get("weight") not in (None, 1) for message in messages):
-        raise ValueError('has a message with a "weight", but all answers count equally; remove that field')
-    given = {name: row[name] for name in ("tools", "documents") if row.get(name) is not None}
-    for name, value in given.items():
+    _require_supported(row, messages)
+    return {"messages": list(map(_normalized, messages)), **_variables(row)}
+
+
+def _require_supported(row: dict[str, Any], messages: Messages) -> None:
+    """Raise ValueError for a field that would change what another trainer learns, and that is not applied here."""
+    for message in messages:
+        is_learned(message)
+    if unsupported := [name for name in _UNSUPPORTED if any(each.get(name) for each in (row, *messages))]:
+        raise ValueError(
+            f'has "{unsupported[0]}", which is not supported; convert it to messages, or remove it'
+        )
+    for name in LOSS_FIELDS:
+        if row.get(name) not in (None, name != "masked"):
+            raise ValueError(
+                f'has a "{name}" for the whole conversation; set it on each answer, or remove it'
+            )
+    if row.get("label") is False:
+        raise ValueError('has "label": false, which marks an answer to avoid; remove the line')
+
+
+def _variables(row: dict[str, Any]) -> dict[str, Any]:
+    """Return what a row passes to the template besides its messages. Raises ValueError."""
+    options = row.get("chat_template_kwargs") or {}
+    if not isinstance(options, dict):
+        raise ValueError('"chat_template_kwargs" must be an object')
+    given = {name: value for name, value in options.items() if value is not None}
+    if reserved := [name for name in _RESERVED if given.pop(name, None)]:
+        raise ValueError(f'"chat_template_kwargs" may not set "{reserved[0]}"; remove it')
+    for name in ("tools", "documents", "enable_thinking"):
+        if row.get(name) is not None and given.setdefault(name, row[name]) != row[name]:
+            raise ValueError(f'has another "{name}" in "chat_template_kwargs"; keep one of them')
+    for name in ("tools", "documents"):
+        value = given.get(name, [])
         if not (isinstance(value, list) and all(isinstance(item, dict) for item in value)):
             raise ValueError(f'"{name}" must be a list of objects')
-    return {"messages": list(map(_normalized, messages)), **given}
+    return given
 
 
 def _normalized(message: dict[str, Any]) -> dict[str, Any]:

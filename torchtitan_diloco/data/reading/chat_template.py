@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Sequence
 from datetime import datetime
+from itertools import compress
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,7 +16,10 @@ from torchtitan_diloco.errors import UserError
 SETTING = "model.hf_assets_path"
 
 Conversation = dict[str, Any]
-"""The variables of a template: "messages", and possibly "tools" and "documents"."""
+"""The variables of a template: "messages", and possibly "tools", "documents" and those of "chat_template_kwargs"."""
+
+LOSS_FIELDS = ("weight", "loss", "loss_mask", "step_loss_mask", "loss_scale", "train", "training", "masked")
+"""The fields by which other trainers say whether a message is learned. "masked" says that it is not."""
 
 _GENERATION_TAG = re.compile(r"\{%[-+]?\s*generation\s*[-+]?%\}")
 _CONTENT_END = "\ufdd0content\ufdd1"
@@ -66,10 +70,20 @@ class ChatTemplate:
         # Llama 3.2's template writes the date, and the renderings that are compared below may span midnight.
         conversation = conversation | {"strftime_now": datetime.now().strftime}
         text = self._render(conversation)
-        if not _GENERATION_TAG.search(self._tokenizer.templates[self._name(conversation)]):
-            return self._find_turns(conversation, text)
-        text, marks = _without(GENERATION_MARK, text)
-        return Rendered(text, list(zip(marks[::2], marks[1::2], strict=True)))
+        if _GENERATION_TAG.search(self._tokenizer.templates[self._name(conversation)]):
+            text, marks = _without(GENERATION_MARK, text)
+            spans = list(zip(marks[::2], marks[1::2], strict=True))
+        else:
+            text, spans = self._find_turns(conversation, text)
+        learned = [is_learned(each) for each in conversation["messages"] if each["role"] == "assistant"]
+        if all(learned):
+            return Rendered(text, spans)
+        if len(spans) != len(learned):
+            raise ValueError(
+                f"excludes an answer from the loss, but the chat template has {len(spans)} generation blocks for "
+                f"{len(learned)} answers; give each answer one block"
+            )
+        return Rendered(text, list(compress(spans, learned)))
 
     def encode(self, conversations: Sequence[Rendered]) -> list[Encoded]:
         """Tokenize on all cores. A token counts as the assistant's if any of its characters does."""
@@ -153,6 +167,28 @@ class ChatTemplate:
                 f"added; {_ADD_TAGS}"
             )
         return shared
+
+
+def is_learned(message: dict[str, Any]) -> bool:
+    """Return whether the loss covers a message. Raises ValueError if its `LOSS_FIELDS` ask for something impossible."""
+    role = message["role"]
+    wishes = {}
+    for name in LOSS_FIELDS:
+        if (value := message.get(name)) is None:
+            continue
+        if value not in (0, 1):
+            raise ValueError(
+                f'has a message whose "{name}" is not 0 or 1, but all learned tokens count equally'
+            )
+        wishes[name] = bool(value) != (name == "masked")
+    if role != "assistant":
+        # A weight of 1 is the neutral value, which some datasets give to every message.
+        if asked := [name for name, wish in wishes.items() if wish and name != "weight"]:
+            raise ValueError(f'asks to learn a {role} message by "{asked[0]}", but only answers are learned')
+        return False
+    if len(set(wishes.values())) > 1:
+        raise ValueError(f"has an answer whose fields {', '.join(wishes)} contradict each other; keep one")
+    return all(wishes.values())
 
 
 def encode_as_torchtitan(messages: Sequence[dict[str, Any]], tokenizer: Any) -> Encoded:
