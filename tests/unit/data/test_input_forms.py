@@ -4,6 +4,7 @@ import csv
 import io
 import json
 import lzma
+import re
 import shutil
 import tarfile
 from pathlib import Path
@@ -15,7 +16,7 @@ import pytest
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli import dispatch
-from torchtitan_diloco.data.preparing import parsers
+from torchtitan_diloco.data.preparing import inputs, parsers
 from torchtitan_diloco.data.preparing.documents import DocumentReader
 from torchtitan_diloco.data.preparing.prepare import ensure_prepared, load_manifest, prepare
 from torchtitan_diloco.data.preparing.tokenizer import CorpusTokenizer
@@ -169,12 +170,42 @@ def test_a_new_match_of_a_pattern_outdates_the_corpus(shards: str) -> None:
     assert ensure_prepared(*arguments).digest == shards
 
 
-@pytest.mark.parametrize("names", [["load.py"], ["1.jsonl.part"], ["train.jsonl", "test.jsonl"]])
+@pytest.mark.parametrize(
+    "names",
+    [
+        ["load.py"],
+        ["1.jsonl.part"],
+        ["train.jsonl", "test.jsonl"],
+        ["web.val.jsonl"],
+        ["Eval-00-of-02.jsonl"],
+    ],
+)
 def test_a_mixed_folder_is_refused(shards: str, names: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     for name in names:
         Path("shards", name).write_bytes(JSONL)
     assert command("shards") == 2
     assert "mixes" in capsys.readouterr().err and not Path("out").exists()
+
+
+def test_a_corpus_that_holds_an_evaluation_file_stays_usable(shards: str) -> None:
+    for name in ("test_pilots.jsonl", "web.val.jsonl"):
+        Path("shards", name).write_bytes(JSONL)
+    with pytest.MonkeyPatch.context() as earlier_release:
+        earlier_release.setattr(inputs, "_EVALUATION", re.compile("$^"))
+        digest = ensure_prepared("out", "shards", TOKENIZER, 8).digest
+    assert ensure_prepared("out", "shards", TOKENIZER, 8).digest == digest
+    Path("shards/web.val.jsonl").unlink()
+    assert prepare(["shards"], TOKENIZER, 8, "other").digest != digest  # a title may begin with "test"
+
+
+def test_a_long_zstd_window_is_named_with_its_remedy(tmp_path: Path) -> None:
+    def frame(window_log: int) -> bytes:
+        header = b"\x28\xb5\x2f\xfd\x00" + bytes([(window_log - 10) << 3])
+        return header + (len(JSONL) << 3 | 1).to_bytes(3, "little") + JSONL  # one uncompressed block
+
+    assert read(tmp_path / "a.jsonl.zst", frame(27)) == TEXTS
+    with pytest.raises(UserError, match=r"window above 128 MiB.*zstd -dc --long=31 \S*a.jsonl.zst"):
+        read(tmp_path / "a.jsonl.zst", frame(31))
 
 
 def test_the_requested_format_is_part_of_the_corpus(shards: str) -> None:

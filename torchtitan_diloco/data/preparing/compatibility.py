@@ -64,7 +64,7 @@ def _is_same_source(manifest: Manifest, corpus: Path, prepare_from: str) -> bool
             f"{record.name}/".startswith(f"{name}/") or fnmatchcase(record.name.partition("/")[0], name)
             for record in manifest.sources
         )
-    given = list(named_files([prepare_from], Settings().input))
+    given = list(named_files([prepare_from], Settings().input, is_prepared=True))
     sizes = [(name, file.stat().st_size if file.exists() else -1) for name, file in given]
     if sizes != [(record.name, record.bytes) for record in manifest.sources]:
         return False

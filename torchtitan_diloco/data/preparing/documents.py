@@ -2,6 +2,7 @@
 
 import codecs
 import io
+import shlex
 import sys
 from collections.abc import Iterator
 from functools import cached_property
@@ -165,6 +166,11 @@ class DocumentReader:
     def _unreadable(self, error: Exception) -> str:
         if isinstance(error, OSError) and error.strerror:
             return f"cannot be read ({error.strerror})"
+        if self.compression == "zstd" and "requires too much memory" in str(error):
+            return (
+                "was compressed with a window above 128 MiB, as by `zstd --long=31`; compress it again with "
+                f"`zstd -dc --long=31 {shlex.quote(str(self._path))} | zstd -o NEW.zst`"
+            )
         return f"damaged {self.compression or 'input'} file ({error})"
 
     def _error(self, line: int, problem: str) -> UserError:

@@ -15,6 +15,10 @@ _METADATA = re.compile(
     re.IGNORECASE,
 )
 _SPLIT = re.compile(r"(?<![a-z])(train|test|val|valid|validation|dev)(?![a-z])")
+_EVALUATION = re.compile(
+    r"(?<![a-z])(test|val|valid|validation|dev|eval|held_?out|holdout)(?=[_-]?\d|[./]|$)", re.I
+)
+"""Marks an evaluation split among files that name no split, as in NAME.val.jsonl. It must end a part of the path."""
 
 
 def is_dataset_name(given: str | Path) -> bool:
@@ -35,8 +39,11 @@ def is_saved_dataset(folder: Path) -> bool:
     return (folder / "state.json").exists()
 
 
-def folder_files(folder: Path, setting: str) -> list[Path]:
-    """Return the shards below ``folder`` in name order. Raises UserError unless they form one dataset."""
+def folder_files(folder: Path, setting: str, is_prepared: bool = False) -> list[Path]:
+    """Return the shards below ``folder`` in name order. Raises UserError unless they form one dataset.
+
+    With ``is_prepared``, an earlier release has accepted the folder for a corpus that runs still need.
+    """
     if is_saved_dataset(folder):
         return datasets_files(folder, setting)
     if (folder / "dataset_dict.json").exists():
@@ -44,10 +51,12 @@ def folder_files(folder: Path, setting: str) -> list[Path]:
     files = []
     for entry in sorted(folder.iterdir()):
         if not _METADATA.fullmatch(entry.name):
-            files += folder_files(entry, setting) if entry.is_dir() else [entry]
+            files += folder_files(entry, setting, is_prepared) if entry.is_dir() else [entry]
     names = [file.relative_to(folder) for file in files]
     kinds = {re.sub(r".*\d$", "", format_suffix(name)): name for name in names}  # a number is no extension
     splits = {split == "train": name for name in names for split in _SPLIT.findall(str(name))[:1]}
+    if len(splits) < 2 and not is_prepared:
+        splits = {not _EVALUATION.search(str(name)): name for name in names}
     for what, examples in (("file types", kinds), ("training and evaluation splits", splits)):
         if len(examples) > 1:
             raise UserError(

@@ -104,11 +104,16 @@ class Sources:
             yield before, batch
 
 
-def named_files(inputs: Sequence[str | Path], setting: str) -> Iterator[tuple[str, Path]]:
-    """Yield (name in the manifest, path) of every file. Raises UserError for an input that stands for no files."""
+def named_files(
+    inputs: Sequence[str | Path], setting: str, is_prepared: bool = False
+) -> Iterator[tuple[str, Path]]:
+    """Yield (name in the manifest, path) of every file. Raises UserError for an input that stands for no files.
+
+    See `folder_files` for ``is_prepared``.
+    """
     for given in inputs:
         try:
-            files = _expand(given, setting)
+            files = _expand(given, setting, is_prepared)
         except OSError as error:
             raise UserError(f"{setting}: cannot read {error.filename}: {error.strerror}") from error
         if not files:
@@ -116,16 +121,20 @@ def named_files(inputs: Sequence[str | Path], setting: str) -> Iterator[tuple[st
         yield from files
 
 
-def _expand(given: str | Path, setting: str) -> list[tuple[str, Path]]:
+def _expand(given: str | Path, setting: str, is_prepared: bool) -> list[tuple[str, Path]]:
     if is_dataset_name(given):
         return [(f"{given}/{file.name}", file) for file in dataset_files(str(given), setting)]
     if is_pattern(given):
         return [
-            named for match in matches(given) if match != Path(given) for named in _expand(match, setting)
+            named
+            for match in matches(given)
+            if match != Path(given)
+            for named in _expand(match, setting, is_prepared)
         ]
     path = assets.resolve(given)
     if path.is_dir():
-        return [(f"{path.name}/{os.path.relpath(file, path)}", file) for file in folder_files(path, setting)]
+        files = folder_files(path, setting, is_prepared)
+        return [(f"{path.name}/{os.path.relpath(file, path)}", file) for file in files]
     return [(source_name(given), path)]
 
 
