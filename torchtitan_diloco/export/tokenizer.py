@@ -34,6 +34,11 @@ def write_tokenizer(trained: CorpusTokenizer, folder: Path, add_bos: bool) -> No
     settings = read_config(folder / "tokenizer_config.json", SETTING)
     for key in ("add_bos_token", "add_eos_token", "add_prefix_space", "auto_map"):
         settings.pop(key, None)  # training ignored them
+    if isinstance(
+        settings.get("extra_special_tokens"), list
+    ):  # transformers 4 accepts only a dictionary there
+        tokens = settings.pop("extra_special_tokens")
+        settings["additional_special_tokens"] = tokens or settings.get("additional_special_tokens") or []
     settings |= {
         # A model's own class may replace the normalizer and pre-tokenizer of tokenizer.json.
         "tokenizer_class": "PreTrainedTokenizerFast",
