@@ -1,5 +1,7 @@
 """Export a run's global parameters in TorchTitan or Hugging Face format."""
 
+import os
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -11,7 +13,7 @@ from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.data.atomic import appearing_folder
 from torchtitan_diloco.data.megatron import only_megatron
 from torchtitan_diloco.data.reading.chat import EARLIER, chat_file
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import FULL, UserError, refused_by_disk, unwritable
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
 from torchtitan_diloco.titan import cpu
 
@@ -94,7 +96,20 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
             done.bytes = sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
     except OSError as error:
         raise unwritable(to, error, "--output") from None
+    except Exception as error:
+        if (failed := _failed_write(error)) is None:
+            raise
+        raise unwritable(to, failed, "--output") from None
     return done
+
+
+def _failed_write(error: Exception) -> OSError | None:
+    """Recover a failed write from the errors of safetensors, tokenizers and DCP, none of which raises OSError."""
+    if found := re.search(r"\(os error (\d+)\)|Os \{ code: (\d+)", str(error)):
+        number = int(found[1] or found[2])
+        return OSError(number, os.strerror(number))
+    cause = refused_by_disk(error)
+    return cause if cause and cause.errno in FULL else None
 
 
 def _changed_outputs(buffers: list[str]) -> str:

@@ -1,8 +1,8 @@
 """`export` writes the exact global parameters in TorchTitan and Hugging Face formats."""
 
-import errno
 import json
 import re
+import resource
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -351,14 +351,16 @@ def test_nothing_is_overwritten(small: Run, tmp_path: Path, capsys: pytest.Captu
     assert not any(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize("form", ["hf", "safetensors", "dcp"])
 def test_a_disk_that_fills_up_leaves_nothing(
-    small: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    form: str, small: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def full(*_: Any, **__: Any) -> None:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr(formats, "save_file", full)
-    assert small.export(tmp_path / "out", "--format", "hf") == 2
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, limits[1]))  # the libraries' own writes fail
+    try:
+        assert small.export(tmp_path / "out", "--format", form) == 2
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert capsys.readouterr().err.startswith(
         f"error: --output: cannot write {tmp_path}/out: the disk is full"
     )
