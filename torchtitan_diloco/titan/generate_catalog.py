@@ -36,6 +36,7 @@ _OWN = {
     "debug.dump_sends",
     "debug.inject_faults",
     "debug.structured_logs_mb",
+    "optimizer.param_groups",  # TorchTitan's field of that name holds complete optimizers
     "loss.num_chunks",  # if absent, the base's count is reduced to a divisor of the sequence length
 }
 

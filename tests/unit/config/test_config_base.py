@@ -171,6 +171,11 @@ def test_several_parameter_groups_stay_or_are_refused_but_are_never_flattened(tm
     assert len(c.optimizer.param_groups) == 3
     with pytest.raises(UserError, match="3 parameter groups"):
         trainer_config(Trainer.Config, loaded(tmp_path, base, "[optimizer]\nlr = 0.1\n").config)
+    table = '[[optimizer.param_groups]]\npattern = "norm"\n'
+    with pytest.raises(UserError, match="3 parameter groups of its own"):
+        trainer_config(Trainer.Config, loaded(tmp_path, base, table).config)
+    c = trainer_config(Trainer.Config, loaded(tmp_path, "llama3.llama3_debugmodel", table).config)
+    assert [group.pattern for group in c.optimizer.settings.param_groups] == ["norm"]
 
 
 def test_another_torchtitan_is_asked_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

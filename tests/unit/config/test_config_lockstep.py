@@ -117,7 +117,7 @@ def test_settings_that_make_the_optimizer_step_or_the_shards_must_agree_too() ->
         put(config, key, changed(key))
         if get(config, key) == get(RunConfig(), key):
             continue  # it has one value only
-        assert (lockstep_agreement(config) != base) == (key in base), key
+        assert (lockstep_agreement(config) != base) == (key in base or key == "optimizer.param_groups"), key
 
 
 TABLES = """

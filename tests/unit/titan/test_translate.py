@@ -78,6 +78,8 @@ OURS = (
     "training.cooldown_tokens",
     "training.chat_encoding",
     "checkpoint.allow_changes",
+    "checkpoint.initial_load_amendments",
+    "checkpoint.initial_load_ignore",
     "validation.sequences",
 )
 """Read by our own code."""
@@ -150,7 +152,14 @@ TAKEN_ELSEWHERE = {
         "enable_async_tensor_parallel": "compile",
         "expert_parallel_comm_backend": "model_registry",
     },
-    "checkpoint": {"load": "ours", "allow_missing": "ours", "allow_changes": "ours", "slow_save_s": "ours"},
+    "checkpoint": {
+        "load": "ours",
+        "allow_missing": "ours",
+        "allow_changes": "ours",
+        "slow_save_s": "ours",
+        "initial_load_amendments": "ours",
+        "initial_load_ignore": "ours",
+    },
     "activation_checkpoint": {
         "mode": "the class",
         "per_op_sac_force_recompute_mm_shapes_by_fqns": "SelectiveAC.force_recompute_mm_shapes_by_fqns",
@@ -171,7 +180,7 @@ NOT_OURS = {
     "debug": {"batch_invariant", "print_config", "save_config_file"},
     "compile": {"enable_async_tensor_parallel"},
     "profiling": {"trace_post_processor"},
-    "optimizer": {"param_groups", "optimizer_factory_kwargs_by_name"},
+    "optimizer": {"optimizer_factory_kwargs_by_name"},
     "activation_checkpoint": {"force_recompute_mm_shapes_by_fqns"},
 }
 """Section -> fields of TorchTitan 0.3.0 that have no key of the same name with us: moved, or refused in pre-training."""
