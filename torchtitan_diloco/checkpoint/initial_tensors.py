@@ -69,7 +69,7 @@ def check_dcp(folder: Path, wanted: Collection[str], ignored: Collection[str], i
         return state[name]
 
     if is_tied and {HEAD, "tok_embeddings.weight"} <= stored:
-        _require_tied(folder, read, "tok_embeddings.weight", ())
+        _require_tied(folder, read, "tok_embeddings.weight", ignored)
     modules = {name.partition(".")[0] for name in wanted}
     of_model = {
         key for key in stored if key.partition(".")[0] in modules or key.endswith((".weight", ".bias"))
