@@ -17,6 +17,7 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.validation.gateways import broken_gateways
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.planning import failures
 from torchtitan_diloco.planning.calibration import check_calibration, measured_paces
 from torchtitan_diloco.planning.display import show_goodput, show_plan
@@ -53,6 +54,8 @@ class PlanOptions:
     """
     hub_wan: Annotated[str | None, shown("RATE", "no limit")] = None
     """Rate of the hub's link, which the islands share."""
+    save_rate: Annotated[str, shown("RATE")] = f"{SAVE_BYTES_PER_S / 1e6:g}MB/s"
+    """Rate at which an island saves a checkpoint, including the time to hash its files."""
     merge_threads: Annotated[int, shown("N")] = 1
     """Threads that merge the updates: the hub's cores or, over gloo, each island's OMP_NUM_THREADS."""
     calibrate: Annotated[list[Path], tyro.conf.UseAppendAction, shown("FOLDER", "none")] = field(
@@ -125,6 +128,7 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
         mfu=options.mfu,
         hub_rate=math.inf if options.hub_wan is None else parse_rate(options.hub_wan, "--hub-wan"),
         merge_threads=options.merge_threads,
+        save_rate=parse_rate(options.save_rate, "--save-rate"),
     )
     _check_sizes(scenario)
     warnings = [text for run, paces in measured.items() for text in check_calibration(run, paces, scenario)]

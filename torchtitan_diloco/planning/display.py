@@ -38,6 +38,7 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console) -> None:
         "Merge rule": plan.merge_core_s and merging,
         "Traffic": f"{size(plan.bytes_sent)} sent and {size(plan.bytes_received)} received per island and sync "
         f"interval, {size(plan.total_bytes)} in total",
+        "Checkpoints": _saving(plan),
         "Run": f"{duration(plan.wall_s)}, {plan.node_hours:,.1f} node-hours",
         "Token budget": plan.tokens and f"{plan.tokens:.3g} tokens merged in {plan.steps:,} steps",
         "Hub CPU": plan.hub_core_s
@@ -89,6 +90,19 @@ def share_lines(shares: Sequence[Share]) -> Iterator[str]:
             f"Island {each.island}: {each.batch_tokens:,} tokens per step on {each.ranks} rank{'s' * (each.ranks > 1)}, "
             f"{each.tokens:.0%} of all tokens, {each.weight:.0%} of the merge weight"
         )
+
+
+def _saving(plan: Estimate) -> str:
+    """Describe the saves of the island that needs the fastest disk."""
+    saving = [island for island in plan.islands if island.save_period_s]
+    if not saving:
+        return ""
+    island = max(saving, key=lambda each: each.checkpoint_bytes / each.save_period_s)
+    return (
+        f"island {island.id} saves {size(island.checkpoint_bytes)} every {duration(island.save_period_s)}, which needs "
+        f"{size(island.checkpoint_bytes / island.save_period_s)}/s; at {size(plan.save_rate)}/s (--save-rate), saving "
+        f"takes {plan.saving_loss:.1%} of the time"
+    )
 
 
 def _batch_lines(batches: Sequence[Batch]) -> Iterator[str]:

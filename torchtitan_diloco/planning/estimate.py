@@ -12,6 +12,7 @@ from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY, capacity, gpu
 from torchtitan_diloco.planning.merging import merge_cost, merge_warnings
 from torchtitan_diloco.planning.model_size import known_shape
 from torchtitan_diloco.planning.resources import Bytes
+from torchtitan_diloco.planning.saving import saves
 from torchtitan_diloco.planning.scenario import LEAST_STEP_S, Island, Scenario
 from torchtitan_diloco.planning.timing import Timing, predict, rejoin_s
 from torchtitan_diloco.planning.traffic import merge_rules, traffic
@@ -37,6 +38,9 @@ class IslandEstimate:
     gpu_capacity: float | None = None
     fits_gpu: bool | None = None
     """None if the GPU's size or the model's activations are not known."""
+    checkpoint_bytes: float = 0.0
+    save_period_s: float = 0.0
+    """Time from one checkpoint to the next, if saving took no time; 0 without checkpoints."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -70,6 +74,10 @@ class Estimate:
     hub_core_s: float = 0.0
     """The hub's CPU time per sync interval, on all threads together."""
     shares: list[Share] = field(default_factory=list)
+    save_rate: float = 0.0
+    """Assumed bytes per second of a save."""
+    saving_loss: float = 0.0
+    """The share of the utilization that checkpoints cost."""
 
 
 def estimate(scenario: Scenario) -> Estimate:
@@ -83,6 +91,8 @@ def estimate(scenario: Scenario) -> Estimate:
     for island, utilization in zip(scenario.islands, timing.utilizations, strict=True):
         own_s = length.intervals(scenario, timing, island) * island.compute_s if alone else wall_s
         gpu = _gpu_memory(island, parameters)
+        saving = saves(scenario, island)
+        round_s = island.compute_s if alone else timing.interval_s * (1 - timing.saving_loss)
         islands.append(
             IslandEstimate(
                 id=island.config.island.id,
@@ -100,6 +110,8 @@ def estimate(scenario: Scenario) -> Estimate:
                 gpu_memory=gpu,
                 gpu_capacity=capacity(island.job.site),
                 fits_gpu=fits_gpu(island, parameters),
+                checkpoint_bytes=saving.nbytes,
+                save_period_s=round_s / saving.count if saving.count else 0.0,
             )
         )
     merging, hub_memory = merge_cost(scenario), resources.hub_memory(config, parameters)
@@ -127,6 +139,8 @@ def estimate(scenario: Scenario) -> Estimate:
         ],
         steps=math.ceil(steps),
         tokens=config.training.tokens,
+        save_rate=scenario.save_rate,
+        saving_loss=timing.saving_loss,
         merge_core_s=merging.core_s,
         merge_wall_s=merging.wall_s,
         sync_period_s=timing.sync_period_s,

@@ -12,6 +12,7 @@ from torchtitan_diloco.planning.batches import Batch, recommend_batches
 from torchtitan_diloco.planning.estimate import fits_gpu, fits_memory
 from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY
 from torchtitan_diloco.planning.length import run_steps
+from torchtitan_diloco.planning.saving import BLOCKED_SHARE, ample_interval
 from torchtitan_diloco.planning.scenario import Scenario
 from torchtitan_diloco.planning.timing import GOOD_UTILIZATION, HUB_CPU, MERGE_RULE, WINDOW, predict
 from torchtitan_diloco.planning.traffic import codec_bytes, fragment_count
@@ -47,9 +48,11 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
     Args:
         is_valid: Whether the run's file accepts these command-line settings.
     """
-    best: Settings = {}
-    best_score = current_score = _score(scenario)
-    for changes in _candidates(scenario, is_valid):
+    fewer_saves = _fewer_saves(scenario)
+    best = fewer_saves
+    current_score = _score(scenario)
+    best_score = _score(scenario.changed(best))
+    for changes in (fewer_saves | each for each in _candidates(scenario, is_valid)):
         if best_score >= GOOD_UTILIZATION:
             break
         score = _score(scenario.changed(changes))
@@ -61,7 +64,7 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
         0 <= current_score <= best_score < GOOD_UTILIZATION and predict(chosen).bottleneck == MERGE_RULE
     )
     if slow_rule:  # a longer H would cost quality and still miss the target
-        best, chosen = {}, scenario
+        best, chosen = fewer_saves, scenario.changed(fewer_saves)
     timing = predict(chosen)
     settings = {key: get(chosen.config, key) for key in KEYS} | best
     notes = [] if best_score >= GOOD_UTILIZATION else [_shortfall(chosen), *_own_intervals(chosen)]
@@ -81,6 +84,14 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
         notes,
         recommend_batches(chosen),
     )
+
+
+def _fewer_saves(scenario: Scenario) -> Settings:
+    """Return a longer ``checkpoint.interval`` if saving helps to miss the target. It does not change the model."""
+    timing = predict(scenario)
+    if timing.utilization >= GOOD_UTILIZATION or timing.saving_loss <= BLOCKED_SHARE:
+        return {}
+    return {"checkpoint.interval": ample_interval(scenario)}
 
 
 def _enough_hub_cores(scenario: Scenario) -> int | None:

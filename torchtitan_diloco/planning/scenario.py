@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.observe.goodput import Pace
 from torchtitan_diloco.planning.link import Link
 from torchtitan_diloco.planning.model_size import parameters_and_flops
@@ -19,6 +20,8 @@ T = TypeVar("T")
 
 DEFAULT_SITE = "cloud"
 DEFAULT_MFU = 0.4
+COPY_RATE = 5e9
+"""Bytes per second between a rank's parameters and host memory."""
 LEAST_STEP_S = 0.005
 """An estimated step below this is unlikely, since small models cannot fill a GPU."""
 PEAK_FLOPS = {"A100": 312e12, "H100": 989e12, "H200": 989e12, "MI250X": 191.5e12, "MI300X": 1300e12}
@@ -52,7 +55,8 @@ class Island:
 class Scenario:
     """``hub_rate`` is the hub's own link, which all islands share, in bytes per second.
 
-    ``merge_threads`` are those of the hub or, over gloo, of each island's rank 0.
+    ``merge_threads`` are those of the hub or, over gloo, of each island's rank 0. ``save_rate`` is that at which an
+    island writes a checkpoint, in bytes per second.
     """
 
     config: RunConfig
@@ -60,6 +64,7 @@ class Scenario:
     islands: tuple[Island, ...]
     hub_rate: float = math.inf
     merge_threads: int = 1
+    save_rate: float = SAVE_BYTES_PER_S
 
     def changed(self, settings: Mapping[str, Any]) -> "Scenario":
         """Return a copy in which the run and all islands have these dotted settings."""
@@ -81,6 +86,7 @@ def build_scenario(
     mfu: float = DEFAULT_MFU,
     hub_rate: float = math.inf,
     merge_threads: int = 1,
+    save_rate: float = SAVE_BYTES_PER_S,
 ) -> Scenario:
     """Describe a run. Raises UserError.
 
@@ -106,7 +112,9 @@ def build_scenario(
         else:
             pace, source = _estimated_pace(job, mfu)
         islands.append(Island(job, link, pace, source))
-    return Scenario(config, parameters_and_flops(config)[0], tuple(islands), hub_rate, merge_threads)
+    return Scenario(
+        config, parameters_and_flops(config)[0], tuple(islands), hub_rate, merge_threads, save_rate
+    )
 
 
 def has_stated_size(job: Job) -> bool:

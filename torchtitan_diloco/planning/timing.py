@@ -2,14 +2,15 @@
 
 import math
 import statistics
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torchtitan_diloco.config.validation.codec import SPARSE
 from torchtitan_diloco.outer.merge.cost import RDA_S
 from torchtitan_diloco.planning import resources
 from torchtitan_diloco.planning.hub_load import hub_load, tile_threads, transfer_rate
 from torchtitan_diloco.planning.merging import merge_cost
-from torchtitan_diloco.planning.scenario import Island, Scenario
+from torchtitan_diloco.planning.saving import saves
+from torchtitan_diloco.planning.scenario import COPY_RATE, Island, Scenario
 from torchtitan_diloco.planning.traffic import FLOAT32, codec_bytes, fragment_count, traffic
 
 TCP_EFFICIENCY = 1448 / 1514
@@ -22,8 +23,6 @@ ROUND_TRIPS = 2
 """Of the messages that open and commit a slot."""
 HOST_RATE = 800e6
 """Bytes per second that one gateway sends and receives."""
-COPY_RATE = 5e9
-"""Bytes per second between a rank's parameters and host memory."""
 ENCODE_S, DECODE_S, OUTER_STEP_S = 1.2e-9, 0.4e-9, 1.0e-9
 """Seconds per parameter on one core of a gateway."""
 SPARSE_ENCODE_S, SPARSE_DECODE_S = 10e-9, 1.5e-9
@@ -33,6 +32,7 @@ RULE_S = RDA_S
 GOOD_UTILIZATION = 0.95
 
 MERGE_RULE, HUB_CPU = "merge rule", "hub CPU"
+SAVING = "checkpoints"
 WINDOW = "transport.streams"
 """The bottleneck of connections that keep too few bytes in flight for the link's delay."""
 
@@ -48,6 +48,7 @@ class Timing:
         utilizations: Each island's share of time in inner steps.
         utilization: Their mean, weighted by GPUs.
         hub_core_s: The hub's CPU time on all threads together.
+        saving_loss: The share of the utilization that checkpoints cost.
     """
 
     interval_s: float
@@ -57,9 +58,40 @@ class Timing:
     utilization: float
     bottleneck: str
     hub_core_s: float = 0.0
+    saving_loss: float = 0.0
 
 
 def predict(scenario: Scenario) -> Timing:
+    """Stretch the sync interval of `_without_saves` by the time that islands wait for their checkpoints."""
+    free, traits = _without_saves(scenario), scenario.config.semi_sync.traits
+    stretches = []
+    for island, utilization in zip(scenario.islands, free.utilizations, strict=True):
+        each = saves(scenario, island)
+        period_s = island.compute_s / utilization if traits.standalone else free.interval_s
+        stretches.append(max(period_s + each.blocked_s, each.write_s) / period_s)
+    if not (traits.hub_clock or traits.standalone):  # all wait for the island that saves longest
+        stretches = [max(stretches)] * len(stretches)
+    times = [island.compute_s for island in scenario.islands]
+    pacing = times.index(min(times) if traits.hub_clock else max(times))
+    interval_s = free.interval_s * stretches[pacing]
+    shares = [busy / stretch for busy, stretch in zip(free.utilizations, stretches, strict=True)]
+    utilization = _mean(scenario, shares)
+    lost = free.utilization - utilization
+    is_limit = utilization < GOOD_UTILIZATION and (
+        free.bottleneck == "compute" or lost > 1 - free.utilization
+    )
+    return replace(
+        free,
+        interval_s=interval_s,
+        sync_period_s=max(free.sync_period_s, interval_s),
+        utilizations=shares,
+        utilization=utilization,
+        bottleneck=SAVING if is_limit else free.bottleneck,
+        saving_loss=lost / free.utilization,
+    )
+
+
+def _without_saves(scenario: Scenario) -> Timing:
     sync, islands = scenario.config.semi_sync, scenario.islands
     slots = sync.sync_every if sync.traits.per_step else fragment_count(sync)
     causes = _exchange(scenario, slots)
