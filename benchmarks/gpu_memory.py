@@ -31,7 +31,7 @@ RECIPES = Path(__file__).parents[1] / "train_configs"
 SETTINGS = (
     "--island.id=0 --model.hf_assets_path=bundled:bpe2048 --data.sources=[] --metrics.enable_tensorboard=false "
     "--compile.enable=false --training.mixed_precision_param=bfloat16 "
-    "--data.assignment=shards --data.held_out=0 --validation.enable=false"
+    "--data.assignment=shards --data.held_out=0 --validation.enable=false --training.global_batch_size=-1"
 )
 CASES = {
     "14b": ("14b_decoupled", 64, ""),

@@ -34,7 +34,7 @@ def settings_of(corpus):
         "hf_assets_path": "bundled:bpe2048",
     }  # fmt: skip
     settings["data"]["sources"][0]["path"] = str(corpus)
-    settings["training"]["seq_len"] = SEQ_LEN
+    settings["training"] |= {"seq_len": SEQ_LEN, "global_batch_size": -1}
     settings["semi_sync"] |= {"num_islands": 2, "sync_every": SYNC_EVERY, "fragments": 2, "overlap": 1}
     settings["semi_sync"]["outer"]["schedule"] = "linear"  # the hub's worker must count the same tokens
     settings["metrics"]["enable_tensorboard"] = False

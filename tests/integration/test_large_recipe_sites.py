@@ -34,10 +34,10 @@ def test_two_stops_per_site_and_a_killed_hub_lose_nothing(tmp_path, corpus, monk
         "hf_assets_path": "bundled:bpe2048",
     }  # fmt: skip
     recipe["data"]["sources"][0]["path"] = str(corpus)
-    recipe["training"] |= {"seq_len": SEQ_LEN, "steps": STEPS}
+    recipe["training"] |= {"seq_len": SEQ_LEN, "steps": STEPS, "global_batch_size": -1}
     del recipe["training"]["tokens"]  # with a known last step, no token is lost at the end
     recipe["lr_scheduler"]["warmup_steps"] = 10
-    recipe["semi_sync"] |= {"sync_every": 40, "fragments": 4}
+    recipe["semi_sync"] |= {"sync_every": 40, "fragments": 4, "overlap": 9}
     for table in recipe["islands"]:
         table["nodes"] = 1
     authority, _, _ = make_certificates(tmp_path, "127.0.0.1")

@@ -31,6 +31,16 @@ def test_they_fit_nodes_quotas_and_a_2_gbit_link(recipe, site):
         assert sum(predicted.host_memory.values()) < 0.5 * island.job.site.memory_gb * 1e9
 
 
+@pytest.mark.parametrize("recipe", RECIPES[1:], ids=lambda path: path.stem)
+def test_the_14b_batch_and_schedule_fit_the_run(recipe):
+    config = load_config(recipe).config
+    scenario = build_scenario(config, [parse_link("2Gbit,25ms")])
+    plan = estimate(scenario)
+    assert config.training.steps == pytest.approx(plan.steps, rel=0.02) and plan.saving_loss < 0.001
+    for island in scenario.islands:  # a job that loses nodes keeps the batch
+        assert island.job.node_counts[-1] == island.config.slurm.min_nodes
+
+
 @pytest.mark.slow
 def test_they_build_on_64_fake_ranks(tmp_path):
     environment = os.environ | {"PYTHONPATH": str(REPO), "LOCAL_RANK": "0", "WORLD_SIZE": "64", "FAST": ""}

@@ -47,6 +47,7 @@ def test_link_notations(text):
         "--step-s nan",
         "--step-s 1 --calibrate .",
         "--mfu 40",
+        "--save-rate 500",
         "--hub-wan 1Gbit",
         "--calibrate /nowhere",
     ],
@@ -120,6 +121,26 @@ def test_totals(plan):
     assert found["islands"][0]["tokens"] == pytest.approx(200 * 24 * 4 * 128)
 
 
+@pytest.mark.parametrize("method", ["diloco", "decoupled", "none"])
+@pytest.mark.parametrize(("mode", "period_s"), [("disabled", 60), ("async", 40)])
+def test_saving_takes_time_and_a_longer_interval_is_recommended(plan, method, mode, period_s):
+    options = (
+        f"--wan 100Gbit --merge-threads 8 --step-s 1 --transport.kind hub --semi_sync.method {method} "
+        f"--checkpoint.enable true --checkpoint.async_mode {mode} --checkpoint.interval 20"
+    )
+    island = plan(options)["islands"][0]
+    assert island["save_period_s"] == pytest.approx(20, rel=0.02)
+    options += f" --save-rate {island['checkpoint_bytes'] / 40 / 1e3:.3f}kB/s"  # a save takes 40 s
+    slow = plan(options)
+    assert (slow["utilization"], slow["bottleneck"]) == (
+        pytest.approx(20 / period_s, rel=0.02),
+        "checkpoints",
+    )
+    assert slow["wall_s"] == pytest.approx(200 / 20 * period_s, rel=0.02)
+    flags = slow["recommendation"]["flags"]
+    assert flags[::2] == ["--checkpoint.interval"] and plan(options, *flags)["utilization"] > 0.97
+
+
 def test_overlap_cannot_exceed_the_links_capacity(plan):
     found = plan("--wan 1MB/s --step-s 1 --semi_sync.fragments 5 --semi_sync.overlap 9")
     assert found["interval_s"] > found["bytes_sent"] / 1e6
@@ -147,7 +168,7 @@ def test_shortages_are_printed(capsys):
 def test_calibration_needs_the_same_model_and_batch(plan, tmp_path):
     EventLog().start().train(3, tokens=512).write(tmp_path)
     options = f"--wan 1Gbit,1ms --calibrate {tmp_path}"
-    with pytest.raises(UserError, match="512 tokens per step, not 262,144"):
+    with pytest.raises(UserError, match="512 tokens per step, not 1,835,008"):
         plan(options, file=LARGE)
     assert "no usable config.toml" in plan(options)["warnings"][0]
     (tmp_path / "config.toml").write_text(Path(SMALL).read_text())
@@ -163,7 +184,7 @@ def test_gateways_are_checked_against_the_sites_ranks(plan):
 
 
 def test_a_missing_delay_and_a_missed_target_are_stated(plan):
-    found = plan("--wan 200Mbit", file=LARGE)
+    found = plan("--wan 100Mbit", file=LARGE)
     missed, proposal = found["recommendation"]["notes"]
     assert "0 ms is assumed" in found["warnings"][-1] and "95%" in missed and "[[islands]]" in proposal
 
@@ -172,7 +193,7 @@ def test_a_missing_delay_and_a_missed_target_are_stated(plan):
 def test_the_large_recipes_fit_their_gpus_but_not_with_eight_times_the_batch(plan, recipe):
     file = REPO / f"train_configs/{recipe}.toml"
     assert all(island["fits_gpu"] for island in plan("--wan 2Gbit,25ms", file=file)["islands"])
-    larger = plan("--wan 2Gbit,25ms --training.local_batch_size 8", file=file)
+    larger = plan("--wan 2Gbit,25ms --training.local_batch_size 8 --training.global_batch_size -1", file=file)
     assert {island["fits_gpu"] for island in larger["islands"]} == {False}
     assert any("does not fit the GPUs" in warning for warning in larger["warnings"])
     assert "fit the GPUs" in larger["recommendation"]["notes"][0]
