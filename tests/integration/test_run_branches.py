@@ -9,6 +9,8 @@ from benchmarks.harness.real_run import local_run, write_config
 from tests.helpers.held_out_run import evaluate
 from tests.helpers.ledgers import merged_samples
 from torchtitan_diloco.data.auditing.run_audit import audit_run
+from torchtitan_diloco.observe.requests import ask
+from torchtitan_diloco.outer.amendments import LR, LR_SCALE, SYNC_EVERY
 
 COMMON = (
     "--model.n_layers 1 --model.dim 32 --model.n_heads 2 --model.n_kv_heads 2 --model.ffn_dim 64 "
@@ -20,9 +22,11 @@ STILL = "--optimizer.lr 1e-30"
 pytestmark = pytest.mark.timeout(1200)
 
 
-def train(folder: Path, corpus: Path, name: str, flags: str):
+def train(folder: Path, corpus: Path, name: str, flags: str, tables: str = ""):
+    file = write_config(folder, corpus)
+    file.write_text(file.read_text() + tables)
     arguments = f"{COMMON} --job.name {name} {flags}".split()
-    with local_run(folder, write_config(folder, corpus), *arguments, name=name) as run:
+    with local_run(folder, file, *arguments, name=name) as run:
         assert run.end(400) == 0, run.errors
     assert audit_run([run.path]).problems == []
     return run
@@ -69,3 +73,22 @@ def test_each_method_branches_from_the_global_model_and_repeats_no_sample(tmp_pa
     )  # fmt: skip
     assert not (merged_samples(decoupled.path, slot) | merged_samples(sync.path)) & merged_samples(again.path)
     assert losses(again, 36) == pytest.approx(losses(sync, 32), rel=1e-5)
+
+
+@pytest.mark.parametrize("method", ["decoupled --transport.kind hub", "diloco --transport.kind gloo"])
+def test_an_island_without_the_checkpoint_gets_the_runs_amendments(method, tmp_path, corpus):
+    flags = (
+        f"--semi_sync.method {method} --validation.enable false --metrics.log_freq 1 --optimizer.lr 1e-3 "
+        "--lr_scheduler.warmup_steps 1 --lr_scheduler.decay_ratio 0 --island.rewarm_steps 0 "
+        "--semi_sync.sync_every 4 --debug.pace_step_seconds 0.2"
+    )
+    trunk = train(tmp_path, corpus, "trunk", f"{flags} --training.steps 6")
+    ask(trunk.island(0), "1", {LR_SCALE: 0.25, LR: 0.5, SYNC_EVERY: 3})
+    train(tmp_path, corpus, "trunk", f"{flags} --training.steps 20")
+    start = trunk.island(0) / "checkpoint" / "step-20"
+    tables = f'\n[[islands]]\nid = 0\n[[islands]]\nid = 1\ncheckpoint.initial_load_path = "{start}"\n'
+    branch = train(tmp_path, corpus, "branch", f"{flags} --training.steps 36", tables)
+    for island in (0, 1):
+        assert {event["lr"] for event in branch.events(island, "inner")} == {0.25e-3}
+        assert len(branch.events(island, "amend")) == 3
+    assert len({branch.events(island, "round")[-1]["digest"] for island in (0, 1)}) == 1
