@@ -81,7 +81,7 @@ def _files_by_tensor(folder: Path) -> dict[str, Path]:
     """Locate the tensors that transformers would load. A folder may also hold copies in other formats."""
     if (index := folder / "model.safetensors.index.json").is_file():
         return {name: folder / file for name, file in json.loads(index.read_bytes())["weight_map"].items()}
-    files = {}
+    files: dict[str, Path] = {}
     for path in [*folder.glob("model.safetensors")] or folder.glob("*.safetensors"):
         with safe_open(path, "pt") as file:
             files |= dict.fromkeys(file.keys(), path)

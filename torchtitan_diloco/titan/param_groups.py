@@ -35,6 +35,8 @@ class GroupedOptimizers(OptimizersContainer):
         settings: Annotated[OptimizerConfig, tyro.conf.Suppress] = field(default_factory=OptimizerConfig)
         """[optimizer], with the groups and the values that they do not set."""
 
+    optimizers: list[Any]
+
     def __init__(self, config: Config, *, model_parts: list[nn.Module], **options: Any) -> None:
         self.groups = config.settings.param_groups
         if not self.groups:
