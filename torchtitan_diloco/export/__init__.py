@@ -1,5 +1,7 @@
 """Export a run's global parameters in TorchTitan or Hugging Face format."""
 
+import os
+import re
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -14,7 +16,7 @@ from torchtitan_diloco.data.atomic import appearing_folder
 from torchtitan_diloco.data.reading.chat import EARLIER, chat_file
 from torchtitan_diloco.data.tokens.listing import only_token_files
 from torchtitan_diloco.data.tokens.vocabulary import vocabulary_of
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import FULL, UserError, refused_by_disk, unwritable
 from torchtitan_diloco.export.checkpoints import Checkpoint, reading
 from torchtitan_diloco.titan import cpu
 
@@ -95,6 +97,10 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
             done.bytes = sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
     except OSError as error:
         raise unwritable(to, error, "--output") from None
+    except Exception as error:
+        if (failed := _failed_write(error)) is None:
+            raise
+        raise unwritable(to, failed, "--output") from None
     return done
 
 
@@ -111,6 +117,15 @@ def _adds_bos(record: ModelRecord | None, config: RunConfig, done: Exported) -> 
                 "The exported tokenizer may start a prompt differently than training did"
             )
     return None
+
+
+def _failed_write(error: Exception) -> OSError | None:
+    """Recover a failed write from the errors of safetensors, tokenizers and DCP, none of which raises OSError."""
+    if found := re.search(r"\(os error (\d+)\)|Os \{ code: (\d+)", str(error)):
+        number = int(found[1] or found[2])
+        return OSError(number, os.strerror(number))
+    cause = refused_by_disk(error)
+    return cause if cause and cause.errno in FULL else None
 
 
 def _changed_outputs(buffers: list[str]) -> str:

@@ -160,6 +160,24 @@ class LossConfig:
 
 
 @dataclass(kw_only=True, slots=True)
+class ParamGroup:
+    """One [[optimizer.param_groups]] table: other hyperparameters for some parameters"""
+
+    pattern: str
+    """Regular expression, searched for in parameter names, such as "tok_embeddings|norm". It must select a parameter."""
+    lr_factor: float = 1.0
+    """Learning rate of these parameters, as a multiple of optimizer.lr."""
+    beta1: float | None = None
+    """Absent = optimizer.beta1."""
+    beta2: float | None = None
+    """Absent = optimizer.beta2."""
+    eps: float | None = None
+    """Absent = optimizer.eps."""
+    weight_decay: float | None = None
+    """Absent = optimizer.weight_decay."""
+
+
+@dataclass(kw_only=True, slots=True)
 class OptimizerConfig:
     """[optimizer]: the inner optimizer"""
 
@@ -177,6 +195,8 @@ class OptimizerConfig:
     """Weight decay."""
     implementation: Literal["for-loop", "foreach", "fused", "fused_opt_states_bf16"] = "fused"
     """Kernel choice; "fused_opt_states_bf16" is new in TorchTitan 0.3 and keeps both moments in bfloat16."""
+    param_groups: list[ParamGroup] = field(default_factory=list)
+    """Exceptions for groups of parameters; the first match wins."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -264,6 +284,10 @@ class CheckpointConfig:
     """Checkpoint or milestone to begin from when the island has none of its own."""
     initial_load_model_only: bool = True
     """Load only the model from the initial checkpoint."""
+    initial_load_amendments: bool = True
+    """A branch that keeps its run's step also inherits the amendments of the settings that its file leaves unchanged."""
+    initial_load_ignore: list[str] = field(default_factory=list)
+    """Tensors or modules of the initial weights to train without, such as "model.visual"; `*` matches any text."""
     allow_changes: list[str] = field(default_factory=list)
     """Parts of the model's identity that may differ from the initial checkpoint's, such as "tokenizer.eos_token"."""
     initial_load_in_hf: bool = False
