@@ -16,6 +16,7 @@ from torchtitan_diloco.config.parsing.shell_words import double_quoted
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.rules import broken_relations
+from torchtitan_diloco.config.timeouts import HUB_ONLY
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.listening import url_of
 from torchtitan_diloco.sites.load import Profile, folders, load_site
@@ -30,6 +31,8 @@ FORWARD_PORT = 29520
 SPOOL = "spool"
 SPOOL_PATIENCE_S = 86400.0
 """A spool island's lighthouse.patience_s unless the run's file sets one. A join must outlast a slow mirror."""
+UNMERGED_TIMEOUT_S = 3600.0
+"""island.unmerged_timeout_s unless the run's file says when an island gives up on its hub."""
 REBOOT = "# The next command prints a line for `crontab -e`, which restarts it after a reboot of this node."
 JOB_SIZE = ("nodes", "ranks", "min_nodes", "time")
 """The [slurm] settings of an island that the other sites get, for `plan`."""
@@ -195,6 +198,8 @@ def _finished(run: Resolved, island: int, transport: dict[str, str]) -> str:
             table["slurm"] = {key: value for key, value in table["slurm"].items() if key in JOB_SIZE}
     if transport.get("kind") == SPOOL and "lighthouse.patience_s" not in run.written:
         document.setdefault("lighthouse", {}).setdefault("patience_s", SPOOL_PATIENCE_S)
+    if not run.config.semi_sync.traits.gossip and not any(key in run.written for key in HUB_ONLY):
+        document.setdefault("island", {}).setdefault("unmerged_timeout_s", UNMERGED_TIMEOUT_S)
     # The sites get neither the receivers of alerts nor each other's remotes. Every release reads [syncer].
     document.pop("alerts", None)
     document["syncer"] = document.get("syncer", {}) | document.pop("hub", {})
