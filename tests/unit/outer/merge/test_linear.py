@@ -77,7 +77,10 @@ def test_the_consensus_metrics_do_not_change_the_result():
 
 
 def merged_and_expected(deltas, steps=(1, 2, 4), wire="int4", block=None, **options):
-    """Return RDA's exact result, and that of the rule's own function on the decoded deltas."""
+    """Return RDA's exact result, and that of the rule's own function on the decoded deltas.
+
+    The function runs in float64, because the error of a float32 norm depends on the BLAS kernel and can reach 6e-5.
+    """
     merger = merger_of(CodecConfig(wire=wire, block=block, result="fp32"), "rda", **options)
     contributions, decoded = (
         contributions_of(merger, deltas, steps),
@@ -87,10 +90,10 @@ def merged_and_expected(deltas, steps=(1, 2, 4), wire="int4", block=None, **opti
         merger.make_plans()[0].decode(contribution.payload, out)
     merged, weights = merger(0, contributions, 0)
     tensors = [
-        [delta[piece.slice].clone().view(piece.shape) for delta in decoded] for piece in FRAGMENTS[0].pieces
+        [delta[piece.slice].double().view(piece.shape) for delta in decoded] for piece in FRAGMENTS[0].pieces
     ]
     expected = [merge_tensor(merge_rule("rda"), each, weights, MergeContext()).view(-1) for each in tensors]
-    return merged.whole(), torch.cat(expected)
+    return merged.whole(), torch.cat(expected).float()
 
 
 @pytest.mark.parametrize("wire", ["int4", "bf16", "topk"])
