@@ -76,10 +76,10 @@ def test_the_consensus_metrics_do_not_change_the_result():
     assert digest_of_slots(merger_of(CODECS["int4"], "rda", consensus=True)) == DIGESTS["int4"][2]
 
 
-def merged_and_expected(deltas, steps=(1, 2, 4), wire="int4", block=None, **options):
+def merged_and_expected(deltas, steps=(1, 2, 4), wire="int4", block=None, dtype=torch.float64, **options):
     """Return RDA's exact result, and that of the rule's own function on the decoded deltas.
 
-    The function runs in float64, because the error of a float32 norm depends on the BLAS kernel and can reach 6e-5.
+    The default ``dtype`` is float64, because the error of a float32 norm depends on the BLAS kernel and can reach 6e-5.
     """
     merger = merger_of(CodecConfig(wire=wire, block=block, result="fp32"), "rda", **options)
     contributions, decoded = (
@@ -90,7 +90,8 @@ def merged_and_expected(deltas, steps=(1, 2, 4), wire="int4", block=None, **opti
         merger.make_plans()[0].decode(contribution.payload, out)
     merged, weights = merger(0, contributions, 0)
     tensors = [
-        [delta[piece.slice].double().view(piece.shape) for delta in decoded] for piece in FRAGMENTS[0].pieces
+        [delta[piece.slice].to(dtype, copy=True).view(piece.shape) for delta in decoded]
+        for piece in FRAGMENTS[0].pieces
     ]
     expected = [merge_tensor(merge_rule("rda"), each, weights, MergeContext()).view(-1) for each in tensors]
     return merged.whole(), torch.cat(expected).float()
@@ -135,5 +136,5 @@ def test_a_delta_without_a_finite_norm_fails_the_slot(value):
 
 def test_older_tapes_get_the_bits_of_the_rule_itself():
     deltas = [values_of(i) for i in range(3)]
-    assert torch.equal(*merged_and_expected(deltas, decodes_for_rda=True))
+    assert torch.equal(*merged_and_expected(deltas, dtype=torch.float32, decodes_for_rda=True))
     assert not torch.equal(*merged_and_expected(deltas))
