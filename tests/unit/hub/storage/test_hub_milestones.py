@@ -1,6 +1,7 @@
 """The hub keeps milestones whatever its save interval, and reads them back."""
 
 import errno
+import shutil
 import threading
 
 import pytest
@@ -13,7 +14,8 @@ from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.storage import milestones
 from torchtitan_diloco.hub.storage.policy import DiskPolicy
-from torchtitan_diloco.hub.storage.store import FileStore
+from torchtitan_diloco.hub.storage.store import FileStore, Snapshot
+from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
 
 
 def start(folder, **disk):
@@ -46,6 +48,28 @@ def test_a_milestone_is_saved_between_saves_and_outlives_the_state(tmp_path, sav
     for read in (kept.load, lambda: store.read_milestone(kept)):
         with pytest.raises(UserError, match=r"momentum\.1\.safetensors is damaged.*choose another"):
             read()
+
+
+def test_a_hub_that_has_only_its_milestones_says_so_and_keeps_those_made_after_a_rollback(tmp_path, caplog):
+    store, hub, talkers = start(tmp_path / "first")
+    for slot in range(4):
+        commit(hub, talkers, slot)
+    store.close()
+    assert "lost its state" not in caplog.text
+    state = talkers[0].state  # at step 8 of a history that went back to step 4
+    state.rollbacks = rollbacks_of(rolled_back(state.describe(), 4, ()))
+
+    def upload(folder, step):
+        store = FileStore(folder, disk=DiskPolicy(milestone_interval=4))
+        assert store.load() is None
+        store.save(Snapshot(hub.run.spec, state, step=step))
+        store.close()
+        return [one.step for one in store.milestones()]
+
+    assert upload(tmp_path / "second", 8) == [8] and "at slot 4, with no earlier milestone" in caplog.text
+    shutil.copytree(tmp_path / "second" / "milestones", tmp_path / "restored" / "milestones")
+    assert upload(tmp_path / "restored", 12) == [8, 12]
+    assert "state.json is missing" in caplog.text and "at slot 4, with the milestones" in caplog.text
 
 
 def test_slots_go_on_while_a_milestone_is_written_and_the_next_is_not_skipped(tmp_path, monkeypatch):
