@@ -18,6 +18,7 @@ from torchtitan_diloco.hub.setup.run_folder import RunHubFolder
 from torchtitan_diloco.hub.spool_mirrors import uses_rclone
 from torchtitan_diloco.listening import is_loopback, lacks_privilege, privileged_port_remedy
 from torchtitan_diloco.net.alert_receivers import check_receivers
+from torchtitan_diloco.sites.load import folders
 from torchtitan_diloco.sites.site_folder import COMMANDS, site_folder
 from torchtitan_diloco.standalone.mirror import RCLONE
 
@@ -44,7 +45,7 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
     files = {
         service: unit.unit_text(config.job.name, file, written, folder.path),
         variables.name: unit.variables_text(private),
-        BACKUP: backup_script(run, [*folder.credentials, variables]),
+        BACKUP: backup_script(run, [*folder.credentials, variables, *folders(run.path)[1:]]),
     }
     _write(run, folder, [island for island in islands if island not in revoked], files, hosts, days)
     for island in revoked:

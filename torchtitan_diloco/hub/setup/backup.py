@@ -17,7 +17,6 @@ from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.hub.spool_folders import is_pattern
 from torchtitan_diloco.hub.spool_mirrors import spool_of, uses_rclone
 from torchtitan_diloco.hub.storage.ownership import JOURNAL, REQUESTS, STATE, folder_of
-from torchtitan_diloco.sites.load import folders
 
 BACKUP = "diloco-backup.sh"
 OUTSIDE = "outside"
@@ -56,7 +55,7 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
     """Return the script for a hub that starts in the working directory.
 
     Args:
-        own_files: What `hub init` has written beside the tokens.
+        own_files: The credentials beside the tokens, and the folders of the user's site profiles.
     """
     here = Path.cwd()
     state = folder_of(run.config)
@@ -88,7 +87,6 @@ def _inputs(run: Resolved) -> Iterator[Path]:
     config = run.config
     hub = config.syncer
     yield run.path
-    yield from folders(run.path)[1:]
     secrets = (
         hub.cert,
         hub.key,
