@@ -53,7 +53,7 @@ def test_three_local_sites_roll_back_and_resume(package, tmp_path):
 
 def test_three_sites_through_a_killed_hub_and_an_amendment(package, tmp_path):
     if not shutil.which("rclone"):
-        pytest.skip("rclone is not installed; the test needs 1.65 or newer, as on conda-forge")
+        pytest.skip("rclone is not installed")
     if not shutil.which("ip") or subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
         pytest.skip("namespaces need root, unshare and ip: apt-get install iproute2")
     campaign = [sys.executable, "-m", "tests.slurm.tutorial", package, tmp_path]
