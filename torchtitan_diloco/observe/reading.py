@@ -5,7 +5,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 Event = dict[str, Any]
 
@@ -89,9 +89,9 @@ class IslandState:
     """`HUB` if the hub was down or refused the island. It is not a phase, because queued job scripts act on those."""
 
 
-UNMERGED = "unmerged"
+UNMERGED: Final = "unmerged"
 """The phase of an island that left because its work was no longer merged, although that of this launch once was."""
-NEVER_MERGED = "never merged"
+NEVER_MERGED: Final = "never merged"
 """The phase of an island that left because none of this launch's work was merged."""
 HUB = "hub"
 

@@ -15,8 +15,8 @@ from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.parsing.shell_words import double_quoted
 from torchtitan_diloco.config.resolved import Resolved
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.config.timeouts import HUB_ONLY
+from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.listening import url_of
 from torchtitan_diloco.sites.load import Profile, folders, load_site

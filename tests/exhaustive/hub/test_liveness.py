@@ -8,6 +8,8 @@ from tests.helpers.liveness.search import searching
 from tests.helpers.liveness.virtual import STEP_S, VirtualDeployment
 from tests.helpers.seeds import single_seeds
 from torchtitan_diloco.exchange.hub_client import spool
+from torchtitan_diloco.hub.watches import Watches
+from torchtitan_diloco.observe.summary.watch import judge
 
 FAULTS, FAULTS_S = 5, 60 * STEP_S
 INTERVALS, ROUND_TRIPS = 10, 20
@@ -41,6 +43,32 @@ def run_seed(folder, seed):
 @pytest.mark.parametrize("seed", single_seeds(ci=2, slow=40, sweep=1000, pinned=REGRESSIONS))
 def test_every_island_is_merged_again_after_the_faults_end(tmp_path, seed):
     run_seed(tmp_path, seed)
+
+
+@pytest.mark.parametrize("seed", single_seeds(ci=1, slow=6, sweep=50))
+def test_a_fault_that_outlasts_the_others_raises_its_alert(tmp_path, seed):
+    with searching(VirtualDeployment, tmp_path, seed, slowdown=4) as search:
+        search.inject(FAULTS, 4 * FAULTS_S)
+        search.require_merges(recovery_s(search), merges=1)
+        watches, site = Watches(search.deployment.hub, None, {}, 0.0), search.rng.choice(search.sites)
+
+        def alerts():
+            watches.look({}, (), {})
+            return {island for island, watch in watches.current.items() if judge(watch)}
+
+        began = search.clock.now
+        while min(search.history.since(began)[0, each.island.id] for each in search.sites) < 4:
+            assert alerts() == set() and search.clock.now - began < recovery_s(search)
+            search.clock.run(10.0)
+        search.faults(site)[search.rng.choice(["dead link", "crash"])]()
+        began = search.clock.now
+        while not alerts():
+            assert (
+                search.clock.now - began
+                < max(600, 3 * watches.cycles[site.island.id]) + site.link.round_trip_s
+            )
+            search.clock.run(10.0)
+        assert site.island.id in alerts()
 
 
 @pytest.mark.slow
