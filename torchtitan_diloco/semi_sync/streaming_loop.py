@@ -9,6 +9,7 @@ from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.data_path import Gather
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.loss_guard import Verdict
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.pending import OverdueSnapshot, PendingSync
 from torchtitan_diloco.semi_sync.session import POLL_S
@@ -62,6 +63,14 @@ class StreamingLoop(OuterLoop):
     def is_due(self, flight: PendingSync, step: int) -> bool:
         """Return whether a result is due: at the latest when its fragment is sent again, even if H was amended."""
         return flight.apply_at <= step or self.clock.reached(step) > flight.slot + len(self.fragments)
+
+    def check_loss(self, step: int, slot: int, may_exit: bool = True, skips_to: int = 0) -> Verdict:
+        """Also discard progress that is withheld when the run ends. If no slot commits, it would stay in the final weights."""
+        verdict = super().check_loss(step, slot, may_exit, skips_to)
+        if verdict.action == "withhold" and step >= self.clock.last_step:
+            self._discard_progress("rejected")
+            self.data.discard(self.outer)
+        return verdict
 
     def may_send(self, slot: int) -> bool:
         """Return whether the slot's fragment has no pending sync and the island is not draining. Collective."""

@@ -227,3 +227,14 @@ def test_a_comparison_can_tell_the_hub_that_the_island_is_not_stuck(fleet_of, mo
 
     monkeypatch.setattr(Scripted, "compare", slow_compare)
     assert fleet.run() == ["done"] and set(idle) == {0.0}
+
+
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("fragments, overlap", [(1, 0), (2, 1)])
+def test_a_run_that_ends_in_a_probation_ends_with_the_anchors(fleet_of, tmp_path, method, fragments, overlap):
+    learner = Scripted(0, range(13, 27), fragments=fragments)
+    fleet = fleet_of(method, [learner], 32, fragments=fragments, overlap=overlap)
+    assert fleet.run() == ["done"] and fleet.check_accounts()["rejected"]
+    anchors = [state.anchor.tolist() for state in fleet.network.hub.run.state.states]
+    assert [weight.tolist() for weight in fleet.sites[0].learner.model] == anchors
+    assert audit_run([tmp_path]).problems == []
