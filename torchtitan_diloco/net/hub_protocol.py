@@ -222,6 +222,7 @@ class HubNote(Body, frozen=True):
         read, refused: The island's files that need no response, and those that arrived damaged.
         why: The reason that its join is waiting.
         stranger, noted: The reason that it is not a member, and the sequence number of the note that showed this.
+        awaited: The other islands for which its open slots are waiting.
     """
 
     read: list[str]
@@ -229,3 +230,4 @@ class HubNote(Body, frozen=True):
     why: str
     stranger: str
     noted: int
+    awaited: list[int] = []
