@@ -26,7 +26,7 @@ from torchtitan_diloco.hub.http.routes import STATUS, Service
 from torchtitan_diloco.hub.spool_parts import Attachment, worker_at
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.http_client import CHECKSUM, INCARNATION, ISLAND, RUN, as_header
-from torchtitan_diloco.net.hub_protocol import Behind, HubNote, Problem, Unknown
+from torchtitan_diloco.net.hub_protocol import Behind, HubNote, Pending, Problem, Unknown
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.spool_files import (
     NOTE,
@@ -60,6 +60,7 @@ class Sender:
         done: Files that need no response.
         why: Reason its join is waiting.
         stranger: Reason it is not a member.
+        awaited: Islands for which its open slots were waiting in the latest turn.
         noted: Sequence number of its newest note.
         last_note: Content of the hub's last note to it.
         is_owed_note: It has sent a note since then.
@@ -73,6 +74,7 @@ class Sender:
     done: set[str] = field(default_factory=set)
     why: str = ""
     stranger: str = ""
+    awaited: set[int] = field(default_factory=set)
     noted: int = -1
     last_note: dict[str, Any] = field(default_factory=dict)
     last_note_at: float = 0.0
@@ -123,6 +125,7 @@ class SpoolReader:
                 successor.done |= sender.done | sender.pending.keys()
                 del self._senders[sender.member]
                 continue
+            sender.awaited = set()
             for name, message in sorted(sender.pending.items(), key=lambda item: item[1].name.sequence):
                 if name not in sender.pending:
                     continue  # the island has left
@@ -325,6 +328,7 @@ class SpoolReader:
                 return False
             sender.announced = {*sender.announced, name} & self._inbox.listed
         if reply["status"] == "open":
+            sender.awaited |= set(Pending.from_json(reply).islands) - {member.island}
             if reply["missing"] and path is None:
                 raise RequestError("malformed", f"the message has no payload for slot {slot}")
             if reply["missing"] and path is not None:
@@ -462,7 +466,12 @@ class SpoolReader:
         ]
         noted = sender.noted if sender.stranger else -1
         note = HubNote(
-            sorted(sender.done), sorted(map(str, refused)), sender.why, sender.stranger, noted
+            sorted(sender.done),
+            sorted(map(str, refused)),
+            sender.why,
+            sender.stranger,
+            noted,
+            sorted(sender.awaited),
         ).to_json()
         quiet_s = time.monotonic() - sender.last_note_at
         is_keepalive = sender.is_owed_note and quiet_s >= KEEPALIVE_S

@@ -97,6 +97,18 @@ def test_a_long_first_compilation_and_long_saves_are_no_fault(run_of, method, wa
         assert search.history.merges and actions(search) == [] and not search.stops
 
 
+@WAYS
+def test_a_wait_for_another_island_is_no_fault_while_the_hub_responds(run_of, way):
+    with run_of("diloco", way, (Spool, 4.0), slowdown=5) as search:
+        search.require_merges(1000)
+        search.sites[1].link.begin("outages")
+        search.clock.run(5 * TIMEOUT_S)
+        assert actions(search) == []
+        search.sites[0].link.begin("outages")
+        search.clock.run(6 * TIMEOUT_S)
+        assert actions(search)[:2] == ["reconnect", "restart"]
+
+
 def test_a_long_download_through_a_spool_is_no_fault(run_of):
     with run_of("decoupled", (Spool, 4.0)) as search:
         (site,) = search.sites

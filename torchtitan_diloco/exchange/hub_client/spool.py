@@ -57,6 +57,7 @@ from torchtitan_diloco.outer.sharded import ShardedTensor, chunks_of, write_byte
 ASK_S = 2.0  # wait for a response before reporting it as pending
 LOOK_S = 0.25  # folder polling interval
 NOTES_S = 10.0  # heartbeat interval
+AWAITED_S = 300.0  # how long a note vouches for a wait for other islands; the hub repeats it every minute
 STAGING = ".incoming"  # where `mirror` keeps the files that rclone is downloading
 
 Answer = dict[str, Any]
@@ -127,6 +128,8 @@ class SpoolLink:
         self._sequence = 0
         self._joined_as = -1  # sequence of the last join; notes about earlier requests are ignored
         self._why, self._stranger = "", ""
+        self._awaited: list[int] = []  # the islands that the hub is waiting for, as of its latest note
+        self._awaited_until = float("-inf")
         self._note_seen = -1
         self.heard = time.monotonic()
         """When the latest message from the hub arrived, or a large one was on its way."""
@@ -438,9 +441,9 @@ class SpoolLink:
                 return answer
         return self._open([])  # its outcome comes with the answer to the contribution
 
-    @staticmethod
-    def _open(missing: list[tuple[int, int]]) -> Answer:
-        return Pending("by way of the spool, outcome", [], missing).to_json()
+    def _open(self, missing: list[tuple[int, int]]) -> Answer:
+        awaited = self._awaited if time.monotonic() < self._awaited_until else []
+        return Pending("by way of the spool, outcome", awaited, missing).to_json()
 
     # ---- files -----------------------------------------------------------------------------------------------------
 
@@ -526,6 +529,8 @@ class SpoolLink:
                 if name is not None and (name.member, name.sequence) == (self._member, request.sequence):
                     request.lost = request.sent
         self._why = note.why
+        self._awaited = note.awaited
+        self._awaited_until = time.monotonic() + AWAITED_S
         if note.stranger and note.noted > self._joined_as:
             self._stranger = note.stranger
 
