@@ -310,6 +310,19 @@ def test_what_is_not_there_yet_is_out_of_reach(tmp_path):
         link.ask("POST", "/admit", {"slot": 0})
 
 
+@pytest.mark.parametrize(("part", "is_transfer"), [("anchor.0", True), ("model_record", False)])
+def test_only_a_state_explains_an_unanswered_join(tmp_path, monkeypatch, part, is_transfer):
+    monkeypatch.setattr(spool_link, "ASK_S", 0.0)
+    monkeypatch.setattr(spool_link, "state_key", str)
+    transfers = []
+    link = SpoolLink(tmp_path, RUN, ME, 1.0, dict, notes_s=0.0, transferred=transfers.append)
+    heard = link.heard
+    link.put(f"/state/{part}", torch.zeros(8, dtype=torch.uint8), [], int)
+    link.ask("POST", "/join", {"state": {}})
+    link.beat({"step": 0})
+    assert bool(transfers) == (link.heard > heard) == is_transfer
+
+
 def test_stopping_island_withdraws_once_the_hub_confirms(tmp_path):
     async def scenario() -> None:
         async with side(tmp_path, rules=Timeouts(wait_s=100.0)) as one:

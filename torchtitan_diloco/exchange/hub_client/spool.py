@@ -28,6 +28,7 @@ from torchtitan_diloco.net.auth_tokens import digest, read_token
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_protocol import (
+    MODEL_RECORD,
     Admit,
     Admitted,
     Alive,
@@ -283,7 +284,7 @@ class SpoolLink:
         prefixes = tuple(f"{request.kind}.{member}.{request.sequence}." for request in open_)
         before = self._downloaded
         self._downloaded = sum(bytes_in(folder, prefixes) for folder in self._download_folders)
-        is_uploading = any(request.kind == "join" and request.parts for request in open_)
+        is_uploading = any(each.kind == "join" and each.parts.keys() - {MODEL_RECORD} for each in open_)
         if is_uploading or self._downloaded not in (0, before):
             self.heard = time.monotonic()
             self._transferred(since)
