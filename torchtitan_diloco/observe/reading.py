@@ -96,12 +96,6 @@ NEVER_MERGED = "never merged"
 HUB = "hub"
 
 
-UNMERGED = "unmerged"
-"""The phase of an island that left because its work was no longer merged, although that of this launch once was."""
-NEVER_MERGED = "never merged"
-"""The phase of an island that left because none of this launch's work was merged."""
-
-
 def read_state(island_folder: str | Path) -> IslandState | None:
     """The island's `state.json`, or None where there is none or it is not readable as one."""
     try:

@@ -94,7 +94,7 @@ class MergeWatch:
         if self._merged > before:
             self._note_merge(reconnect_s)
         elif timeout_s and self._unmerged_s > (limit_s := max(timeout_s, 2 * reconnect_s)):
-            self._give_up(transport, "nothing was merged through", self._unmerged_s, limit_s)
+            self._give_up(transport, "nothing was merged by", self._unmerged_s, limit_s)
         # The limit doubles, because a spool sends its payloads again and must get the time to deliver them.
         elif self._unmerged_s > (limit_s := reconnect_s * 2**self._reconnects):
             self._reconnects += 1
