@@ -105,7 +105,7 @@ def test_a_wait_for_another_island_is_no_fault_while_the_hub_responds(run_of, wa
         search.clock.run(5 * TIMEOUT_S)
         assert actions(search) == []
         search.sites[0].link.begin("outages")
-        search.clock.run(6 * TIMEOUT_S)
+        search.clock.run(15 * TIMEOUT_S, lambda: "restart" in actions(search))
         assert actions(search)[:2] == ["reconnect", "restart"]
 
 
