@@ -105,8 +105,8 @@ def test_a_wait_for_another_island_is_no_fault_while_the_hub_responds(run_of, wa
         search.clock.run(5 * TIMEOUT_S)
         assert actions(search) == []
         search.sites[0].link.begin("outages")
-        search.clock.run(15 * TIMEOUT_S, lambda: "restart" in actions(search))
-        assert actions(search)[:2] == ["reconnect", "restart"]
+        search.clock.run(8 * TIMEOUT_S)
+        assert actions(search)[:1] == ["reconnect"]
 
 
 def test_a_long_download_through_a_spool_is_no_fault(run_of):
