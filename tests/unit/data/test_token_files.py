@@ -193,6 +193,8 @@ def test_a_damaged_list_is_refused_until_it_is_replaced(tmp_path, opened, conten
     "kind, add, message",
     [
         ("megatron", lambda at: write_tokens(at / "web.val", documents_of(9)), r"evaluation splits.*web\.val\.bin"),
+        ("olmo", lambda at: write_tokens(at / "eval" / "0", documents_of(9), "olmo"), r"evaluation splits.*eval/0"),
+        ("numpy", lambda at: write_tokens(at / "held_out", documents_of(9), "numpy"), r"evaluation splits.*held_out"),
         ("megatron", lambda at: write_tokens(at / "more", documents_of(9), "datatrove"), "mixes formats"),
         ("datatrove", lambda at: (at / "part-1.ds.loss").write_bytes(b"\1\0\1"), r"part-1\.ds\.loss excludes"),
         ("olmo", lambda at: np.ones(64, bool).tofile(at / "mask.npy"), r"mask\.npy .* label mask"),

@@ -26,7 +26,9 @@ FILE_LIST = "token_files"
 
 _WILDCARD = re.compile(r"[*?[]")
 _MEGATRON_CACHE = re.compile(r"(doc|document|sample|shuffle|dataset)_(idx|index)\.npy$")
-_EVALUATION = re.compile(r"(?<![a-z])(test|val|valid|validation|dev)(?![a-z])", re.IGNORECASE)
+_EVALUATION = re.compile(
+    r"(?<![a-z])(test|val|valid|validation|dev|eval|held_?out|holdout)(?![a-z])", re.IGNORECASE
+)
 
 
 @dataclass(frozen=True, slots=True)
