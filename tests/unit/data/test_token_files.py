@@ -210,6 +210,14 @@ def test_files_that_would_be_misread_are_refused(tmp_path, opened, kind, add, me
         opened(tmp_path)
 
 
+def test_a_loss_mask_that_arrives_after_the_verification_is_refused(tmp_path, opened):
+    write_folder(tmp_path, "datatrove")
+    opened(tmp_path)
+    (tmp_path / "part-1.ds.loss").write_bytes(b"\1\0\1")
+    with pytest.raises(UserError, match=r"part-1\.ds\.loss excludes"):
+        opened(tmp_path)
+
+
 def test_what_other_tools_leave_in_a_folder_is_skipped(tmp_path, opened):
     write_folder(tmp_path / "web")
     digest = opened(tmp_path / "web").digest

@@ -24,7 +24,7 @@ from torchtitan_diloco.data.tokens.formats import (
     require_consistent,
     scan,
 )
-from torchtitan_diloco.data.tokens.listing import SETTING, Location, find_files
+from torchtitan_diloco.data.tokens.listing import SETTING, Location, companions, find_files
 from torchtitan_diloco.errors import Absent, UserError
 
 logger = logging.getLogger(__name__)
@@ -135,5 +135,7 @@ def duplicates(files: Sequence[TokenFile]) -> Iterator[str]:
 
 
 def _parts(path: Path) -> list[Path]:
+    """Return the files that a stamp covers. A loss mask that arrives after the verification must invalidate it."""
     index = index_of(path)
-    return [index, path] if index else [path]
+    masks = filter(os.path.exists, companions(path)[2:])
+    return [*([index] if index else []), path, *masks]
