@@ -10,8 +10,10 @@ from pathlib import Path
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.outer.data_assignment import expand
 from torchtitan_diloco.planning.batches import estimated_shares
 from torchtitan_diloco.planning.scenario import DEFAULT_SITE, has_stated_size, tokens_per_step
+from torchtitan_diloco.planning.traffic import fragment_count
 from torchtitan_diloco.sites.load import load_site
 from torchtitan_diloco.slurm.job import Job
 
@@ -38,11 +40,14 @@ class SourceUse:
 
 @dataclass(slots=True)
 class _Corpus:
-    """One corpus, which islands may keep under different paths, and the tokens that each of them reads from it."""
+    """One corpus, which islands may keep under different paths.
+
+    ``reads`` has the tokens that each island reads from it, and the shards that the island has.
+    """
 
     path: str
     tokens: int | None
-    reads: list[float] = field(default_factory=list)
+    reads: list[tuple[float, Sequence[int]]] = field(default_factory=list)
 
 
 def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[SourceUse]:
@@ -68,10 +73,10 @@ def source_uses(config: RunConfig, island_tokens: Mapping[int, float]) -> list[S
             if source.path not in sizes:
                 sizes[source.path] = _training_tokens(source.path, view)
             corpus = _find(corpora[names[number]], source.path, sizes[source.path])
-            corpus.reads.append(shares[number] * tokens)
+            corpus.reads.append((shares[number] * tokens, expand(source.present) or range(view.data.shards)))
     total = sum(tokens for _, tokens in views) or 1
     return [
-        SourceUse(each.path, sum(each.reads) / total, each.tokens, _epochs(each, config))
+        SourceUse(each.path, sum(read for read, _ in each.reads) / total, each.tokens, _epochs(each, config))
         for namesakes in corpora.values()
         for each in namesakes
     ]
@@ -88,11 +93,24 @@ def _find(namesakes: list[_Corpus], path: str, tokens: int | None) -> _Corpus:
 
 
 def _epochs(corpus: _Corpus, config: RunConfig) -> float | None:
-    """Without elastic data the islands have equal parts of a source, so the fastest one repeats its part most often."""
+    """Return the epochs of the most often read shards, whether one island reads them or all take turns."""
     if not corpus.tokens:
         return None
-    read = sum(corpus.reads) if config.data.assignment == "elastic" else max(corpus.reads) * len(corpus.reads)
-    return read / corpus.tokens
+    reads = [(read, shards) for read, shards in corpus.reads if read]
+    parts = config.semi_sync.num_islands if _has_permanent_shards(config) else 1
+    per_shard = max((read * parts / len(shards) for read, shards in reads), default=0.0)
+    if reads and not config.semi_sync.traits.standalone:
+        held = {shard for _, shards in reads for shard in shards}
+        per_shard = max(per_shard, sum(read for read, _ in reads) / len(held))
+    return per_shard * config.data.shards / corpus.tokens
+
+
+def _has_permanent_shards(config: RunConfig) -> bool:
+    """Return whether each island keeps one in ``num_islands`` shards, even of a source that no other island reads."""
+    sync = config.semi_sync
+    if config.data.assignment == "elastic" or not sync.traits.outer_loop:
+        return False
+    return fragment_count(sync) > 1 or sync.overlap > 0 or sync.traits.hub_clock or sync.traits.gossip
 
 
 def _training_tokens(path: str, config: RunConfig) -> int | None:
@@ -167,7 +185,7 @@ def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[str]:
         return
     more = f" and {len(named) - _NAMED} more sources" if len(named) > _NAMED else ""
     remedy = "shorten the run or add data"
-    if len(uses) > 1:
+    if sum(each.share > 0 for each in uses) > 1:
         remedy = (
             "weights do not follow the sizes of the sources, so lower the weight, or give the files of one corpus as "
             "one source (a folder or a pattern)"

@@ -42,8 +42,8 @@ def write_sequences(name: str, count: int) -> None:
     write_tokens(Path(name), [[5] * (count * SEQ_LEN) + [EOS]])
 
 
-def uses(file: str):
-    config = load_config(file).config
+def uses(file: str, overrides: str = ""):
+    config = load_config(file, overrides.split()).config
     found = source_uses(config, estimated_island_tokens(config, None))
     return [(each.path, pytest.approx(each.share), pytest.approx(each.epochs)) for each in found]
 
@@ -79,13 +79,30 @@ def test_epochs_follow_weights_the_budget_and_the_held_out_share(run_file):
     assert uses(file) == [("a", 0.75, 15), ("elsewhere", 0.25, None)]
 
 
-@pytest.mark.parametrize("assignment, epochs", [("shards", 3), ("elastic", 2)])
-def test_a_larger_island_repeats_its_own_shards_sooner(run_file, assignment, epochs):
+@pytest.mark.parametrize(
+    "overrides, epochs",
+    [
+        ("--semi_sync.overlap 1", 3),
+        ("--semi_sync.overlap 1 --data.assignment elastic", 2),
+        ("", 2),  # the shards rotate among the islands
+        ("--semi_sync.method none", 1.5),  # each island reads all shards, for a model of its own
+    ],
+)
+def test_a_larger_island_repeats_its_own_shards_sooner(run_file, overrides, epochs):
     write_sequences("here/web", 20)
     islands = 'islands = [{id = 0, ranks = 3}, {id = 1, ranks = 1, data.sources = [{path = "there/web"}]}]'
-    assert uses(run_file({"here/web": 1}, f'data.assignment = "{assignment}"\n{islands}')) == [
-        ("here/web", 1, epochs)
-    ]
+    assert uses(run_file({"here/web": 1}, islands), overrides) == [("here/web", 1, epochs)]
+
+
+def test_epochs_count_only_the_shards_that_are_present(run_file):
+    write_sequences("web", 20)
+    tables = (f'{{id = {i}, data.sources = [{{path = "web", present = "0-15"}}]}}' for i in range(2))
+    assert uses(run_file({}, f"islands = [{', '.join(tables)}]")) == [("web", 1, 4)]
+
+
+def test_a_disabled_source_does_not_change_the_remedy(run_file, capsys):
+    write_sequences("web", 2)
+    assert "shorten the run or add data" in validated(capsys, run_file({"web": 1, "off": 0}))
 
 
 def test_islands_may_have_only_sources_of_their_own(run_file):
@@ -93,6 +110,7 @@ def test_islands_may_have_only_sources_of_their_own(run_file):
     write_sequences("b/web", 5)
     tables = (f'{{id = {i}, data.sources = [{{path = "{name}/web"}}]}}' for i, name in enumerate("ab"))
     assert uses(run_file({}, f"islands = [{', '.join(tables)}]")) == [("a/web", 0.5, 0.5), ("b/web", 0.5, 2)]
+    assert uses("run.toml", "--semi_sync.overlap 1") == [("a/web", 0.5, 1), ("b/web", 0.5, 4)]
 
 
 def test_validate_names_damaged_and_absent_token_files(run_file, capsys):
