@@ -6,7 +6,9 @@ amendment. Within a source the least advanced stream is chosen, so all streams f
 """
 
 import heapq
+import logging
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
 from typing import TypeVar
 
 import numpy as np
@@ -14,6 +16,8 @@ import numpy.typing as npt
 
 from torchtitan_diloco.data.reading.streams import Picks, Source
 from torchtitan_diloco.outer.data_assignment import split, stream
+
+logger = logging.getLogger(__name__)
 
 _GOLDEN = 0x9E3779B97F4A7C15  # 2**64 / golden ratio, odd
 _MASK = (1 << 64) - 1
@@ -25,8 +29,18 @@ def shares_of(weights: Mapping[K, float]) -> dict[K, float]:
     """Normalize the weights of an island's sources. A source of weight 0 is read only where there is nothing else."""
     if not any(weights.values()):
         weights = dict.fromkeys(weights, 1.0)
+        if weights:
+            _warn_of_zero_weights()
     total = sum(weights.values())
     return {source: weight / total for source, weight in weights.items()}
+
+
+@cache
+def _warn_of_zero_weights() -> None:
+    logger.warning(
+        "data.sources: this island has shards only of sources with weight 0, so it trains on those; give it shards of "
+        "another source (`present`, data.shards), or stop it"
+    )
 
 
 def draw_sources(shares: Sequence[float], start: int, count: int) -> npt.NDArray[np.int64]:
