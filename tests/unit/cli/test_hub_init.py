@@ -309,7 +309,7 @@ def test_the_backup_follows_the_milestones_and_deletes_nothing_else(place, tmp_p
             path.parent.mkdir(parents=True, exist_ok=True)
             path.touch()
         subprocess.run(["bash", "diloco-backup.sh", copy], check=True)
-        return {str(path.relative_to(copied)) for path in copied.rglob("*") if path.is_file()}
+        return {str(path.relative_to(copied)) for path in copied.rglob("[!.]*") if path.is_file()}
 
     kept = {"milestones/step-1/a", "milestones/step-2/a", "reports/alerts.json"}
     left = {
@@ -328,6 +328,7 @@ def test_the_backup_follows_the_milestones_and_deletes_nothing_else(place, tmp_p
     assert back_up() == kept - {"milestones/step-1/a"} and not (copied / "milestones/step-1").exists()
     shutil.rmtree(state)  # a lost disk must not empty the copy
     assert back_up() == kept - {"milestones/step-1/a"}
+    assert back_up(state / "milestones/step-3/a") == kept - {"milestones/step-1/a"} | {"milestones/step-3/a"}
     assert (copy / "mine").exists() and (copy / "ca.key").exists() and not list(copy.rglob("a.bin"))
     for wrong in ("", "here", "host:"):
         assert subprocess.run(["bash", "diloco-backup.sh", wrong], capture_output=True).returncode == 2

@@ -22,6 +22,11 @@ BACKUP = "diloco-backup.sh"
 OUTSIDE = "outside"
 """Subfolder of a copy for the files that are not in the hub's working directory."""
 CURRENT_STATE = (STATE, JOURNAL, REQUESTS, "epoch", "parts", "results", "discarded", "earlier.*")
+PRUNABLE = ".backup-rules"
+"""rsync's rules in the hub's milestone folder, which let it delete from the copy each milestone that this folder has held.
+
+They are lost with the hub's disk, so the copy then keeps the milestones that only it still has.
+"""
 SPOOL = ("up", "down", "refused", ".incoming", ".mirror.*")
 
 SCRIPT = """\
@@ -39,6 +44,13 @@ if [[ $target == /* && $(realpath -m -- "$target")/ == "$(pwd -P)"/* ]]; then
     echo "error: $1 is in the hub's own folder; give a folder on another machine" >&2
     exit 2
 fi
+
+# Note the hub's milestones. No others are ever deleted from the copy, so it keeps those of a disk that was lost.
+(
+    cd {milestones} 2>/dev/null && compgen -G 'step-*' >/dev/null || exit
+    {{ cat {prunable} 2>/dev/null; printf 'R %s/***\\n' step-*; }} | sort -u >{prunable}.$$ && mv {prunable}.$$ {prunable}
+    rm -f {prunable}.$$
+)
 
 copy() {{
     # Only milestones that the hub has pruned are deleted from the copy, once the new ones have arrived.
@@ -59,6 +71,7 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
     """
     here = Path.cwd()
     state = folder_of(run.config)
+    kept = _place(state) / milestones.FOLDER
     spools = [Path(folder) for folder in run.config.syncer.spools]
     spools += [spool_of(entry, state) for entry in run.config.syncer.mirrors]
 
@@ -69,9 +82,8 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
             else:
                 yield from _rules("-", root, _place(spool), *SPOOL)
         yield from _rules("-", root, _place(state), *CURRENT_STATE)
-        kept = _place(state) / milestones.FOLDER
         yield from _rules("-", root, kept, milestones.DISCARDED, f"{UNFINISHED}*", f"{DELETED}*")
-        yield from _rules("R", root, kept, "step-*/***")
+        yield f"--filter=dir-merge {PRUNABLE}"
         yield "--filter=P *"
 
     copies = [_command([f"--filter=- /{OUTSIDE}/", *rules(here), "./"], '"$target/"')]
@@ -79,7 +91,13 @@ def backup_script(run: Resolved, own_files: Iterable[Path]) -> str:
     if outside := [str(path) for path in places if not path.is_relative_to(here)]:
         options = ["--relative", "--copy-links", "--ignore-missing-args", *rules(Path("/"))]
         copies.append(_command([*options, *outside], f'"$target/{OUTSIDE}/"'))
-    return SCRIPT.format(outside=OUTSIDE, folder=shlex.quote(str(here)), copies="\n".join(copies))
+    return SCRIPT.format(
+        outside=OUTSIDE,
+        folder=shlex.quote(str(here)),
+        milestones=shlex.quote(str(kept)),
+        prunable=PRUNABLE,
+        copies="\n".join(copies),
+    )
 
 
 def _inputs(run: Resolved) -> Iterator[Path]:
