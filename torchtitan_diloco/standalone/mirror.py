@@ -17,6 +17,7 @@ Parts are copied before their manifests, temporary files (.*) are skipped, and d
 
 import argparse
 import contextlib
+import errno
 import fcntl
 import hashlib
 import json
@@ -25,6 +26,7 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -423,8 +425,8 @@ def check_program(remote: str, bwlimit: str) -> None:
         raise UsageError(str(error)) from None
 
 
-def lock(folder: Path) -> IO[str]:
-    """Lock the folder until the returned file is closed. Raises BlockingIOError if it is locked, or UsageError."""
+def lock(folder: Path) -> Union[IO[str], socket.socket]:
+    """Lock the folder until the result is closed. Raises BlockingIOError if it is locked, or UsageError."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
         file = (folder / ".mirror.lock").open("w")
@@ -436,8 +438,27 @@ def lock(folder: Path) -> IO[str]:
         file.close()
         raise
     except OSError:
-        log(f"warning: the file system of {folder} has no flock; start only one mirror there")
+        file.close()
+        held = _lock_on_this_node(folder)
+        log(f"warning: the file system of {folder} has no flock; start its mirror on only one node")
+        return held
     return file
+
+
+def _lock_on_this_node(folder: Path) -> socket.socket:
+    """Hold a name in Linux's abstract namespace, or else cron would add a mirror each time. Raises BlockingIOError.
+
+    Unlike a POSIX lock, the name stays held in a forked process.
+    """
+    digest = hashlib.sha256(os.fsencode(folder.resolve())).hexdigest()
+    held = socket.socket(socket.AF_UNIX)
+    try:
+        held.bind(f"\0diloco-mirror-{digest}")
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            held.close()
+            raise BlockingIOError from None
+    return held
 
 
 def latest_remote(folder: Path) -> str:
@@ -719,7 +740,9 @@ def run(argv: Sequence[str]) -> int:
         held = lock(folder)
     except BlockingIOError:
         if options.detach and latest_remote(folder) == options.remote:
-            print(f"the mirror of {folder} is still running")
+            print(
+                f"the mirror of {folder} is still running; to change its options or variables, end it first"
+            )
             return 0
         print(f"another mirror of {folder} is running", file=sys.stderr)
         return EXIT_LOCKED

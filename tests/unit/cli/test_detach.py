@@ -1,5 +1,6 @@
 """`forward --detach` and `mirror --detach` exit once they work, can be repeated, and return after a crash or a reboot."""
 
+import errno
 import os
 import re
 import shutil
@@ -135,3 +136,13 @@ def test_a_mirror_is_reused_and_a_vanished_spool_stays_an_outage_after_a_stop(de
     process.send_signal(signal.SIGTERM)
     until(lambda: has_ended(process))
     assert mirror.read_outage(tmp_path / "hub")
+
+
+def test_without_flock_a_node_still_runs_only_one_mirror_of_a_folder(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOSYS, "as on Lustre without the flock option")
+
+    monkeypatch.setattr("fcntl.flock", refuse)
+    with mirror.lock(tmp_path / "a"), mirror.lock(tmp_path / "b"), pytest.raises(BlockingIOError):
+        mirror.lock(tmp_path / "a")
+    mirror.lock(tmp_path / "a").close()
