@@ -134,7 +134,9 @@ def listen(host: str, port: int) -> socket.socket:
     except OSError as error:
         listener.close()
         place = f"{host}, port {port}" if host else f"port {port}"
-        raise UsageError(f"{place}: {error.strerror}; take another with --port or --bind") from None
+        raise UsageError(
+            f"{place}: {error.strerror}; take another with --port or --bind, or end an earlier forwarder that has it"
+        ) from None
     return listener
 
 
