@@ -113,7 +113,7 @@ class HubIsland:
         held = self.state.states[fragment]
         header = Header(
             self.island, slot, fragment, held.version, held.digest, held.lineage, held.tokens, steps,
-            10 * steps, True, {f"a/{self.island}": slot + 1}, {}, {"a": "0-9"}, False,
+            10 * steps, True, {f"a/{self.island}": slot + 1}, {}, {"a": "0-9"}, False, generation=self.state.generation,
         )  # fmt: skip
         payload = self.wire.encode(fragment, slot, Flat(delta_of(self.island, slot, self.sizes[fragment])))
         self.transport.offer(header, payload, self.state.outer_step(fragment, slot))
