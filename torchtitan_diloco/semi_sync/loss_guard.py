@@ -91,6 +91,7 @@ class LossLevel:
 
     def __init__(self) -> None:
         self._level = math.inf
+        self._has_new_loss = False  # since the latest reset
         self._recent: deque[float] = deque(maxlen=LEVEL_STEPS)
         # The zeros keep a fault in a job's first steps from passing as noise.
         self._changes: deque[float] = deque([0.0] * (LEVEL_STEPS // 2), maxlen=NOISE_STEPS)
@@ -98,6 +99,7 @@ class LossLevel:
     def reset(self, level: float) -> None:
         """Take ``level`` as the usual loss, and forget the losses so far."""
         self._level = level
+        self._has_new_loss = False
         self._recent.extend([level] * LEVEL_STEPS)
 
     def add(self, loss: float) -> None:
@@ -108,6 +110,7 @@ class LossLevel:
             self.reset(loss)
         self._changes.append(abs(loss - self._recent[-1]))
         self._recent.append(loss)
+        self._has_new_loss = True
         self._level = min(self._level, median(self._recent))
 
     def has_risen(self, margin: float) -> bool:
@@ -121,7 +124,7 @@ class LossLevel:
 
     def has_recovered(self) -> bool:
         """Return whether the latest losses are back at the usual one."""
-        return fmean(list(self._recent)[-COMPARED_STEPS:]) <= self._level
+        return self._has_new_loss and fmean(list(self._recent)[-COMPARED_STEPS:]) <= self._level
 
 
 class LossGuard:

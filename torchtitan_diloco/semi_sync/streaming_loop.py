@@ -65,7 +65,7 @@ class StreamingLoop(OuterLoop):
         return flight.apply_at <= step or self.clock.reached(step) > flight.slot + len(self.fragments)
 
     def check_loss(self, step: int, slot: int, may_exit: bool = True, skips_to: int = 0) -> Verdict:
-        """Also discard progress that is withheld when the run ends. If no slot commits, it would stay in the final weights."""
+        """Also discard progress that is withheld at the end of the run, so that it cannot stay in the final weights."""
         verdict = super().check_loss(step, slot, may_exit, skips_to)
         if verdict.action == "withhold" and step >= self.clock.last_step:
             self._discard_progress("rejected")

@@ -160,6 +160,11 @@ def test_a_new_job_is_judged_by_its_latest_update_too():
     assert Scripted().resumed().train([3.0], present=9.0) == DEFER
 
 
+def test_a_stop_just_after_a_comparison_does_not_repeat_it():
+    island = waiting()
+    assert island.train([]) == DEFER and island.states == ["waiting"]
+
+
 def test_a_wait_continues_in_the_next_job():
     island = waiting().resumed()
     assert island.train([]) == DEFER and island.train([3.3] * WAIT_STEPS).is_rejected
