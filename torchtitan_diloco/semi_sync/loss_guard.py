@@ -242,7 +242,10 @@ class LossGuard:
         level = float(anchors[usable].mean())
         rise = float(own[usable].mean()) - level
         # The usual loss stays near the anchors', so that a rise just within the margin cannot hide a further one.
-        self._level.reset(level + min(rise, self._margin) / 2)
+        usual = min(rise, self._margin) / 2
+        if not self._rejects and self._margin < rise < math.inf:
+            usual = rise  # nothing ends this rise, so it would start a comparison before every send
+        self._level.reset(level + usual)
         return rise, level
 
     def _allowed_rise(self) -> float:

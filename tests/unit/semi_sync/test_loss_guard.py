@@ -136,6 +136,13 @@ def test_a_guard_that_only_warns_never_waits():
     assert island.train([3.0], rate=100.0).action == "send"
 
 
+def test_a_guard_that_only_warns_compares_a_lasting_rise_once():
+    island = Scripted(mode="warn")
+    for loss in [3.5] * 20 + [4.0]:
+        island.train([loss] * 10)
+    assert [event["loss"] for event in island.trace.events] == [3.5, 4.0]
+
+
 @pytest.mark.parametrize("loss, action", [(3.0, "send"), (4.0, "defer")])
 @pytest.mark.parametrize("resumes", [False, True])
 def test_a_jump_of_the_rate_waits_for_two_losses_that_show_it(resumes, loss, action):
