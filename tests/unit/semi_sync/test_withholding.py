@@ -96,6 +96,19 @@ def test_progress_that_awaits_a_verdict_at_the_end_of_the_run_is_merged(fleet_of
     assert fleet.run() == ["done"] and not fleet.check_accounts().total()
 
 
+def test_the_final_slots_of_a_probation_load_the_anchors_once(fleet_of, monkeypatch):
+    steps = []
+    discard = DiLoCo._discard_progress
+
+    def counted(self, cause):
+        steps.append(self.setup.trace.step)
+        discard(self, cause)
+
+    monkeypatch.setattr(DiLoCo, "_discard_progress", counted)
+    fleet = fleet_of("diloco", [Scripted(0, range(21, 40), fragments=4)], 32, fragments=4)
+    assert fleet.run() == ["done"] and steps.count(32) == 1
+
+
 @pytest.mark.parametrize("fragments, overlap, every", [(1, 0, 2), (1, 0, 8), (1, 3, 8), (2, 0, 4), (2, 1, 4)])
 @pytest.mark.parametrize("jump", [15, 16, 23, 24])
 @pytest.mark.parametrize("peers", [0, 1])
