@@ -76,7 +76,11 @@ class Chunks:
             while left:
                 before = _total(left)
                 streams = min(self._streams, len(left) + before // self.size)
-                for future in [self._pool.submit(self._stream, act, left, errors) for _ in range(streams)]:
+                try:
+                    futures = [self._pool.submit(self._stream, act, left, errors) for _ in range(streams)]
+                except RuntimeError as error:  # another thread has closed the pool
+                    raise Unreachable("the connection has been closed") from error
+                for future in futures:
                     with suppress(CancelledError):
                         future.result()  # so that none of them writes into what the next attempt reads
                 if not errors:

@@ -17,6 +17,7 @@ from tests.helpers.certificates import HOST, make_certificates
 from tests.helpers.liveness.proxy import ACTIONS, PHASES, FaultyProxy
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig, TransportConfig
+from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.server import HubServer
@@ -74,6 +75,11 @@ class Crash(Exception):
     """Ends the hub without its last save."""
 
 
+def end_thread(*_):
+    """Raise what ends the calling thread of a killed job quietly."""
+    raise Resumable("killed") if threading.current_thread().name == "hub-beat" else Killed
+
+
 class ProxiedLink:
     is_full = False
     round_trip_s = 0.0
@@ -106,9 +112,7 @@ class ProxiedLink:
             transport = self.transports.pop()
             transport._connection.closed.set()
             transport.result = transport.check = transport.await_uploads = mock.Mock(side_effect=Killed)
-            transport._connection.raise_if_closed = transport._connection.pause = mock.Mock(
-                side_effect=Killed
-            )
+            transport._connection.raise_if_closed = transport._connection.pause = end_thread
             if transport._connection.link:
                 transport._connection.link.close()
 
