@@ -65,11 +65,7 @@ class StreamingLoop(OuterLoop):
         return flight.apply_at <= step or self.clock.reached(step) > flight.slot + len(self.fragments)
 
     def check_loss(self, step: int, slot: int, may_exit: bool = True, skips_to: int = 0) -> Verdict:
-<<<<<<< ours
         """Also discard progress that is withheld at the end of the run, so that it cannot stay in the final weights."""
-=======
-        """Also discard progress that is withheld when the run ends, since it could stay in the final weights."""
->>>>>>> theirs
         verdict = super().check_loss(step, slot, may_exit, skips_to)
         # Every fragment has a final slot, and a discard loads the whole model.
         if verdict.action == "withhold" and step >= self.clock.last_step and any(self.counters.steps):
