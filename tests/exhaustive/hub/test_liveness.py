@@ -20,6 +20,7 @@ REGRESSIONS = (
     109,  # a longer history replaces the state from which a restarted island has read its samples again
     112,  # a full disk keeps a spool request from being written
     178,  # "diloco" resumes with progress in some fragments, after the run has advanced in others
+    1494,  # a result arrives after the island has given a new hub the state before it
 )
 
 

@@ -579,6 +579,7 @@ class SpoolTransport(HubTransport):
     notes_s = NOTES_S
     withdraw_s = 10.0  # a working mirror takes a few seconds each way
     offline_timeout_s = 0.0  # a hub before 0.5.0 writes to a spool only when it has news
+    can_return = False  # the hub takes later files of an incarnation that has left for replays
     passes = 1  # the island learns of newer commits with its first slot
 
     def __init__(

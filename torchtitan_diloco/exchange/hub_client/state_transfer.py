@@ -9,7 +9,7 @@ from torchtitan_diloco.exchange.heal import StateDownloader
 from torchtitan_diloco.exchange.hub_client.catch_up import LogReader, Replayed
 from torchtitan_diloco.exchange.hub_client.connection import Connection
 from torchtitan_diloco.exchange.hub_client.session import RETRY_S, SLOWEST_RETRY_S, Session
-from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, Merge, Waiting
+from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, LineageSuperseded, Merge, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.hub_protocol import Leave, PollLog, StateOffer
 from torchtitan_diloco.net.state_key import state_key
@@ -18,6 +18,7 @@ from torchtitan_diloco.outer.state import OuterState
 
 HUB_SOURCE = -1
 """Source id of the hub in heal events."""
+LOST_COMMITS = "the hub has lost commits that this island holds"
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +28,7 @@ class DownloadedState:
     joined: Joined
     settled: bool
     key: str = ""  # ``state_key`` of the hub's state
+    slot: int = 0  # its next slot
 
 
 class StateTransfer:
@@ -70,17 +72,23 @@ class StateTransfer:
         return replace(joined, heals=(joined.as_one_heal(),)) if heals else joined
 
     def heal(self, state: OuterState) -> Joined:
+        """Catch up as a member. Raises LineageSuperseded if the hub is past commits that only the island holds."""
         deadline = self._connection.deadline()
         downloaded = self._session.retry(lambda: self._download(state, joining=False), deadline)
+        if state.slot == downloaded.slot and state_key(state.describe()) != downloaded.key:
+            raise LineageSuperseded(LOST_COMMITS)
         self._session.retry(lambda: self._session.admit(state.slot), deadline)
         self._done()
         return downloaded.joined
 
-    def reload(self, state: OuterState) -> tuple[Heal, ...]:
+    def reload(self, state: OuterState, can_return: bool = True) -> tuple[Heal, ...]:
+        """Catch up in the background. ``can_return`` means that this incarnation may leave and join again."""
         downloaded = self._download(state, joining=False)
         self._done()
         if state_key(state.describe()) != downloaded.key:
             # The hub lost commits that this island holds. It adopts a longer history only from a joiner.
+            if not can_return:
+                raise LineageSuperseded(LOST_COMMITS)
             self._connection.ask("POST", "/leave", Leave("rejoining with a longer history").to_json())
             self._connection.pause(SLOWEST_RETRY_S)
         return downloaded.joined.heals
@@ -117,7 +125,7 @@ class StateTransfer:
         joined = Joined(
             offered.step, heals, tuple(offered.present), receipts=offered.receipts, guarded=offered.guard
         )
-        return DownloadedState(joined, offered.settled, state_key(offered.state))
+        return DownloadedState(joined, offered.settled, state_key(offered.state), offered.state["slot"])
 
     def _replay(self, state: OuterState, target: str, joining: bool) -> int:
         """Bring ``state`` to the one named ``target`` if the result log reaches back far enough. Return the bytes."""

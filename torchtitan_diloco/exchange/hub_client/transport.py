@@ -49,6 +49,7 @@ class HubTransport(DecoupledTransport):
     withdraw_s = 5.0  # see WithdrawalTimeout
     offline_timeout_s = OFFLINE_S
     unmerged_timeout_s = 0.0
+    can_return = True  # an incarnation that has left may join again
 
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
@@ -216,7 +217,7 @@ class HubTransport(DecoupledTransport):
 
     def reload(self, state: OuterState) -> tuple[Heal, ...]:
         """Download the fragments in which the hub is ahead. Raises Unreachable or RequestError."""
-        return self._states.reload(state)
+        return self._states.reload(state, self.can_return)
 
     def long_poll(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """Raises Unreachable or RequestError."""
