@@ -54,6 +54,7 @@ class Sender:
     """Spool state of one incarnation of an island.
 
     Attributes:
+        former: Incarnations whose files it has taken over.
         pending: Unanswered requests.
         read: Sequence numbers of the responses it has read.
         announced: Slot requests whose header the hub has received.
@@ -68,17 +69,18 @@ class Sender:
 
     member: Member
     started: float
+    former: set[Member] = field(default_factory=set)
     pending: dict[str, Message] = field(default_factory=dict)
     read: set[int] = field(default_factory=set)
     announced: set[str] = field(default_factory=set)
     done: set[str] = field(default_factory=set)
     why: str = ""
     stranger: str = ""
-    awaited: set[int] = field(default_factory=set)
     noted: int = -1
     last_note: dict[str, Any] = field(default_factory=dict)
     last_note_at: float = 0.0
     is_owed_note: bool = False
+    awaited: set[int] = field(default_factory=set)
 
 
 class SpoolReader:
@@ -122,6 +124,7 @@ class SpoolReader:
             await self._take(message)
         for sender in list(self._senders.values()):
             if successor := self._successor(sender.member):
+                successor.former |= sender.former | {sender.member}
                 successor.done |= sender.done | sender.pending.keys()
                 del self._senders[sender.member]
                 continue

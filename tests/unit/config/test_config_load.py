@@ -60,6 +60,7 @@ def test_the_contracted_sections_are_there() -> None:
         "transport.kind": "gloo",
         "transport.exchange_timeout_s": 90.0,
         "island.offline_timeout_s": None,
+        "island.unmerged_timeout_s": 0.0,
         "island.exchange_frozen": False,
         "transport.all_reduce": "gloo",
         "transport.max_rate": 0.0,

@@ -16,6 +16,7 @@ from benchmarks.harness.threaded_run import serving
 from tests.helpers.features import example_feature, island_at, state_files, store_run
 from tests.helpers.hub_secrets import SECRET, private
 from tests.unit.compat.interface import RELEASED
+from tests.unit.compat.test_released_runs import plugin  # noqa: F401 - a fixture
 from torchtitan_diloco import __version__
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.errors import UserError
@@ -44,6 +45,7 @@ def spec_with(codec: CodecConfig | None = None, **more: Any) -> RunSpec:
 
 
 @pytest.mark.parametrize("path", sorted(RELEASED.glob("*/*.zip")), ids=lambda p: f"{p.parent.name}/{p.name}")
+@pytest.mark.usefixtures("plugin")
 def test_a_released_spec_is_written_with_the_same_bytes(path: Path) -> None:
     with zipfile.ZipFile(path) as archive:
         names = [name for name in archive.namelist() if name.endswith("syncer/state.json")]

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 
 from torchtitan_diloco.errors import HubRefusal, HubUnavailable, UserError
+from torchtitan_diloco.errors import Resumable as Resumable  # a released name of this module
 from torchtitan_diloco.net.errors import OTHER_RUN, RequestError
 
 logger = logging.getLogger(__name__)
