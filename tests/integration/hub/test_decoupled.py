@@ -113,7 +113,12 @@ def test_a_replay_with_other_timing_gives_the_same_bits(
         assert torch.equal(
             finish(start(config, 60, *[hub.url] * 3, folder=tmp_path / "again", pace_s=0)), recorded
         )
-    assert read_tape(str(tmp_path / "again"), 2) == read_tape(str(tmp_path), 2)
+    # A replay also proposes a slot's amendments with a late delta that was sent before they were requested.
+    again, first = (
+        [line | {"asked": {}} if line["kind"] == "send" else line for line in read_tape(str(folder), 2)]
+        for folder in (tmp_path / "again", tmp_path)
+    )
+    assert again == first
     config.outer = OuterConfig(lr=0.1)
     with serving(None, script=script) as hub, pytest.raises(UserError, match="differs from the tape"):
         train(start(config, 60, *[hub.url] * 3, folder=tmp_path / "other"))
