@@ -8,6 +8,7 @@ from torchtitan_diloco.config.schema.diloco import MirrorConfig
 from torchtitan_diloco.config.schema.fields import Kind, get, keys, kinds, put
 from torchtitan_diloco.config.schema.outer import MergeGroup
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable, RunConfig
+from torchtitan_diloco.config.schema.titan import ParamGroup
 from torchtitan_diloco.outer.registry import SHIPPED
 
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)
@@ -67,6 +68,8 @@ def changed(key: str) -> Any:
             return [IslandTable(id=0, name="n", site="s", nodes=2, ranks=4, settings={"training.gc_freq": 9})]
         if kind.item.table is MirrorConfig:
             return [MirrorConfig(remote="host:/spool", dir="d", every_s=1.5)]
+        if kind.item.table is ParamGroup:
+            return [ParamGroup(pattern="m", weight_decay=0.5)]
         if kind.item.table is MergeGroup:
             return [MergeGroup(match="m", method="rda")]
         if kind.item.base == "choice":

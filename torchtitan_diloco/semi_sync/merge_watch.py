@@ -72,8 +72,7 @@ class MergeWatch:
 
     def drain(self, reason: str) -> None:
         """Save and exit with the phase that tells the job whether a restart is worth trying."""
-        with self._drain.during(UNMERGED if self._has_merged else NEVER_MERGED):
-            self._drain.request(reason)
+        self._drain.request(reason, UNMERGED if self._has_merged else NEVER_MERGED)
 
     def _merged_tokens(self) -> int:
         return sum(fragment.merged for fragment in self._account.fragments)

@@ -25,10 +25,10 @@ Phase = Literal[
     "apply",
     "validation",
     "checkpoint write",
-    "unmerged",
-    "never merged",
 ]
 """The island's activity when a drain is requested: the `phase` field of the `drain` event."""
+UnmergedPhase = Literal["unmerged", "never merged"]
+"""Takes the place of the phase if the island leaves because its work is not merged."""
 
 
 class DrainFlag:
@@ -46,7 +46,7 @@ class DrainFlag:
         self.asked = 0
         """Number of ``is_set`` calls, which serves as the training loop's heartbeat."""
         self.reason = ""
-        self.phase: Phase | None = None
+        self.phase: Phase | UnmergedPhase | None = None
         """This rank's phase when the drain was requested."""
 
     def install(self) -> "DrainFlag":
@@ -58,9 +58,9 @@ class DrainFlag:
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self.request(signal.Signals(number).name)
 
-    def request(self, reason: str) -> None:
+    def request(self, reason: str, phase: UnmergedPhase | None = None) -> None:
         if not self.reason:
-            self.phase = self.doing if isinstance(self.doing, str) else self.doing()
+            self.phase = phase or (self.doing if isinstance(self.doing, str) else self.doing())
             self.reason = reason  # set last: readers expect the phase to be set already
 
     def is_set(self, *, exchange: bool = False) -> bool:
