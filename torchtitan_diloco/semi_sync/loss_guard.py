@@ -222,6 +222,9 @@ class LossGuard:
         """Compare, and move to the next stage."""
         began = time.monotonic()
         rise, anchors = self._compare()
+        # A rise at a higher learning rate is no passing spike. Weights that it ruins can relearn the loss of
+        # young anchors within the wait, and their delta would still ruin those anchors.
+        can_wait &= not self._is_faster()
         stage = transition(self._stage, self._steps_left, rise, self._allowed_rise(), can_wait)
         self._record(anchors + rise, anchors, stage, time.monotonic() - began)
         self._vouch(rise, interval)

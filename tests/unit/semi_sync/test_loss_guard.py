@@ -143,7 +143,7 @@ def test_a_guard_that_only_warns_compares_a_lasting_rise_once():
     assert [event["loss"] for event in island.trace.events] == [3.5, 4.0]
 
 
-@pytest.mark.parametrize("loss, action", [(3.0, "send"), (4.0, "defer")])
+@pytest.mark.parametrize("loss, action", [(3.0, "send"), (4.0, "reject")])
 @pytest.mark.parametrize("resumes", [False, True])
 def test_a_jump_of_the_rate_waits_for_two_losses_that_show_it(resumes, loss, action):
     island = Scripted().resumed() if resumes else Scripted()
@@ -161,6 +161,11 @@ def test_a_send_that_cannot_wait_is_judged_at_once(steps, present, action):
     island = Scripted()
     assert island.train([3.0], rate=100.0) == DEFER
     assert island.train(steps, present=present, rate=100.0, can_wait=False).action == action
+
+
+@pytest.mark.parametrize("rate, action", [(1.0, "defer"), (10.0, "reject")])
+def test_a_rise_at_a_higher_rate_gets_no_time_to_relearn_the_anchors_loss(rate, action):
+    assert Scripted().resumed().train([8.0, 18.0, 16.0], rate=rate).action == action
 
 
 def test_a_new_job_is_judged_by_its_latest_update_too():
