@@ -6,6 +6,7 @@ Shape suffixes: M islands, B samples, L positions, T = B * L, D width, N heads, 
 import copy
 import tomllib
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -41,7 +42,8 @@ class LlamaReplicas(Replicas):
     def __init__(self, model: torch.nn.Module, shape: Shape, count: int, bfloat16: bool = False) -> None:
         super().__init__({name: tensor.detach() for name, tensor in canonical_tensors([model])}, count)
         self.shape, self.dtype = shape, torch.bfloat16 if bfloat16 else torch.float32
-        self.rotations = next(buffer for buffer in model.buffers() if buffer.is_complex())
+        rotations = next(buffer for buffer in model.buffers() if buffer.is_complex())
+        self.rotations = torch.view_as_real(rotations)  # torch.compile has no kernels for complex numbers
 
     def with_weights(self, stacks: Mapping[str, torch.Tensor]) -> "LlamaReplicas":
         """Return a model of the same shape whose replicas are those of ``stacks``. It has no ``modules``."""
@@ -77,15 +79,16 @@ class LlamaReplicas(Replicas):
         return (x_MTD * scale * self.stacked[f"{name}.weight"][:, None]).to(self.dtype)
 
     def _linear(self, x: torch.Tensor, name: str) -> torch.Tensor:
-        with fast_products():
+        with fast_products() if self.dtype == torch.bfloat16 else nullcontext():
             return x.to(self.dtype).bmm(self.stacked[f"{name}.weight"].to(self.dtype).mT)
 
     def _attend(self, qkv: torch.Tensor, mask: torch.Tensor) -> torch.Tensor:
         """RoPE depends on distances only, so the positions need not restart with each document."""
         L, N, H = mask.shape[-1], self.shape.n_heads, self.shape.head_dim
         qk, v = qkv.float().view(-1, L, N, 3, H).split([2, 1], dim=3)
-        pairs = torch.view_as_complex(qk.unflatten(-1, (-1, 2)))
-        q, k = torch.view_as_real(pairs * self.rotations[:L, None, None]).flatten(-2).unbind(3)
+        even, odd = qk.unflatten(-1, (-1, 2)).unbind(-1)
+        cos, sin = self.rotations[:L, None, None].unbind(-1)
+        q, k = torch.stack([even * cos - odd * sin, even * sin + odd * cos], -1).flatten(-2).unbind(3)
         out = F.scaled_dot_product_attention(*(x.transpose(1, 2) for x in (q, k, v.squeeze(3))), mask)
         return out.transpose(1, 2).reshape(len(qkv), -1, N * H)
 
