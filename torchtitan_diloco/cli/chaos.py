@@ -104,8 +104,7 @@ def _report(
     events = {i: list(EventTail(folder / f"island-{i}" / "events.jsonl").read()) for i in islands}
     every = {i: for_island(config, i).island.own_sync_every or config.semi_sync.sync_every for i in islands}
     semi_sync = config.semi_sync
-    keeps_overlap = semi_sync.traits.hub_clock and semi_sync.decoupled.apply == "rebase"
-    lost_steps = 0 if keeps_overlap else semi_sync.overlap
+    lost_steps = 0 if semi_sync.keeps_overlap else semi_sync.overlap
     found = measure(events, chaos.done, chaos.began, chaos.ended, semi_sync.fragments, every, lost_steps)
     found.problems += [f"ledger: {problem}" for problem in audit_run([folder]).problems]
     tokens = token_fields(*accounts_of(read_folders(folder)).values())

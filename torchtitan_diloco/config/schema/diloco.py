@@ -280,10 +280,18 @@ class SemiSyncConfig:
     """Options of method "decoupled"."""
     gossip: GossipConfig = field(default_factory=GossipConfig)
     """Settings of method "gossip"."""
+    apply: Literal["overwrite", "rebase"] = "overwrite"
+    """What a result of "diloco" or "local_sgd" does with the steps trained during the `overlap`: "overwrite" discards them, as
+    in the Streaming DiLoCo paper; "rebase" keeps them on top of the new anchor, for the fragment's next delta."""
 
     @property
     def traits(self) -> MethodTraits:
         return method_traits(self.method)
+
+    @property
+    def keeps_overlap(self) -> bool:
+        """Whether the steps trained between a send and its result reach the model."""
+        return (self.decoupled.apply if self.traits.hub_clock else self.apply) == "rebase"
 
 
 @dataclass(kw_only=True, slots=True)

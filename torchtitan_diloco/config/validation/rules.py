@@ -182,6 +182,17 @@ RULES: tuple[Rule, ...] = (
         "({0}) must be less than semi_sync.sync_every ({1}): a fragment is applied before it is sent again",
     ),
     _rule(
+        "semi_sync.apply semi_sync.method",
+        lambda apply, method: apply == "overwrite" or not method_traits(method).hub_clock,
+        '("{0}") is not a setting of semi_sync.method = "{1}"; remove it, and use semi_sync.decoupled.apply, whose '
+        'default is "rebase"',
+    ),
+    _rule(
+        "semi_sync.apply semi_sync.method",
+        lambda apply, method: apply == "overwrite" or method_traits(method).shared_anchor,
+        '("{0}") is not supported with semi_sync.method = "{1}"; remove it, or use "diloco" or "local_sgd"',
+    ),
+    _rule(
         "island.own_sync_every semi_sync.fragments semi_sync.module_fqns_per_fragment",
         lambda own, fragments, lists: own is None or own >= (len(lists) if lists else fragments),
         "({0}) must be at least the number of fragments, because each fragment is sent once per sync interval; raise "
