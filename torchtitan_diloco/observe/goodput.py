@@ -1,7 +1,7 @@
 """Compute the cost of faults from the islands' events.
 
-Goodput: tokens in committed slots over the tokens that the same islands commit in the same wall time without faults, each at
-its own median inner step.
+Goodput: tokens in committed slots over the tokens that the islands could have trained in the same wall time, each at its own
+median inner step. Steps that a result overwrites count as lost, so that all methods and overlaps are comparable.
 """
 
 import itertools
@@ -51,8 +51,9 @@ class Goodput:
     """Goodput statistics of a run.
 
     Attributes:
-        goodput: Committed tokens as a fraction of the fault-free total.
-        expected: 1 minus the direct cost of faults: time until the next inner step, and discarded steps.
+        goodput: Committed tokens as a fraction of those that the islands could have trained.
+        expected: The upper bound of the goodput: 1 minus the overwritten steps and the direct cost of faults, which is the
+            time until the next inner step and the discarded steps.
         undone_s: Seconds of inner steps discarded by heals after faults.
         stall_s: Island-seconds spent waiting for exchanges, including during faults.
         downtime_s: Island-seconds by fault kind.
@@ -98,7 +99,7 @@ def measure(
     Args:
         events: Each island's events in order, with an `inner` event for every step.
         sync_every: Each island's inner steps per window.
-        overlap: Steps per window taken during the exchange, which belong to no slot.
+        overlap: Steps per window that a result overwrites, which belong to no slot. It is 0 if they are rebased.
 
     Raises:
         ValueError: An island has no inner step.
@@ -108,7 +109,7 @@ def measure(
     possible = 0
     for island, pace in paces.items():
         windows = math.floor(wall_s / pace.step_s / sync_every[island] * fragments)
-        possible += windows * (sync_every[island] - overlap) * pace.tokens
+        possible += windows * sync_every[island] * pace.tokens
     # Every token counts once in each of the fragments.
     possible //= fragments
     slots = {
@@ -133,7 +134,8 @@ def measure(
         steps = _undone(events, island, stopped, ended, fragments, sync_every[island], overlap)
         undone_s += steps * pace.step_s
         lost_tokens += steps * pace.tokens
-    rate = sum(pace.tokens / pace.step_s * held[island] for island, pace in paces.items())
+    trainable = {island: wall_s / pace.step_s * pace.tokens for island, pace in paces.items()}
+    attainable = sum(tokens * held[island] for island, tokens in trainable.items()) - lost_tokens
     counts: dict[str, int] = defaultdict(int)
     for fault in faults:
         counts[fault.kind] += 1
@@ -142,7 +144,7 @@ def measure(
         committed,
         possible,
         committed / possible if possible else 0.0,
-        1 - lost_tokens / (rate * wall_s),
+        attainable / sum(trainable.values()),
         undone_s,
         sum(
             float(e["stall_s"] or 0.0)

@@ -108,12 +108,21 @@ def test_steps_that_are_slots_of_their_own_are_not_lost() -> None:
     assert undone([KILL], method="sync").undone_s == 0.0
 
 
-def test_steps_made_while_a_delta_is_under_way_are_held_by_no_slot_with_faults_or_without() -> None:
+def test_overwritten_steps_lower_the_goodput_and_its_bound_but_are_not_put_down_to_a_fault() -> None:
     assert undone([KILL], overlap=1).undone_s == 0.0
     slots = [slot(n, 102.0 + 2 * n, 20) for n in range(5)]
     events = {i: trace(seconds(101, 110)) + slots for i in (0, 1)}
     found = measure(events, [], 100.0, 110.0, 1, EVERY, overlap=1)
-    assert (found.committed, found.possible, found.expected) == (100, 100, 1.0)
+    assert (found.committed, found.possible, found.goodput, found.expected) == (100, 200, 0.5, 0.5)
+
+
+def test_downtime_costs_only_the_steps_that_a_result_would_not_have_overwritten() -> None:
+    events = {
+        0: trace(seconds(101, 110)),
+        1: trace(seconds(101, 104)) + trace(seconds(109, 110), "b", first=5),
+    }
+    found = measure(events, [InjectedFault(104.0, "kill", 1, 106.0)], 100.0, 110.0, 1, EVERY, overlap=1)
+    assert found.expected == pytest.approx((20 - 4) / 2 / 20)
 
 
 def test_an_island_that_leaves_in_good_order_is_missed_only_once_it_has_left() -> None:
