@@ -1,30 +1,29 @@
-"""Inject faults into a three-island run, measure the avoidable loss of goodput, and check correctness.
+"""Inject the same faults into a three-island run of each method, measure goodput, and check correctness.
 
-    python -m benchmarks.chaos                              # all arms, about 100 minutes
-    python -m benchmarks.chaos --arms hub:10 --minutes 3    # one of them, shorter
+    python -m benchmarks.chaos --results benchmarks/results/chaos.json    # 17 minutes for each of four arms
+    python -m benchmarks.chaos --arms decoupled --faults 4 --minutes 2
 
-Islands train a two-layer debug model with inner steps of 1 s and H = 10. An arm is a training method and a fault count.
-The seed determines the time, kind and target of each fault: an island is killed, frozen or drained at its walltime limit;
-the hub or Lighthouse is killed; or the link to the hub is cut. Each fault lasts 2 to 15 s.
+Islands train a two-layer debug model on loopback, with inner steps of 1 s and H = 10. The seed determines the time, kind and
+target of each fault: an island is killed, frozen or drained at its walltime limit, or the hub or Lighthouse is killed. Each
+fault lasts 2 to 15 s. No link is cut, because the injector can cut only a link to a hub.
 
-    hub, gloo    DiLoCo through a hub or peer to peer, with an overlap of 3 steps
-    decoupled    Decoupled DiLoCo through a hub (only with --arms)
-    sync         per-step gradient averaging, for comparison
-    torchft      TorchTitan's experiments/torchft DiLoCo, for comparison (see torchft_island.py)
+    decoupled           Decoupled DiLoCo through a hub, with two fragments and int4
+    diloco              Streaming DiLoCo over gloo, with two fragments, int4 and a rebased overlap of three steps
+    torchft             TorchFT's Streaming DiLoCo (see torchft_island.py), with two fragments and a sync delay of one step
+    torchft_blocking    TorchFT's DiLoCo without a delay. It overwrites no step, which may be better on a fast link.
+    sync                per-step gradient averaging (only with --arms)
 
-Goodput is the number of tokens in committed slots, relative to a fault-free run. It is compared with the attainable
-goodput: 1 minus the downtime (from each fault to its island's next inner step) and the inner steps that the faults rolled
-back. The benchmark also measures the longest gap between inner steps of unaffected islands, and checks digests, losses
-and the data ledger.
+Goodput is the merged tokens over those that the islands could have trained at one step per second, for every arm. Its bound
+subtracts only the overwritten steps, the downtime (from each fault to its island's next inner step) and the inner steps that
+the faults rolled back. The benchmark also measures the longest gap between inner steps of unaffected islands, and checks
+digests, losses and the data ledger.
 
-torchft has neither our events nor a ledger, so the steps of every window that its manager committed are counted. Steps of
-an island that healed at that commit are excluded: they are lost, and its delta is a copy of the donor's. Its islands
-restart like ours but have no checkpoints, so if all are down at once, earlier commits are lost and do not count.
-Rereading the data from the beginning is not penalized. Its attainable goodput accounts for downtime only, so compare the
-goodput itself.
+TorchFT's islands restart like ours but have no checkpoints, so if all are down at once, earlier commits are lost and do not
+count. Rereading the data from the beginning is not penalized. Its bound leaves out the steps that were rolled back, so
+compare the goodput itself.
 
 Above 60 % CPU utilization, contention dominates the timings and a missed target is reported as unresolved. The exit code
-is 1 if hub or gloo misses a target, or if one of our runs fails a correctness check.
+is 1 if decoupled or diloco misses a target, or if one of our runs fails a correctness check.
 """
 
 import argparse
@@ -42,7 +41,8 @@ from typing import Any
 import psutil
 
 from benchmarks.heal import verdict
-from benchmarks.paired import machine
+from benchmarks.paired import busy, machine, require_counts
+from torchtitan_diloco import __version__
 from torchtitan_diloco.cli.chaos import WITHOUT_END
 from torchtitan_diloco.cli.run import request_of
 from torchtitan_diloco.launcher.chaos.injector import FaultInjector, run_folder
@@ -55,29 +55,35 @@ from torchtitan_diloco.observe.reading import Event, EventTail
 
 REPO = Path(__file__).resolve().parents[1]
 CONFIG = REPO / "benchmarks" / "debugmodel.toml"
-ISLANDS, PACE_S, SYNC_EVERY = 3, 1.0, 10
+ISLANDS = 3
+PACE_S = 1.0
+SYNC_EVERY = 10
+TOKENS_PER_STEP = 128
 POINTS, GAP_S = 5.0, 6.0
-"""Targets: the shortfall from attainable goodput, and the longest gap (the 5 s heartbeat timeout plus 1 s)."""
+"""Targets: the shortfall from the bound, and the longest gap (the 5 s heartbeat timeout plus 1 s)."""
 SETTINGS = (
     *("--semi_sync.num_islands", str(ISLANDS), "--semi_sync.sync_every", str(SYNC_EVERY)),
-    *("--model.n_layers", "2", "--training.local_batch_size", "1", "--training.steps", "100000"),
-    *("--debug.pace_step_seconds", str(PACE_S)),
+    *("--model.n_layers", "2", "--training.steps", "100000", "--debug.pace_step_seconds", str(PACE_S)),
+    *("--training.local_batch_size", "1", "--training.seq_len", str(TOKENS_PER_STEP)),
 )
+STREAMING = ("--semi_sync.fragments", "2", "--semi_sync.overlap", "3", "--semi_sync.codec.wire", "int4")
+# Upstream's default, and the Lighthouse setting from its guides.
+UPSTREAM = ("--transport.exchange_timeout_s", "10", "--lighthouse.join_timeout_s", "10")
 ARMS: dict[str, tuple[str, ...]] = {
-    "hub": ("--transport.kind", "hub", "--semi_sync.overlap", "3"),
-    "decoupled": ("--transport.kind", "hub", "--semi_sync.overlap", "3", "--semi_sync.method", "decoupled"),
-    "gloo": ("--semi_sync.overlap", "3"),
+    "decoupled": (*STREAMING, "--semi_sync.method", "decoupled", "--transport.kind", "hub"),
+    "diloco": (*STREAMING, "--semi_sync.apply", "rebase"),
+    "torchft": (*UPSTREAM, "--semi_sync.fragments", "2", "--semi_sync.overlap", "1"),
+    "torchft_blocking": UPSTREAM,
     "sync": ("--semi_sync.method", "sync"),
-    # Upstream's default, and the Lighthouse setting from its guides.
-    "torchft": ("--transport.exchange_timeout_s", "10", "--lighthouse.join_timeout_s", "10"),
 }
-TARGETED = ("hub", "gloo", "decoupled")
+TARGETED = ("decoupled", "diloco")
+TORCHFT = ("torchft", "torchft_blocking")
 PLAN = """
 duration_s = {seconds}
 seed = {seed}
 [random]
 count = {count}
-kinds = {kinds}
+kinds = ["kill", "freeze", "walltime", "meeting"]
 """
 
 
@@ -91,9 +97,8 @@ def run(arm: str, count: int, minutes: float, seed: int, folder: Path) -> dict[s
     """
     name = f"{arm}-{count}"
     plan, log = folder / f"{name}.toml", folder / f"{name}.log"
-    kinds = ["kill", "freeze", "walltime", "meeting", *(["cut"] if "hub" in ARMS[arm] else [])]
-    plan.write_text(PLAN.format(seconds=60 * minutes, seed=seed, count=count, kinds=json.dumps(kinds)))
-    program = ["benchmarks.chaos", "torchft"] if arm == "torchft" else ["torchtitan_diloco", "chaos"]
+    plan.write_text(PLAN.format(seconds=60 * minutes, seed=seed, count=count))
+    program = ["benchmarks.chaos", "torchft"] if arm in TORCHFT else ["torchtitan_diloco", "chaos"]
     words = [str(CONFIG), "--plan", str(plan), "--job.name", name, *SETTINGS, *ARMS[arm]]
     environment = {**os.environ, "PYTHONPATH": str(REPO), "OMP_NUM_THREADS": "1"}
     before = psutil.cpu_times()
@@ -114,13 +119,16 @@ def run(arm: str, count: int, minutes: float, seed: int, folder: Path) -> dict[s
     figures = folder / "outputs" / name / "chaos.json"
     if not figures.exists():
         raise RuntimeError(f"{name} has measured nothing:\n{log.read_text()[-4000:]}")
-    return {**json.loads(figures.read_text()), "busy": busy(before, psutil.cpu_times())}
+    return at_the_pace(json.loads(figures.read_text())) | {"busy": busy(before, psutil.cpu_times())}
 
 
-def busy(before: Any, now: Any) -> float:
-    """Return the CPU utilization, excluding low-priority processes, which yield to others."""
-    spent = {kind: getattr(now, kind) - getattr(before, kind) for kind in ("user", "system", "nice", "idle")}
-    return (spent["user"] + spent["system"]) / sum(spent.values())
+def at_the_pace(figures: Mapping[str, Any]) -> dict[str, Any]:
+    """Restate the goodput at the paced step time.
+
+    `chaos` takes each island's median step, which would hide a cost that an arm pays in every step.
+    """
+    possible = round(ISLANDS * TOKENS_PER_STEP * figures["wall_s"] / PACE_S)
+    return {**figures, "possible": possible, "goodput": figures["committed"] / possible}
 
 
 def torchft(file: str, plan_file: str, overrides: Sequence[str]) -> None:
@@ -137,7 +145,11 @@ def torchft(file: str, plan_file: str, overrides: Sequence[str]) -> None:
         return
     events = {i: list(EventTail(folder / f"island-{i}" / "events.jsonl").read()) for i in request.ranks}
     anew = count_shares(events)
-    found = measure(events, chaos.done, chaos.began, chaos.ended, 1, dict.fromkeys(events, SYNC_EVERY))
+    semi_sync = request.config.semi_sync
+    every = dict.fromkeys(events, semi_sync.sync_every)
+    found = measure(
+        events, chaos.done, chaos.began, chaos.ended, semi_sync.fragments, every, semi_sync.overlap
+    )
     if anew > chaos.began:
         found.problems.append(f"all islands were gone at once: {anew - chaos.began:.0f} s of training lost")
     (folder / "chaos.json").write_text(json.dumps(found.to_json()))
@@ -177,7 +189,7 @@ def count_shares(events: Mapping[int, Sequence[Event]]) -> float:
 
 def judge(arm: str, figures: Mapping[str, Any]) -> str:
     """Return the verdict, or an empty string if the arm has no target."""
-    if figures["problems"] and arm != "torchft":
+    if figures["problems"] and arm not in TORCHFT:
         return "MISSED"
     if arm not in TARGETED:
         return ""
@@ -192,7 +204,7 @@ def cells(arm: str, count: int, figures: Mapping[str, Any]) -> dict[str, str]:
         "arm": arm,
         "faults": f"{brought}" if brought == count else f"{brought} of {count}",
         "goodput": f"{figures['goodput']:.1%}",
-        "the faults left": f"{figures['expected']:.1%}",
+        "bound": f"{figures['expected']:.1%}",
         f"points between (at most {POINTS:g})": f"{100 * (figures['expected'] - figures['goodput']):.1f}",
         f"longest gap, s (at most {GAP_S:g})": ", ".join(
             f"{kind} {gap:.1f}" for kind, gap in sorted(figures["gap_s"].items())
@@ -203,34 +215,39 @@ def cells(arm: str, count: int, figures: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def parse_arm(word: str) -> tuple[str, int]:
-    arm, _, count = word.partition(":")
-    if arm not in ARMS or not count.isdecimal() or int(count) == 0:
-        raise argparse.ArgumentTypeError(f"{word!r}: give ARM:FAULTS, with one of {', '.join(ARMS)}")
-    return arm, int(count)
+def store(path: Path, arm: str, figures: Mapping[str, Any]) -> None:
+    stored = json.loads(path.read_text()) if path.exists() else {}
+    stored[arm] = {"version": __version__, **figures}
+    path.write_text(json.dumps(stored, indent=1) + "\n")
 
 
 def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument(
-        "--arms", nargs="+", type=parse_arm, metavar="ARM:FAULTS",
-        default=[("hub", 10), ("hub", 20), ("hub", 30), ("gloo", 30), ("sync", 30), ("torchft", 30)],
-    )  # fmt: skip
+    parser.add_argument("--arms", nargs="+", choices=list(ARMS), default=[*TARGETED, *TORCHFT])
+    parser.add_argument("--faults", type=int, default=30, help="faults in each run")
     parser.add_argument(
         "--minutes", type=float, default=15.0, help="duration of each run once all islands train"
     )
     parser.add_argument("--seed", type=int, default=1, help="seed of the fault schedule")
     parser.add_argument("--folder", type=Path, help="keep the runs in this folder (default: delete them)")
+    parser.add_argument(
+        "--results", type=Path, help="JSON file in which each finished arm replaces its entry"
+    )
     options = parser.parse_args(argv)
-    print(f"command: {shlex.join(['python', '-m', 'benchmarks.chaos', *argv])}")
-    print(f"machine: {machine()}; {options.minutes:g} minutes, seed {options.seed}", flush=True)
+    require_counts(parser, options, "faults")
+    setup = {"command": shlex.join(["python", "-m", "benchmarks.chaos", *argv]), "machine": machine()}
+    print(f"command: {setup['command']}")
+    print(f"machine: {setup['machine']}; {options.minutes:g} minutes, seed {options.seed}", flush=True)
     rows = []
     with tempfile.TemporaryDirectory() as temporary:
         folder = (options.folder or Path(temporary)).resolve()
         folder.mkdir(parents=True, exist_ok=True)
-        for arm, count in options.arms:
-            rows.append(cells(arm, count, run(arm, count, options.minutes, options.seed, folder)))
+        for arm in options.arms:
+            figures = run(arm, options.faults, options.minutes, options.seed, folder)
+            rows.append(cells(arm, options.faults, figures))
             print("; ".join(f"{column}: {cell}" for column, cell in rows[-1].items()), flush=True)
+            if options.results is not None:
+                store(options.results, arm, setup | figures)
     print(f"\n| {' | '.join(rows[0])} |\n|{'---|' * len(rows[0])}")
     for row in rows:
         print(f"| {' | '.join(row.values())} |")

@@ -5,6 +5,7 @@ import os
 import platform
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -18,6 +19,12 @@ def machine() -> str:
     model = names[0].split(":")[1].strip() if names else "CPU"
     load = ", ".join(f"{x:.1f}" for x in os.getloadavg())
     return f"{platform.machine()} {model}, {len(os.sched_getaffinity(0))} cores, load average {load}"
+
+
+def busy(before: Any, now: Any) -> float:
+    """Return the CPU utilization between two ``psutil.cpu_times()``, without processes of low priority, which yield."""
+    spent = {kind: getattr(now, kind) - getattr(before, kind) for kind in ("user", "system", "nice", "idle")}
+    return (spent["user"] + spent["system"]) / sum(spent.values())
 
 
 def order_of_turns(pairs: int) -> list[tuple[int, int]]:

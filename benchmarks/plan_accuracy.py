@@ -34,7 +34,7 @@ def runs(pattern: str) -> list[dict[str, Any]]:
 def cases() -> Iterator[tuple[dict[str, Any], Scenario]]:
     """Yield each measured run with its description for the planner."""
     for run in runs("wan.json"):
-        if run["arm"] != "torchft":
+        if not run["arm"].startswith("torchft"):
             yield run, scenario(run, run["settings"], run["pace_s"])
     for run in runs("gossip_wan*.json"):
         if run["fail_every"]:

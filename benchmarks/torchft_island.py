@@ -14,13 +14,16 @@ exchange and outer optimizer are upstream's, unchanged, with these additions:
 Upstream's quantization (``should_quantize``) needs an accelerator, so deltas are always float32.
 
 With ``checkpoint.enable``, islands may leave and rejoin. The remaining islands commit without them, and a returning
-island copies the model and optimizer from a peer, since nothing is written to disk. In this mode commits also produce
-``round`` events, whose ``tokens`` count only this island.
+island copies the model and optimizer from a peer, since nothing is written to disk.
 
-``inner`` events are written to the same place as ours. The environment must be that of a single rank, with MASTER_ADDR
-set to this island's address.
+``inner`` and ``round`` events are written to the same place as ours. The ``tokens`` of a round are this island's alone. They
+are counted as our token account counts them: a step is lost if a result, a failed commit or a heal overwrites it before it is
+sent, even if ``mix_alpha`` keeps a share of it.
+
+The environment must be that of a single rank, with MASTER_ADDR set to this island's address.
 """
 
+import hashlib
 import logging
 import os
 import socket
@@ -48,7 +51,6 @@ from torchtitan.trainer import Trainer
 
 from torchtitan_diloco.config.load import load_config, take_config_file
 from torchtitan_diloco.configure import trainer_config
-from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.observe.events import INCARNATION, Trace
 from torchtitan_diloco.process import die_with_parent
 from torchtitan_diloco.titan import cpu
@@ -84,12 +86,12 @@ class PacedTrainer(FaultTolerantTrainer):
         self.metrics_processor.tokens_per_step = training.local_batch_size * training.seq_len
         # Hooks run in the order of their registration, and DiLoCo's comes when training begins.
         self.optimizers.register_step_post_hook(self._rest)
-        self._slot: int | None = None  # committed in this step
-        if config.checkpoint.enable:
-            # The only place where torchft reports a slot's outcome.
-            commits = logging.getLogger("torchft_commits")
-            commits.setLevel(logging.INFO)
-            commits.addFilter(self._note_commit)
+        self._vote: tuple[int, bool] | None = None  # this step's slot, and whether it was committed
+        self._unsent = [0] * config.fault_tolerance.num_fragments  # own steps in each fragment's weights
+        # The only place where torchft reports a slot's outcome.
+        commits = logging.getLogger("torchft_commits")
+        commits.setLevel(logging.INFO)
+        commits.addFilter(self._note_commit)
 
     def train(self) -> None:
         build = upstream.maybe_semi_sync_training
@@ -118,9 +120,7 @@ class PacedTrainer(FaultTolerantTrainer):
         self.trace.step = self.step
         version = self.ft_manager.manager.current_step()
         super().train_step(data_iterator)
-        if self._slot is not None:
-            self._trace_round(self._slot, healed=self._slot != version)
-            self._slot = None
+        self._account_for_step(version)
         self.metrics_processor.end_step(time.monotonic() - self._began)
 
     def _rest(self, *_: Any) -> None:
@@ -128,24 +128,39 @@ class PacedTrainer(FaultTolerantTrainer):
         self._rested = time.monotonic()
 
     def _note_commit(self, record: Any) -> bool:
-        self._slot = record.step if record.commit_result else None
+        self._vote = (record.step, record.commit_result)
         return False  # no human-readable message
 
-    def _trace_round(self, slot: int, healed: bool) -> None:
-        """Log a round. If ``healed``, the island's own progress is lost and its delta is a copy of the donor's."""
-        config, seconds = self.config, time.monotonic() - self._rested
-        steps = config.fault_tolerance.sync_steps // len(self.fragments)
-        tokens = 0 if healed else steps * self.metrics_processor.tokens_per_step
+    def _account_for_step(self, version: int) -> None:
+        """Count the step in every fragment, and log its slot. ``version`` is the manager's step before it."""
+        slot, committed = self._vote or (None, False)
+        self._vote = None
+        healed = self.ft_manager.manager.current_step() != version + committed
+        self._unsent = [0 if healed else steps + 1 for steps in self._unsent]
+        if slot is None:
+            return
+        fragment = slot % len(self.fragments)
+        if committed:
+            self._trace_round(slot, self._unsent[fragment] - self.config.fault_tolerance.fragment_sync_delay)
+        self._unsent[fragment] = 0  # a failed commit restores the global parameters too
+
+    def _trace_round(self, slot: int, steps: int) -> None:
+        """Log a committed slot, whose delta held ``steps`` of this island's own steps."""
+        seconds = time.monotonic() - self._rested
+        fragment = slot % len(self.fragments)
+        digest = hashlib.sha256()
+        for tensor in self.fragments[fragment].original_parameters.values():
+            digest.update(tensor.detach().view(torch.uint8).numpy())
         self.trace.event(
             "round",
             round=slot,
-            fragment=slot % len(self.fragments),
+            fragment=fragment,
             version=slot + 1,
-            tokens=tokens,
+            tokens=steps * self.metrics_processor.tokens_per_step,
             exchange_s=seconds,
             stall_s=seconds,
             committed=True,
-            digest=Replica(self.model_parts, ()).digest(),
+            digest=digest.hexdigest(),
         )
 
 

@@ -1,32 +1,54 @@
 """The benchmark of runs under faults: its command line, how upstream's commits are counted, and its verdicts."""
 
+import json
 from typing import Any
 
 import pytest
 
 from benchmarks import chaos as benchmark
+from torchtitan_diloco.config.load import load_config
 
 
 def figures(**other: Any) -> dict[str, Any]:
     return {"goodput": 0.9, "expected": 0.94, "gap_s": {"kill": 5.9}, "problems": [], "busy": 0.4} | other
 
 
-@pytest.mark.parametrize("wrong", ["pigeon:3", "hub", "hub:0", "hub:many"])
-def test_an_arm_is_a_way_to_train_and_a_number_of_faults(wrong, capsys):
-    assert benchmark.parse_arm("gloo:30") == ("gloo", 30)
+@pytest.mark.parametrize("wrong", [["--arms", "pigeon"], ["--faults", "0"]])
+def test_a_wrong_flag_is_refused(wrong, capsys):
     with pytest.raises(SystemExit) as stopped:
-        benchmark.main(["--arms", wrong])
-    assert stopped.value.code == 2 and wrong in capsys.readouterr().err
+        benchmark.main(wrong)
+    assert stopped.value.code == 2 and wrong[0] in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("arm", benchmark.ARMS)
+def test_every_arm_is_valid_and_ours_keep_their_overlap(arm):
+    config = load_config(benchmark.CONFIG, [*benchmark.SETTINGS, *benchmark.ARMS[arm]]).config
+    assert config.semi_sync.keeps_overlap == (arm in benchmark.TARGETED)
+
+
+def test_an_arm_with_slow_steps_has_the_same_denominator_as_the_others():
+    slow = {"wall_s": 100.0, "committed": 19_200, "possible": 19_200, "goodput": 1.0}
+    assert benchmark.at_the_pace(slow) == slow | {"possible": 3 * 100 * 128, "goodput": 0.5}
+
+
+def test_a_rerun_replaces_only_its_own_arm_in_the_results(tmp_path, monkeypatch):
+    path = tmp_path / "chaos.json"
+    for arms, goodput in ((["diloco", "torchft"], 0.9), (["diloco"], 0.92)):
+        measured = figures(goodput=goodput, faults={"kill": 30})
+        monkeypatch.setattr(benchmark, "run", lambda *_, measured=measured: measured)
+        assert benchmark.main(["--arms", *arms, "--results", str(path)]) == 0
+    stored = json.loads(path.read_text())
+    assert {arm: row["goodput"] for arm, row in stored.items()} == {"diloco": 0.92, "torchft": 0.9}
 
 
 @pytest.mark.parametrize(
     "arm, other, verdict",
     [
-        ("hub", {}, "met"),
-        ("hub", {"goodput": 0.88}, "MISSED"),
-        ("gloo", {"gap_s": {"kill": 1.1, "freeze": 6.1}}, "MISSED"),
-        ("gloo", {"goodput": 0.88, "busy": 0.7}, "not resolved: the machine is too busy"),
-        ("gloo", {"problems": ["2 digests"], "busy": 0.7}, "MISSED"),
+        ("decoupled", {}, "met"),
+        ("decoupled", {"goodput": 0.88}, "MISSED"),
+        ("diloco", {"gap_s": {"kill": 1.1, "freeze": 6.1}}, "MISSED"),
+        ("diloco", {"goodput": 0.88, "busy": 0.7}, "not resolved: the machine is too busy"),
+        ("diloco", {"problems": ["2 digests"], "busy": 0.7}, "MISSED"),
         ("sync", {"goodput": 0.1}, ""),
         ("sync", {"problems": ["2 digests"]}, "MISSED"),
         ("torchft", {"problems": ["2 digests"]}, ""),
