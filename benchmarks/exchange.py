@@ -1,7 +1,6 @@
 """Compare the duration of one slot with TorchFT's stock ``DiLoCo``: two islands on loopback, identical tensors.
 
     python -m benchmarks.exchange                       # fp32 and int8 against stock: about 3 minutes, 10 GB
-    python -m benchmarks.exchange --cost                # CPU seconds per exchanged MB of every codec: about 2 minutes
 
 The model is Llama-like, with 50 million parameters in 199 tensors. There is one fragment and no overlap, so training
 blocks during the slot. Our side is the production path (method, gloo transport and Lighthouse, from snapshot to scatter,
@@ -52,9 +51,6 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--wire", default="fp32,int8", help="wire formats to compare with stock")
     parser.add_argument("--pairs", type=int, default=24, help="pairs of slots per wire format")
-    parser.add_argument(
-        "--cost", action="store_true", help="measure CPU seconds per MB for every codec instead"
-    )
     parser.add_argument("--layers", type=int, default=Shape().layers, help="number of model layers")
     arguments = parser.parse_args(argv)
     require_counts(parser, arguments, "pairs", "layers")
@@ -145,14 +141,6 @@ def judge(low: float, high: float, limit: float) -> str:
     return "MISSED" if low > limit else "not resolved: the interval holds it"
 
 
-def cost(slots: Sequence[Slot]) -> float:
-    """Median CPU seconds of one island for each MB that it sends."""
-    return statistics.median(s.cpu / (s.sent / MB) for s in slots)
-
-
-# ---- the two measurements --------------------------------------------------------------------------------------------
-
-
 def compare(wire: str, arguments: argparse.Namespace, shape: Shape) -> None:
     """Print the comparison with stock for one wire format."""
     with sides(["stock", wire, "gloo"], shape) as (stock, ours, gloo):
@@ -194,17 +182,6 @@ def compare(wire: str, arguments: argparse.Namespace, shape: Shape) -> None:
     print(f" for {whole / MB:.0f} MB")
 
 
-def costs(arguments: argparse.Namespace, shape: Shape) -> None:
-    """Print the CPU seconds per MB of every codec, plain gloo and stock."""
-    print(f"\n{'':24} {'MB sent':>8} {'CPU s a slot':>13} {'CPU ms / MB':>12} {'slot s':>8}")
-    for kind in ("gloo", "stock", *WIRES):
-        with sides([kind], shape) as (side,):
-            slots = [side.turn() for _ in range(max(3, arguments.pairs // 4))]
-        name = {"gloo": "plain gloo, float32", "stock": "stock DiLoCo, float32"}.get(kind, f"ours, {kind}")
-        cpu, wall = (statistics.median(getattr(s, field) for s in slots) for field in ("cpu", "wall"))
-        print(f"{name:24} {slots[0].sent / MB:8.1f} {cpu:13.3f} {1000 * cost(slots):12.2f} {wall:8.3f}")
-
-
 def main(argv: Sequence[str]) -> int:
     arguments = parse(argv)
     os.environ["OMP_NUM_THREADS"] = "1"
@@ -216,11 +193,8 @@ def main(argv: Sequence[str]) -> int:
     print(f"command: {shlex.join(['python', '-m', 'benchmarks.exchange', *argv])}")
     print(f"machine: {machine()}")
     print(f"torch {torch.__version__}, Python {platform.python_version()}, torchft {version('torchft')}")
-    if arguments.cost:
-        costs(arguments, shape)
-    else:
-        for wire in arguments.wire:
-            compare(wire, arguments, shape)
+    for wire in arguments.wire:
+        compare(wire, arguments, shape)
     return 0
 
 

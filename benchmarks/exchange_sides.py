@@ -147,7 +147,6 @@ class Ours(Island):
             CodecConfig,
             IslandConfig,
             LighthouseConfig,
-            MergeConfig,
             OuterConfig,
             SemiSyncConfig,
             TransportConfig,
@@ -163,7 +162,7 @@ class Ours(Island):
         from torchtitan_diloco.outer.kernels.jit import want
         from torchtitan_diloco.semi_sync import Setup, make_method
 
-        wire, _, rule = job.kind.removesuffix(UNGUARDED).partition("+")  # such as "fp32+rda"
+        wire = job.kind.removesuffix(UNGUARDED)
         guard = GuardConfig(mode="off" if job.kind.endswith(UNGUARDED) else "reject")
         if guard.mode == "off":  # the check for NaN alone needs only a sum
             delta.square_norm = lambda tile: abs(tile.sum().item())
@@ -181,7 +180,6 @@ class Ours(Island):
                     num_islands=ISLANDS,
                     outer=OuterConfig(**OUTER),  # type: ignore[arg-type]
                     codec=CodecConfig(wire=wire),
-                    merge=MergeConfig(method=rule or "mean"),
                     guard=guard,
                 ),
                 steps=1_000_000,

@@ -1,7 +1,6 @@
 """Tune and compare methods by held-out loss, with all islands in one process. Run the same command to resume.
 
 tune          the arms of benchmarks.study, on its model and text; writes the settings that it reads
-ideas         prototypes from the literature against their baselines, on the character model
 momentum      where high outer momentum starts to do harm
 rules         the merge rules against the mean
 rules-mixed   the same with different text per island
@@ -16,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.paired import require_counts
-from benchmarks.quality_study import ideas, momentum, rules
+from benchmarks.quality_study import momentum, rules
 from benchmarks.quality_study.arms import study_arms
 from benchmarks.quality_study.comparison import Arm, Budget, Comparison, Record, require_fair
 from benchmarks.quality_study.report import tuned_table
@@ -27,7 +26,7 @@ from benchmarks.study.tuning import BASE, TUNED, edge_warnings, search_problem
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import write_json
 
-BUDGETS = {"tune": Budget(12, 24, 0), "ideas": Budget(10, 10, 3)}
+BUDGETS = {"tune": Budget(12, 24, 0)}
 BUDGETS |= dict.fromkeys(("rules", "rules-mixed"), Budget(12, 24, 3))
 UNTUNED = Budget(0, 0, 3)
 
@@ -35,7 +34,7 @@ UNTUNED = Budget(0, 0, 3)
 def parse(argv: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     commands = parser.add_subparsers(dest="experiment", required=True)
-    for name in ("tune", "ideas", "momentum", "rules", "rules-mixed"):
+    for name in ("tune", "momentum", "rules", "rules-mixed"):
         command = commands.add_parser(name, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
         add, budget = command.add_argument, BUDGETS.get(name, UNTUNED)
         command.set_defaults(**vars(budget))
@@ -88,7 +87,7 @@ def experiment(args: argparse.Namespace) -> tuple[Workload, list[Arm]]:
     )
     if args.experiment == "rules-mixed":
         return replace(characters, texts=(args.text, KJV)), rules.ARMS
-    arms = {"ideas": ideas.ARMS, "momentum": momentum.ARMS, "rules": rules.ARMS}
+    arms = {"momentum": momentum.ARMS, "rules": rules.ARMS}
     return characters, arms[args.experiment]
 
 

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 
 from benchmarks.paired import machine
-from benchmarks.quality_study.prototypes import without_prototype
 from benchmarks.quality_study.search import Point, Position, Refinement, Search
 from benchmarks.quality_study.settings import Settings
 from benchmarks.quality_study.training import Run, train
@@ -104,7 +103,7 @@ class Comparison:
         if (recorded := self.results.get("design", "another design")) != design:
             raise UserError(f"{path} was measured with {recorded}; name another file")
         for arm in arms:  # reject bad settings before the first run
-            workload.config(without_prototype(arm.at(arm.start)))
+            workload.config(arm.at(arm.start))
         self.records = [Record(arm, self._row(arm)) for arm in arms]
 
     def _row(self, arm: Arm) -> dict[str, Any]:

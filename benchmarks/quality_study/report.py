@@ -6,7 +6,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from benchmarks.quality_study import ideas, momentum, rules
+from benchmarks.quality_study import momentum, rules
 from benchmarks.quality_study.comparison import read_results, require_fair
 from benchmarks.quality_study.search import MOMENTUM, OUTER_LR
 from torchtitan_diloco.errors import UserError
@@ -67,16 +67,6 @@ def tuned_table(results: Results) -> str:
     )
 
 
-def idea_table(results: Results) -> str:
-    require_fair(results)
-    rows = []
-    for idea, base in ideas.PAIRS:
-        losses, others = (results[arm.name]["losses"] for arm in (idea, base))
-        verdict = f"{change(losses, others)}, {order(losses, others)}"
-        rows.append([idea.name, with_range(losses), base.name, with_range(others), verdict])
-    return markdown(["Idea", "Loss (range)", "Baseline", "Loss (range)", "Change"], rows)
-
-
 def momentum_table(results: Results) -> str:
     """Compare outer settings with the advised ones. Bold marks a loss outside the range of their seeds."""
     require_fair(results)
@@ -106,16 +96,6 @@ def rule_table(same: Results, mixed: Results) -> str:
     )
 
 
-def ablation_table(results: Results) -> str:
-    """Tabulate the results of ``gossip_ablation``. Gaps compare runs with the same seed."""
-    rows = []
-    for name, row in results.items():
-        seeds = [100 * (a / b - 1) for a, b in zip(row["losses"], row["diloco_losses"], strict=True)]
-        gap = f"{fmean(seeds):+.1f}% ({min(seeds):+.1f} to {max(seeds):+.1f})"
-        rows.append([name, f"{fmean(row['losses']):.3f}", f"{fmean(row['diloco_losses']):.3f}", gap])
-    return markdown(["Variant", "Loss", "DiLoCo", "Against DiLoCo (range)"], rows)
-
-
 def tables(folder: Path = RESULTS) -> list[str]:
     """Raises UserError for a missing or unfair file, and KeyError for a missing arm."""
 
@@ -125,7 +105,6 @@ def tables(folder: Path = RESULTS) -> list[str]:
     return [
         rule_table(arms("rules"), arms("rules_mixed")),
         momentum_table(arms("outer_momentum")),
-        ablation_table(arms("gossip_ablation")),
     ]
 
 
@@ -135,8 +114,6 @@ def main() -> None:
     folder = parser.parse_args().folder
     try:
         print("\n\n".join(tables(folder)))
-        if (prototypes := folder / "ideas.json").exists():
-            print("\n" + idea_table(dict(read_results(prototypes)["arms"])))
     except UserError as error:
         parser.error(str(error))
     except KeyError as error:

@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 from benchmarks.harness.virtual_hub import VirtualRun
 from benchmarks.quality_study.inner_loop import InnerLoop
 from benchmarks.quality_study.islands import IncompleteMerge, connected
-from benchmarks.quality_study.prototypes import PREFIX, Prototype, without_prototype
 from benchmarks.quality_study.workload import Workload
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.errors import Rejected, UserError
@@ -23,13 +22,12 @@ class Run(NamedTuple):
 
 
 def train(workload: Workload, settings: Mapping[str, Any], seed: int) -> Run:
-    """Train with dotted TOML keys, and any ``prototype.`` keys. The seed determines the weights and the batches.
+    """Train with dotted TOML keys. The seed determines the weights and the batches.
 
     Method "none" trains the first island only, and "sync" one model on the batches of all islands. A run that
     does not merge all its tokens counts as diverged.
     """
-    ideas = {key.removeprefix(PREFIX): value for key, value in settings.items() if key.startswith(PREFIX)}
-    config = workload.config(without_prototype(settings))
+    config = workload.config(settings)
     outer, data = config.semi_sync, workload.batches(config, seed)
     if data.shape[1] % outer.num_islands:
         raise UserError(
@@ -39,9 +37,7 @@ def train(workload: Workload, settings: Mapping[str, Any], seed: int) -> Run:
     data = data[:, :1] if outer.traits.standalone else data
     loop = InnerLoop(config, workload.replicas(config, data.shape[1], seed), data, workload.schedule(config))
     try:
-        if ideas:
-            tokens = Prototype(**ideas).train(outer, loop)
-        elif outer.method in ("none", "sync"):
+        if outer.method in ("none", "sync"):
             tokens = _train_one_model(loop)
         elif outer.traits.hub_clock:
             tokens = _train_decoupled(outer, loop)

@@ -72,7 +72,7 @@ def change_table(arms: Results) -> str:
 
 
 def tables(path: Path = COMMITTED) -> tuple[str, str]:
-    """Return the two tables for docs/measurements.md. Raises UserError unless the study is complete and fair."""
+    """Return the tables for docs/measurements.md and the README. Raises UserError unless the study is complete and fair."""
     stored = read_results(path)
     arms = stored["arms"]
     needed = [*METHODS, *(variant for _, variant, _ in CHANGES)]

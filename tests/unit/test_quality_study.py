@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.quality_study import gossip_ablation, report, rules
+from benchmarks.quality_study import report, rules
 from benchmarks.quality_study.__main__ import BASE, TUNED, parse, run
 from benchmarks.quality_study.arms import DECOUPLED, GOSSIP, study_arms
 from benchmarks.quality_study.inner_loop import InnerLoop
@@ -23,7 +23,6 @@ from torchtitan_diloco.island.muon import Muon, split_group
 MEAN = section("semi_sync", {"num_islands": 8, "outer.lr": 0.7, "outer.momentum": 0.8}) | {
     "optimizer.lr": 0.01
 }
-TWO_ISLANDS = MEAN | {"semi_sync.num_islands": 2}
 METHODS = {arm.name: arm.at(arm.start) for arm in rules.ARMS} | {
     "alone": {"semi_sync.num_islands": 8, "semi_sync.method": "none", "optimizer.lr": 0.01},
     "mean": MEAN,
@@ -41,10 +40,6 @@ semi_sync = {{ num_islands = 2, sync_every = 10 }}
 """
 ROWS = np.random.default_rng(0).integers(0, 8, (80, 17), dtype=np.uint8)
 DOMAIN = Domain(ROWS[:64], ROWS[64:])
-
-
-def assert_same_run(one, other):
-    assert one.tokens == other.tokens > 0 and one.loss == pytest.approx(other.loss, rel=1e-5)
 
 
 def test_batched_replicas_get_the_gradients_of_separate_models():
@@ -77,42 +72,6 @@ def test_the_docs_hold_the_tables_of_the_committed_results():
 def test_the_tuned_settings_name_every_arm():
     arms = study_arms(load_config(BASE).config)
     assert list(json.loads(TUNED.read_text())["arms"]) == [arm.name for arm in arms]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("method, mix2", [("mean", "global"), ("gossip", "pair")])
-def test_the_ablations_loop_matches_the_production_code(method, mix2):
-    loss = gossip_ablation.held_out_loss(gossip_ablation.Variant(mix2=mix2, size=SHORT.size), 1, KJV)
-    assert loss == pytest.approx(train(SHORT, METHODS[method], seed=1).loss, rel=1e-4)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "product, delay",
-    [({}, 0), ({"semi_sync.merge.method": "iso_c"}, 0), ({"semi_sync.method": "decoupled"}, 1)],
-)
-def test_the_baselines_of_the_prototypes_match_the_production_code(product, delay):
-    settings = TWO_ISLANDS | product
-    prototype = train(SHORT, settings | {"prototype.delay": delay}, seed=1)
-    assert_same_run(prototype, train(SHORT, settings, seed=1))
-
-
-@pytest.mark.slow
-def test_eager_updates_hide_the_delay_of_a_single_island():
-    settings = TWO_ISLANDS | {"semi_sync.num_islands": 1}
-    blocking, late, eager = (
-        train(SHORT, settings | {"prototype.delay": delay, "prototype.eager": is_eager}, seed=1).loss
-        for delay, is_eager in ((0, False), (4, False), (4, True))
-    )
-    assert eager == pytest.approx(blocking, rel=1e-5) and late != pytest.approx(blocking, rel=1e-5)
-
-
-@pytest.mark.slow
-def test_a_reset_in_every_round_leaves_only_the_nesterov_factor():
-    settings = TWO_ISLANDS | {"semi_sync.outer.lr": 0.5, "semi_sync.outer.momentum": 0.6}
-    plain = settings | {"semi_sync.outer.lr": 0.8, "semi_sync.outer.momentum": 0.0}
-    reset = train(SHORT, settings | {"prototype.reset_every": 1}, seed=1)
-    assert_same_run(reset, train(SHORT, plain, seed=1))
 
 
 @pytest.mark.slow

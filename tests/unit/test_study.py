@@ -144,8 +144,10 @@ def test_an_unfair_arm_stays_in_the_table_but_is_not_compared(change, problem):
 
 
 def test_the_docs_hold_the_tables_of_the_committed_results():
-    for table in tables.tables():
-        assert table in (tables.COMMITTED.parents[2] / "docs" / "measurements.md").read_text()
+    methods, variants = tables.tables()
+    repository = tables.COMMITTED.parents[2]
+    assert methods in (repository / "docs" / "measurements.md").read_text()
+    assert variants in (repository / "benchmarks" / "study" / "README.md").read_text()
 
 
 def test_the_manuals_tables_have_every_arm_and_refuse_an_unfair_one(tmp_path):
