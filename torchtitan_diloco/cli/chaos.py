@@ -125,7 +125,7 @@ def _print(console: Console, found: Goodput, chaos: FaultInjector, plan: Plan) -
     console.print(table)
     console.print(
         f"seed {plan.seed} | {found.wall_s:.0f} s | goodput {found.goodput:.1%}: {found.committed:,} tokens in committed "
-        f"slots of {found.possible:,} without faults; {found.expected:.1%} expected from the faults alone (inner "
+        f"slots of {found.possible:,} that could be trained; upper bound {found.expected:.1%} (inner "
         f"steps lost to faults: {found.undone_s:.1f} island-seconds) | waited for exchanges: {found.stall_s:.1f} s"
     )
     if found.wall_s < plan.duration_s:
