@@ -7,8 +7,8 @@ minutes, so a job has 480 of them. It has 24 steps and two fragments instead of 
 `--script` selects the job script: `recipe` has the 14B recipe's slurm.min_nodes, `default` needs all of its nodes, and `0.3`
 ends the job at any crash, as that release's script does.
 
-The sites have 16, 16 and 8 nodes, and links of 2, 1 and 0.5 Gbit/s. A start or restart takes five minutes, and noticing a dead
-node takes six more. A proxy fails for up to two hours. "Working" tokens leave out the hours of dead nodes.
+The sites have 16, 16 and 8 nodes, and links of 2, 1 and 0.5 Gbit/s. A start or restart takes five minutes, and noticing a
+dead node takes six more. A proxy fails for up to two hours. "Working" tokens leave out the hours of dead nodes.
 """
 
 import argparse

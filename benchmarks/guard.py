@@ -10,8 +10,8 @@ The first three train a one-layer character transformer in one process, with the
 clock (``harness.guarded_runs``). Except for gossip, they are deterministic and need no idle machine.
 
 ``healthy`` covers warm-up, tenfold differences in batch and speed, different data, a harder mixture, a stretch of hard
-documents, batches of one sequence, anchors that overshoot, joiners, outages, an amended H, a tenfold rate, islands that barely
-move, Muon, the codecs and the adaptive outer step. It repeats a sample with the guard off, and compares the digests.
+documents, batches of one sequence, anchors that overshoot, joiners, outages, an amended H, a tenfold rate, islands that
+barely move, Muon, the codecs and the adaptive outer step. It repeats a sample with the guard off, and compares the digests.
 
 ``recipe`` trains nothing: ``harness.loss_replay`` says what it models.
 
