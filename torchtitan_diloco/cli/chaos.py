@@ -104,8 +104,7 @@ def _report(
     events = {i: list(EventTail(folder / f"island-{i}" / "events.jsonl").read()) for i in islands}
     every = {i: for_island(config, i).island.own_sync_every or config.semi_sync.sync_every for i in islands}
     semi_sync = config.semi_sync
-    keeps_overlap = semi_sync.traits.hub_clock and semi_sync.decoupled.apply == "rebase"
-    lost_steps = 0 if keeps_overlap else semi_sync.overlap
+    lost_steps = 0 if semi_sync.keeps_overlap else semi_sync.overlap
     found = measure(events, chaos.done, chaos.began, chaos.ended, semi_sync.fragments, every, lost_steps)
     found.problems += [f"ledger: {problem}" for problem in audit_run([folder]).problems]
     tokens = token_fields(*accounts_of(read_folders(folder)).values())
@@ -126,7 +125,7 @@ def _print(console: Console, found: Goodput, chaos: FaultInjector, plan: Plan) -
     console.print(table)
     console.print(
         f"seed {plan.seed} | {found.wall_s:.0f} s | goodput {found.goodput:.1%}: {found.committed:,} tokens in committed "
-        f"slots of {found.possible:,} without faults; {found.expected:.1%} expected from the faults alone (inner "
+        f"slots of {found.possible:,} that could be trained; upper bound {found.expected:.1%} (inner "
         f"steps lost to faults: {found.undone_s:.1f} island-seconds) | waited for exchanges: {found.stall_s:.1f} s"
     )
     if found.wall_s < plan.duration_s:
