@@ -14,17 +14,22 @@ Settings = dict[str, Any]
 """Values by dotted TOML key."""
 
 
-def run_config(settings: Mapping[str, Any], base: Mapping[str, Any] | None = None) -> RunConfig:
-    """Apply ``settings`` to the tables of a TOML file, and validate the result as the trainer would. Raises UserError."""
-    tables = copy.deepcopy(dict(base or {}))
+def with_settings(base: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of the tables of a TOML file, with ``settings`` applied."""
+    tables = copy.deepcopy(dict(base))
     for key, value in settings.items():
         *path, name = key.split(".")
         table = tables
         for part in path:
             table = table.setdefault(part, {})
         table[name] = value
+    return tables
+
+
+def run_config(settings: Mapping[str, Any], base: Mapping[str, Any] | None = None) -> RunConfig:
+    """Apply ``settings`` to the tables of a TOML file, and validate the result as the trainer would. Raises UserError."""
     with tempfile.NamedTemporaryFile(suffix=".toml") as file:
-        tomli_w.dump(tables, file)
+        tomli_w.dump(with_settings(base or {}, settings), file)
         file.flush()
         return load_config(file.name).config
 

@@ -4,7 +4,8 @@
     python -m benchmarks.speed_up virtual --results FILE   # tune and measure on the virtual clock
     sudo .venv/bin/python -m benchmarks.speed_up real --results FILE    # confirm with real trainers, on an idle machine
 
-Run a command again to resume. Training needs Debian's dict-gcide and a C++ compiler. README.md beside this file has the method.
+Run a command again to resume. Training needs Debian's dict-gcide and a C++ compiler.
+README.md beside this file has the method.
 """
 
 import argparse
@@ -21,14 +22,24 @@ from torchtitan_diloco.errors import UserError
 
 
 def parse(argv: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("train", nargs="?", choices=["virtual", "real"], help="train the runs that the results lack")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "train", nargs="?", choices=["virtual", "real"], help="train the runs that the results lack"
+    )
     parser.add_argument("--results", type=Path, default=PUBLISHED, help="the file of finished runs")
     parser.add_argument(
-        "--cases", type=int, nargs="+", choices=range(len(report.CASES)), help="only these rows, counted from 0"
+        "--cases",
+        type=int,
+        nargs="+",
+        choices=range(len(report.CASES)),
+        help="only these rows, counted from 0",
     )
     parser.add_argument("--pace", type=float, default=0.1, help="seconds per step of the fastest real island")
-    parser.add_argument("--plot", type=Path, help="write the figure to this file; needs the `benchmarks` extra")
+    parser.add_argument(
+        "--plot", type=Path, help="write the figure to this file; needs the `benchmarks` extra"
+    )
     return parser.parse_args(argv)
 
 
@@ -64,7 +75,10 @@ def main(argv: Sequence[str]) -> int:
         print(f"error: {error}", file=sys.stderr)
         return 2
     except NotRun:
-        print(f"error: --plot: {options.results} lacks the runs with real trainers; run `real` first", file=sys.stderr)
+        print(
+            f"error: --plot: {options.results} lacks the runs with real trainers; run `real` first",
+            file=sys.stderr,
+        )
         return 2
     return 0
 

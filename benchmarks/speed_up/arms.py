@@ -62,7 +62,9 @@ class Arm:
     def compute(self) -> float:
         """The islands' compute, as a multiple of the fastest island's."""
         jobs = queue_calendar(STEPS) if self.queued else [[(0, STEPS)]] * len(self.slowdowns)
-        return sum(allocated(own) / slowdown for own, slowdown in zip(jobs, self.slowdowns, strict=True)) / STEPS
+        return (
+            sum(allocated(own) / slowdown for own, slowdown in zip(jobs, self.slowdowns, strict=True)) / STEPS
+        )
 
 
 THREE_SPEEDS = (1.0, 1.5, 2.0)
@@ -86,13 +88,29 @@ class Search:
 SEARCHES = {
     "alone": Search(
         [{RATE: 0.0056}, {RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.3, "semi_sync.sync_every": 20}],
-        {RATE: RATES, MOMENTUM: MOMENTA, OUTER_RATE: OUTER_RATES, "semi_sync.sync_every": (5, 10, 20, 60, 120)},
+        {
+            RATE: RATES,
+            MOMENTUM: MOMENTA,
+            OUTER_RATE: OUTER_RATES,
+            "semi_sync.sync_every": (5, 10, 20, 60, 120),
+        },
     ),
     "ours": Search(
-        [{RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.3}], {RATE: RATES, MOMENTUM: MOMENTA, OUTER_RATE: OUTER_RATES}
+        [{RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.3}],
+        {RATE: RATES, MOMENTUM: MOMENTA, OUTER_RATE: OUTER_RATES},
     ),
     "torchft": Search(
-        [{RATE: 0.0056, OUTER_RATE: 0.8, MOMENTUM: 0.7, "fragments": 20, "turn": 6, "hidden": 1.0, "alpha": 0.5}],
+        [
+            {
+                RATE: 0.0056,
+                OUTER_RATE: 0.8,
+                MOMENTUM: 0.7,
+                "fragments": 20,
+                "turn": 6,
+                "hidden": 1.0,
+                "alpha": 0.5,
+            }
+        ],
         {
             "turn": (6, 12, 18, 30),
             MOMENTUM: MOMENTA,
@@ -176,7 +194,11 @@ class Run:
                 "transport.kind": "gloo",
             }
         elif OUTER_RATE in self.settings:
-            method = {"semi_sync.method": "diloco", "semi_sync.outer.adaptive": True, "semi_sync.found": "any"}
+            method = {
+                "semi_sync.method": "diloco",
+                "semi_sync.outer.adaptive": True,
+                "semi_sync.found": "any",
+            }
         else:
             method = {"semi_sync.method": "none"}
         length = {"training.steps": steps, "lr_scheduler.warmup_steps": math.ceil(WARM_UP * steps)}

@@ -49,8 +49,9 @@ class Comparison:
         return self._climb(tuned, TUNING_STEPS[arm.method], search.starts, search.ladders)
 
     def settings(self, arm: Arm, steps: int) -> Point:
-        """Return the result of the search, with the best inner rate for these islands and this length."""
-        return self._climb(arm, steps, [self.search(arm)[0]], {RATE: RATES})[0]
+        """Return the result of the search. A baseline also gets its best inner rate for this length."""
+        best = self.search(arm)[0]
+        return best if arm.method == "ours" else self._climb(arm, steps, [best], {RATE: RATES})[0]
 
     def _climb(self, arm: Arm, steps: int, starts: Sequence[Point], ladders: dict) -> tuple[Point, int]:
         def loss(point: Point) -> float:
@@ -91,7 +92,10 @@ class Comparison:
 
         def over(seeds: slice) -> float:
             own, shorter, longer = (
-                (fmean(each["time"] for each in outcomes[seeds]), fmean(each["loss"] for each in outcomes[seeds]))
+                (
+                    fmean(each["time"] for each in outcomes[seeds]),
+                    fmean(each["loss"] for each in outcomes[seeds]),
+                )
                 for outcomes in runs
             )
             return time_for(own[1], shorter, longer) / own[0]

@@ -55,7 +55,9 @@ def settings_table(comparison: Comparison) -> Iterator[str]:
     for arm in (FLEET, ALONE, TORCHFT, arms.TORCHFT_SLOW_LINK):
         with suppress(NotRun):
             best, trials = comparison.search(arm)
-            settings = ", ".join(f"{key.removeprefix('semi_sync.')} = {value:g}" for key, value in best.items())
+            settings = ", ".join(
+                f"{key.removeprefix('semi_sync.')} = {value:g}" for key, value in best.items()
+            )
             yield f"| {arm.name} | {trials} | {settings} |"
 
 
@@ -66,17 +68,25 @@ def plot(comparison: Comparison, path: Path) -> None:
     figure = Figure(figsize=(7.5, 3.8), layout="constrained")
     panel = figure.subplots()
     target = comparison.loss(REAL, FLEET, STEPS)
-    names = {FLEET: "Three islands, this package", TORCHFT: "Three islands, TorchFT", ALONE: "The fastest island alone"}
+    names = {
+        FLEET: "Three islands, this package",
+        TORCHFT: "Three islands, TorchFT",
+        ALONE: "The fastest island alone",
+    }
     for color, (arm, name) in enumerate(names.items()):
         lengths = [STEPS] if arm == FLEET else comparison.bracket(REAL, FLEET, STEPS, arm)
         for length in lengths:
             curves = [np.array(outcome["curve"]).T for outcome in comparison.outcomes(REAL, arm, length)]
             times = np.mean([time for time, _ in curves], axis=0) / STEPS
             losses = np.mean([loss for _, loss in curves], axis=0)
-            panel.plot(times, losses, f"C{color}-o", markevery=[-1], label=name if length == lengths[0] else None)
+            panel.plot(
+                times, losses, f"C{color}-o", markevery=[-1], label=name if length == lengths[0] else None
+            )
         if arm != FLEET:
             ratio = comparison.ratio(REAL, FLEET, STEPS, arm).mean
-            reached = ratio * np.mean([each["time"] for each in comparison.outcomes(REAL, FLEET, STEPS)]) / STEPS
+            reached = (
+                ratio * np.mean([each["time"] for each in comparison.outcomes(REAL, FLEET, STEPS)]) / STEPS
+            )
             panel.plot(reached, target, f"C{color}|", markersize=12)
             panel.annotate(
                 f"{ratio:.2f} times as long", (reached, target), (0, -20 - 12 * (color - 1)),

@@ -6,7 +6,10 @@ Point = dict[str, float]
 
 
 def climb(
-    starts: Sequence[Point], ladders: Mapping[str, Sequence[float]], trials: int, loss: Callable[[Point], float]
+    starts: Sequence[Point],
+    ladders: Mapping[str, Sequence[float]],
+    trials: int,
+    loss: Callable[[Point], float],
 ) -> tuple[Point, int]:
     """From the best of ``starts``, move one key at a time to a neighbouring value, for as long as the loss falls.
 

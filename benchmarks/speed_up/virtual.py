@@ -145,11 +145,15 @@ def _with_torchft(run: Run, learners: Sequence[Learner]) -> tuple[Weights, float
         sync = learner.config.semi_sync
         fragments = row_fragments(learner.weights, sync.fragments)
         outer = [
-            torch.optim.SGD(each.parameters(), sync.outer.lr, sync.outer.momentum, nesterov=sync.outer.momentum > 0)
+            torch.optim.SGD(
+                each.parameters(), sync.outer.lr, sync.outer.momentum, nesterov=sync.outer.momentum > 0
+            )
             for each in fragments
         ]
         options = {"fragment_sync_delay": sync.overlap, "fragment_update_alpha": sync.mix_alpha}
-        with DiLoCo(_manager(all_reduces), fragments, learner.optimizer, outer, sync.sync_every, **options) as diloco:
+        with DiLoCo(
+            _manager(all_reduces), fragments, learner.optimizer, outer, sync.sync_every, **options
+        ) as diloco:
             for step in range(1, learner.config.training.steps + 1):
                 clock.sleep(slowdown)
                 learner.train(step)
