@@ -28,7 +28,7 @@ from torchtitan_diloco.config.validation.titan_version import require_supported
 from torchtitan_diloco.data.reading.checks import corpus_problems, document_warnings, initial_load_warnings
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
-from torchtitan_diloco.planning.batches import estimated_shares, share_warnings
+from torchtitan_diloco.planning.batches import adaptive_step_notes, estimated_shares, share_warnings
 from torchtitan_diloco.planning.display import share_lines
 from torchtitan_diloco.planning.epochs import (
     epoch_warnings,
@@ -129,13 +129,13 @@ def _model_problems(resolved: Resolved) -> list[str]:
             # An island with its own environment may have another TorchTitan, and checks at startup.
             if not (view.slurm.python or view.slurm.image or view.island.id in elsewhere):
                 require_supported(view)
-        shape = _checked_shape(resolved.config)
+        shape = checked_shape(resolved.config)
     except UserError as e:
         return [str(e)]
     return [problem for view in _views(resolved) for problem in shape_problems(view, shape)]
 
 
-def _checked_shape(config: RunConfig) -> Shape:
+def checked_shape(config: RunConfig) -> Shape:
     """Check the shape and the fragments. Building the model takes seconds, so use the catalog where it suffices."""
     sync, flavor = config.semi_sync, flavor_shape(config.model.name, config.model.flavor)
     partitioned = not (sync.traits.standalone or sync.traits.per_step)
@@ -217,5 +217,5 @@ def remarks(resolved: Resolved) -> Iterator[Text]:
                 f"it can exchange with the others; there are {', '.join(known)}",
                 style="bold yellow",
             )
-    for note in resolved.notes:
+    for note in (*resolved.notes, *adaptive_step_notes(config, shares)):
         yield Text(f"note: {note}", style="yellow")

@@ -6,6 +6,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.planning.batches import Batch, Share
 from torchtitan_diloco.planning.epochs import source_lines
 from torchtitan_diloco.planning.estimate import Estimate
@@ -33,8 +34,11 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console) -> None:
     for row in {
         "Model": f"{plan.parameters:,} parameters",
         "Utilization": f"{plan.utilization:.1%}",
+        "Merged": _merged(plan),
+        "Overwritten": _overwritten(plan),
         "Bottleneck": plan.bottleneck,
         "Sync interval": interval,
+        "Delay": _delay(plan),
         "One exchange": causes and f"{duration(sum(plan.exchange_s.values()))}: {causes}",
         "Merge rule": plan.merge_core_s and merging,
         "Traffic": f"{size(plan.bytes_sent)} sent and {size(plan.bytes_received)} received per island and sync "
@@ -67,7 +71,9 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console) -> None:
         *(f"warning: {warning}" for warning in plan.warnings),
         f"\nRecommended: {settings}",
         f"  {advice.utilization:.1%} utilization, bottleneck: {advice.bottleneck}",
+        *(f"  {line}" for line in _outcome_lines(advice)),
         f"  {' '.join(advice.flags) or 'These are the current settings.'}",
+        *(f"  {line}" for line in _toml_lines(advice)),
         *(f"  {note}" for note in advice.notes),
         *(f"  {line}" for line in _batch_lines(advice.batches)),
     ):
@@ -92,6 +98,47 @@ def share_lines(shares: Sequence[Share]) -> Iterator[str]:
             f"Island {each.island}: {each.batch_tokens:,} tokens per step on {each.ranks} rank{'s' * (each.ranks > 1)}, "
             f"{each.tokens:.0%} of all tokens, {each.weight:.0%} of the merge weight"
         )
+
+
+def _merged(figures: Estimate | Recommendation) -> str:
+    return f"{figures.merged_tokens_per_s:,.0f} tokens/s, {figures.merged_share:.1%} of what the islands could train"
+
+
+def _delay(figures: Estimate | Recommendation) -> str:
+    if figures.delay_s is None:
+        return ""
+    return f"{duration(figures.delay_s)} from send to apply, {figures.delay_share:.0%} of the sync interval"
+
+
+def _overwritten(plan: Estimate) -> str:
+    if not plan.overwritten_share:
+        return ""
+    steps = f"{max(island.overwritten_steps for island in plan.islands):.3g}"
+    return (
+        f"an island loses {steps} step{'s' * (steps != '1')} per sync interval to the results; that is "
+        f"{plan.overwritten_share:.1%} of all trained tokens"
+    )
+
+
+def _outcome_lines(advice: Recommendation) -> Iterator[str]:
+    yield f"Merged: {_merged(advice)}"
+    if advice.overwritten_share:
+        yield f"Overwritten: the islands lose {advice.overwritten_share:.1%} of their steps to the results"
+    if delay := _delay(advice):
+        yield f"Delay: {delay}"
+
+
+def _toml_lines(advice: Recommendation) -> Iterator[str]:
+    """Yield the recommended changes as TOML tables."""
+    tables: dict[str, list[str]] = {}
+    for flag in advice.flags[::2]:
+        key = flag.removeprefix("--")
+        table, _, name = key.rpartition(".")
+        tables.setdefault(table, []).append(f"{name} = {shown(advice.settings[key])}")
+    if tables:
+        yield "Or, in these tables of the file:"
+    for table, lines in sorted(tables.items()):
+        yield from (f"  {line}" for line in (f"[{table}]", *lines))
 
 
 def _saving(plan: Estimate) -> str:

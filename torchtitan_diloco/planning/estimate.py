@@ -15,6 +15,7 @@ from torchtitan_diloco.planning.model_size import known_shape
 from torchtitan_diloco.planning.resources import Bytes
 from torchtitan_diloco.planning.saving import saves
 from torchtitan_diloco.planning.scenario import LEAST_STEP_S, Island, Scenario
+from torchtitan_diloco.planning.throughput import overwritten_share, throughput
 from torchtitan_diloco.planning.timing import Timing, predict, rejoin_s
 from torchtitan_diloco.planning.traffic import merge_rules, traffic
 from torchtitan_diloco.sites.network import kind_at
@@ -42,6 +43,8 @@ class IslandEstimate:
     checkpoint_bytes: float = 0.0
     save_period_s: float = 0.0
     """Time from one checkpoint to the next, if saving took no time; 0 without checkpoints."""
+    overwritten_steps: float = 0.0
+    """The island's steps per sync of a fragment that the result overwrites."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -80,6 +83,15 @@ class Estimate:
     """Assumed bytes per second of a save."""
     saving_loss: float = 0.0
     """The share of the utilization that checkpoints cost."""
+    merged_tokens_per_s: float = 0.0
+    merged_share: float = 0.0
+    """The merged tokens over those that the islands could train if they never waited."""
+    overwritten_share: float = 0.0
+    """The share of the trained tokens that results overwrite."""
+    delay_s: float | None = None
+    """Time from sending a fragment to applying its result. None if the islands share no anchor."""
+    delay_share: float | None = None
+    """The delay as a share of ``sync_period_s``."""
 
 
 def estimate(scenario: Scenario) -> Estimate:
@@ -95,6 +107,7 @@ def estimate(scenario: Scenario) -> Estimate:
         gpu = _gpu_memory(island, parameters)
         saving = saves(scenario, island)
         round_s = island.compute_s if alone else timing.interval_s * (1 - timing.saving_loss)
+        steps_per_sync = timing.sync_period_s * utilization / island.pace.step_s
         islands.append(
             IslandEstimate(
                 id=island.config.island.id,
@@ -114,11 +127,13 @@ def estimate(scenario: Scenario) -> Estimate:
                 fits_gpu=fits_gpu(island, parameters),
                 checkpoint_bytes=saving.nbytes,
                 save_period_s=round_s / saving.count if saving.count else 0.0,
+                overwritten_steps=steps_per_sync * overwritten_share(island, timing),
             )
         )
     merging, hub_memory = merge_cost(scenario), resources.hub_memory(config, parameters)
     if hub_memory and merging.nbytes:
         hub_memory["merge rule"] = merging.nbytes
+    rate = throughput(scenario, timing)
     return Estimate(
         parameters=parameters,
         utilization=timing.utilization,
@@ -148,6 +163,11 @@ def estimate(scenario: Scenario) -> Estimate:
         sync_period_s=timing.sync_period_s,
         hub_core_s=timing.hub_core_s,
         shares=shares(scenario),
+        merged_tokens_per_s=rate.merged_tokens_per_s,
+        merged_share=rate.merged_share,
+        overwritten_share=rate.overwritten_share,
+        delay_s=timing.delay_s,
+        delay_share=timing.delay_share,
     )
 
 

@@ -9,6 +9,7 @@ from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.views.budget import minor_clock
 from torchtitan_diloco.planning.link import parse_link
 from torchtitan_diloco.planning.scenario import Island, Scenario, build_scenario
+from torchtitan_diloco.planning.throughput import throughput
 from torchtitan_diloco.planning.timing import Timing
 
 
@@ -19,11 +20,7 @@ def intervals(scenario: Scenario, timing: Timing, island: Island) -> float:
         return config.training.steps / config.semi_sync.sync_every
     if config.semi_sync.traits.standalone:
         return config.training.tokens / (island.sync_every * island.pace.tokens)
-    merged = sum(
-        timing.interval_s * busy / each.pace.step_s * each.pace.tokens * _merged_share(each)
-        for each, busy in zip(scenario.islands, timing.utilizations, strict=True)
-    )
-    return config.training.tokens / merged
+    return config.training.tokens / (timing.interval_s * throughput(scenario, timing).merged_tokens_per_s)
 
 
 def run_steps(scenario: Scenario, timing: Timing) -> float:
@@ -32,13 +29,6 @@ def run_steps(scenario: Scenario, timing: Timing) -> float:
         return scenario.config.training.steps
     longest = max(intervals(scenario, timing, island) for island in scenario.islands)
     return longest * scenario.config.semi_sync.sync_every
-
-
-def _merged_share(island: Island) -> float:
-    """Return the share of an island's tokens that no result overwrites."""
-    sync = island.config.semi_sync
-    rebases = sync.traits.hub_clock and sync.decoupled.apply == "rebase"
-    return 1.0 if rebases else 1 - sync.overlap / island.sync_every
 
 
 def clock_warnings(scenario: Scenario) -> Iterator[str]:

@@ -1,6 +1,7 @@
-"""Search for the settings that keep the GPUs busy with the least change to the optimization."""
+"""Search for the settings that merge the most tokens per second, with a short delay and the least change."""
 
 import itertools
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -8,82 +9,195 @@ from typing import Any
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.outer import CodecConfig
 from torchtitan_diloco.config.traits import method_traits
-from torchtitan_diloco.planning.batches import Batch, recommend_batches
+from torchtitan_diloco.planning.batches import Batch, adaptive_step_notes, recommend_batches, shares
 from torchtitan_diloco.planning.estimate import fits_gpu, fits_memory
 from torchtitan_diloco.planning.gpu_memory import LESS_GPU_MEMORY
 from torchtitan_diloco.planning.length import run_steps
+from torchtitan_diloco.planning.resources import has_hub
 from torchtitan_diloco.planning.saving import BLOCKED_SHARE, ample_interval
 from torchtitan_diloco.planning.scenario import Scenario
+from torchtitan_diloco.planning.throughput import throughput
 from torchtitan_diloco.planning.timing import GOOD_UTILIZATION, HUB_CPU, MERGE_RULE, WINDOW, predict
 from torchtitan_diloco.planning.traffic import codec_bytes, fragment_count
 
 Settings = dict[str, Any]
+IsValid = Callable[[list[str]], bool]
 
 KEYS = tuple(f"semi_sync.{key}" for key in ("method", "sync_every", "fragments", "overlap", "codec.wire"))
+METHOD, SYNC_EVERY, FRAGMENT_COUNT, OVERLAP, WIRE = KEYS
+APPLY = "semi_sync.apply"
 INTERVALS = (20, 50, 100, 200, 500)
-CODECS = ("bf16", "int8", "fp4_e3m0")
-FRAGMENTS = (4, 10, 20)
-OVERLAPS = (1, 2, 4, 9)
+CODECS = ("bf16", "int8", "int4")
+FRAGMENTS = (4, 10, 20, 50)
+OVERLAPS = (0, 1, 2, 4, 9)
+"""Tried beside the overlap that just hides the exchange, which may not fit the interval or the memory."""
 STREAMS = (8, 16, 32, 64)
 FACTORS = range(1, 11)
 HUB_CORES = (2, 4, 8, 16, 32)
 
+LONG_DELAY = 0.25
+"""A delay above this share of the sync interval misses the target."""
+SCORE_TOLERANCE = 0.01
+DELAY_TOLERANCE = 0.02
+"""Smaller gains in the score, or in the delay's share of the interval, do not justify a larger change of the settings."""
+
 
 @dataclass(frozen=True, slots=True)
 class Recommendation:
-    """``settings`` has all `KEYS`, and ``flags`` the command-line words for what differs from the file."""
+    """``settings`` has all `KEYS`, and ``flags`` the command-line words for what differs from the file.
+
+    The figures are those of `Estimate` under these settings.
+    """
 
     settings: Settings
     flags: list[str]
     utilization: float
     bottleneck: str
     notes: list[str] = field(default_factory=list)
-    """What does not fit, and what else to try if the target is missed."""
+    """What does not fit, what the settings need, and what else to try if the target is missed."""
     batches: list[Batch] = field(default_factory=list)
+    merged_tokens_per_s: float = 0.0
+    merged_share: float = 0.0
+    overwritten_share: float = 0.0
+    delay_s: float | None = None
+    delay_share: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _Candidate:
+    """Changes to a scenario, with their result.
+
+    Attributes:
+        score: ``Throughput.merged_share``, discounted for skipped syncs. It is negative if an island does not fit its nodes.
+    """
+
+    changes: Settings
+    score: float
+    delay_share: float
+
+    @property
+    def meets_target(self) -> bool:
+        return self.score >= GOOD_UTILIZATION and self.delay_share <= LONG_DELAY
+
+    def beats(self, other: "_Candidate") -> bool:
+        """Return whether this candidate is enough of a gain to replace one that changes less."""
+        if self.meets_target != other.meets_target:
+            return self.meets_target
+        return self.score >= other.score + SCORE_TOLERANCE
 
 
 def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Recommendation:
-    """Return the first candidate that fits and is limited by compute, or else the best one.
+    """Return the current settings if they meet the target, or else the best ones at the shortest H that does.
 
     Args:
         is_valid: Whether the run's file accepts these command-line settings.
     """
     fewer_saves = _fewer_saves(scenario)
-    best = fewer_saves
-    current_score = _score(scenario)
-    best_score = _score(scenario.changed(best))
-    for changes in (fewer_saves | each for each in _candidates(scenario, is_valid)):
-        if best_score >= GOOD_UTILIZATION:
-            break
-        score = _score(scenario.changed(changes))
-        # A later candidate costs more model quality, so it has to be clearly better.
-        if score >= min(best_score + 0.01, GOOD_UTILIZATION) and is_valid(_flags(scenario, changes)):
-            best, best_score = changes, score
-    chosen = scenario.changed(best)
+    current = _rate(scenario, {})
+    least = _rate(scenario, fewer_saves | _keep_overlap(scenario, is_valid))
+    best = least if least.meets_target else _search(scenario, least, fewer_saves, is_valid)
     slow_rule = (
-        0 <= current_score <= best_score < GOOD_UTILIZATION and predict(chosen).bottleneck == MERGE_RULE
+        0 <= current.score <= best.score < GOOD_UTILIZATION
+        and predict(scenario.changed(best.changes)).bottleneck == MERGE_RULE
     )
     if slow_rule:  # a longer H would cost quality and still miss the target
-        best, chosen = fewer_saves, scenario.changed(fewer_saves)
-    timing = predict(chosen)
-    settings = {key: get(chosen.config, key) for key in KEYS} | best
-    notes = [] if best_score >= GOOD_UTILIZATION else [_shortfall(chosen), *_own_intervals(chosen)]
+        best = least
+    chosen = scenario.changed(best.changes)
+    notes = [*_requirements(scenario, best.changes), *_shortfalls(chosen, best)]
     if slow_rule:
         notes.append("The merge rule is the limit: choose a cheaper one, or see --merge-threads.")
-    if current_score < GOOD_UTILIZATION and (cores := _enough_hub_cores(scenario)):
+    if current.score < GOOD_UTILIZATION and (cores := _enough_hub_cores(scenario)):
         notes.append(f"A hub with {cores} cores would keep up with the current settings (--merge-threads).")
-    if best and current_score < 0 <= best_score:
+    notes += [f"note: {note}" for note in adaptive_step_notes(chosen.config, shares(chosen))]
+    if current.score < 0 <= best.score:
         notes.insert(0, "The current settings do not fit the nodes' host memory.")
     if any(fits_gpu(island, scenario.parameters) is False for island in chosen.islands):
         notes.insert(0, f"No sync setting makes the model fit the GPUs; first {LESS_GPU_MEMORY}.")
+    timing = predict(chosen)
+    rate = throughput(chosen, timing)
     return Recommendation(
-        settings,
-        _flags(scenario, best),
-        timing.utilization,
-        timing.bottleneck,
-        notes,
-        recommend_batches(chosen),
+        settings={key: get(chosen.config, key) for key in KEYS} | best.changes,
+        flags=_flags(scenario, best.changes),
+        utilization=timing.utilization,
+        bottleneck=timing.bottleneck,
+        notes=notes,
+        batches=recommend_batches(chosen),
+        merged_tokens_per_s=rate.merged_tokens_per_s,
+        merged_share=rate.merged_share,
+        overwritten_share=rate.overwritten_share,
+        delay_s=timing.delay_s,
+        delay_share=timing.delay_share,
     )
+
+
+def _search(scenario: Scenario, least: _Candidate, fixed: Settings, is_valid: IsValid) -> _Candidate:
+    """Return the best candidate. Another method has to be clearly better, and a longer H is the last resort.
+
+    Args:
+        least: The current settings with the changes that cost nothing.
+        fixed: Changes that all candidates have.
+    """
+    methods = list(_methods(scenario, is_valid))
+    best = None
+    for every in _intervals(scenario):
+        for base in methods:
+            changes = _candidates(scenario, fixed | base | {SYNC_EVERY: every})
+            candidates = [_rate(scenario, each) for each in changes]
+            if best is None:
+                best = _best([least, *candidates], scenario, is_valid) or least
+            elif (found := _best(candidates, scenario, is_valid)) and found.beats(best):
+                best = found
+        if best and best.meets_target:
+            break
+    return best or least
+
+
+def _rate(scenario: Scenario, changes: Settings) -> _Candidate:
+    changed = scenario.changed(changes)
+    timing = predict(changed)
+    fits = all(fits_memory(island, changed.parameters) for island in changed.islands)
+    score = throughput(changed, timing).merged_share * timing.interval_s / timing.sync_period_s
+    return _Candidate(changes, score - (not fits), round(timing.delay_share or 0.0, 6))
+
+
+def _best(candidates: list[_Candidate], scenario: Scenario, is_valid: IsValid) -> _Candidate | None:
+    """Return the valid candidate with the highest score. Near ties go to the shorter delay, and then to the earlier one.
+
+    Only a winner is validated, because that reads the run's file again.
+    """
+    remaining = list(candidates)
+    while remaining:
+        pool = [each for each in remaining if each.meets_target] or remaining
+        highest = max(each.score for each in pool)
+        pool = [each for each in pool if each.score >= highest - SCORE_TOLERANCE]
+        shortest = min(each.delay_share for each in pool)
+        winner = next(each for each in pool if each.delay_share <= shortest + DELAY_TOLERANCE)
+        if is_valid(_flags(scenario, winner.changes)):
+            return winner
+        remaining.remove(winner)
+    return None
+
+
+def _keep_overlap(scenario: Scenario, is_valid: IsValid) -> Settings:
+    """Return the setting that keeps the steps which results overwrite, if there are any."""
+    if not throughput(scenario, predict(scenario)).overwritten_share:
+        return {}
+    changes = _rebase(scenario, scenario.config.semi_sync.method)
+    return changes if is_valid(_flags(scenario, changes)) else {}
+
+
+def _rebase(scenario: Scenario, method: str) -> Settings:
+    """Return the changes with which ``method`` keeps the steps between a send and its result."""
+    sync = scenario.config.semi_sync
+    traits = method_traits(method)
+    if not traits.hub_clock:
+        return {APPLY: "rebase"} if traits.shared_anchor else {}
+    changes = {}
+    if sync.decoupled.apply != "rebase":
+        changes["semi_sync.decoupled.apply"] = "rebase"
+    if sync.apply == "rebase":  # "decoupled" accepts this key only at its default
+        changes[APPLY] = "overwrite"
+    return changes
 
 
 def _fewer_saves(scenario: Scenario) -> Settings:
@@ -100,10 +214,30 @@ def _enough_hub_cores(scenario: Scenario) -> int | None:
     return next((n for n in counts if _score(replace(scenario, merge_threads=n)) >= GOOD_UTILIZATION), None)
 
 
-def _shortfall(scenario: Scenario) -> str:
-    if _score(scenario) < 0:
-        return "No candidate fits the nodes' memory."
-    return f"No candidate reaches the target of {GOOD_UTILIZATION:.0%} utilization without skipping syncs."
+def _requirements(scenario: Scenario, changes: Settings) -> Iterator[str]:
+    """Say what the user has to do beyond setting the keys."""
+    if has_hub(scenario.changed(changes).config) and not has_hub(scenario.config):
+        yield (
+            "These settings need a hub. `run` starts one; across sites, set one up on a host that all islands reach "
+            "(docs/hub.md), and plan again with its --hub-wan and --merge-threads."
+        )
+    if changes.get(APPLY) == "overwrite":
+        yield f'You can remove {APPLY} instead. "decoupled" has its own key, and keeps the steps of an exchange.'
+    for key in changes:
+        if any(get(island.config, key) != get(scenario.config, key) for island in scenario.islands):
+            yield f"Also change {key} in the [[islands]] tables that set it."
+
+
+def _shortfalls(chosen: Scenario, best: _Candidate) -> Iterator[str]:
+    """Say how the best candidate misses the target, if it does."""
+    if best.score < 0:
+        yield "No candidate fits the nodes' memory."
+    elif best.score < GOOD_UTILIZATION:
+        yield f"No candidate merges {GOOD_UTILIZATION:.0%} of the possible tokens without skipping syncs."
+    elif not best.meets_target:
+        yield f"No candidate is as fast with a delay of at most {LONG_DELAY:.0%} of the sync interval."
+    if best.score < GOOD_UTILIZATION:
+        yield from _own_intervals(chosen)
 
 
 def _own_intervals(scenario: Scenario) -> Iterator[str]:
@@ -122,11 +256,11 @@ def _own_intervals(scenario: Scenario) -> Iterator[str]:
             own = max(least, round(factor * islands[0].compute_s / island.pace.step_s))
             balanced.append(scaled.changed({"island.own_sync_every": own}).islands[number])
         scaled = replace(scaled, islands=tuple(balanced))
-        if (score := _score(scaled)) >= min(best_score + 0.01, GOOD_UTILIZATION):
+        if (score := _score(scaled)) >= min(best_score + SCORE_TOLERANCE, GOOD_UTILIZATION):
             best, best_score = scaled, score
     if best:
         yield (
-            f"For {predict(best).utilization:.1%}, also set semi_sync.sync_every in the file: "
+            f"For {predict(best).utilization:.1%} utilization, also set semi_sync.sync_every in the file: "
             f"{best.config.semi_sync.sync_every} for the run, and "
             f"{', '.join(str(island.sync_every) for island in best.islands)} in the [[islands]] tables. "
             "A larger H may raise the loss."
@@ -134,49 +268,64 @@ def _own_intervals(scenario: Scenario) -> Iterator[str]:
 
 
 def _score(scenario: Scenario) -> float:
-    """Return the utilization, discounted for skipped syncs. It is negative if an island does not fit its nodes."""
-    timing = predict(scenario)
-    fits = all(fits_memory(island, scenario.parameters) for island in scenario.islands)
-    return timing.utilization * timing.interval_s / timing.sync_period_s - (not fits)
+    return _rate(scenario, {}).score
 
 
-def _candidates(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Iterator[Settings]:
-    """Vary the fragments first, then the overlap, the codec and the method, and H last."""
-    sync = scenario.config.semi_sync
-    steps = run_steps(scenario, predict(scenario))
-    longer = [every for every in INTERVALS if sync.sync_every < every <= steps]
+def _intervals(scenario: Scenario) -> list[int]:
+    """Return the run's H, and then the longer ones that fit the run, unless islands set their own."""
+    now = scenario.config.semi_sync.sync_every
     if any(island.config.island.own_sync_every for island in scenario.islands):
-        longer = []
+        return [now]
+    steps = run_steps(scenario, predict(scenario))
+    return [now, *(every for every in INTERVALS if now < every <= steps)]
+
+
+def _candidates(scenario: Scenario, base: Settings) -> Iterator[Settings]:
+    """Add an overlap, a number of fragments and a codec to ``base``. Those that change less come first."""
+    sync = scenario.config.semi_sync
+    traits = method_traits(base[METHOD])
+    streams = not (traits.gossip or traits.per_step)
+    fewest_steps = min(island.sync_every for island in scenario.changed(base).islands)
     smaller = [wire for wire in CODECS if codec_bytes(CodecConfig(wire=wire)) < codec_bytes(sync.codec)]
-    counts = () if sync.module_fqns_per_fragment else FRAGMENTS
-    other = [count for count in counts if count > fragment_count(sync)]
-    if predict(scenario).bottleneck == MERGE_RULE:  # larger fragments keep more threads busy
+    counts = FRAGMENTS if streams and not sync.module_fqns_per_fragment else ()
+    other = [count for count in counts if fragment_count(sync) < count <= fewest_steps]
+    # Larger fragments keep more threads of a merge rule busy, and need fewer round trips.
+    if predict(scenario).bottleneck in (MERGE_RULE, "latency"):
         other += [count for count in reversed(counts) if count < fragment_count(sync)]
-    for every, base, wire, overlap, fragments in itertools.product(
-        [sync.sync_every, *longer],
-        _methods(scenario, is_valid),
-        [sync.codec.wire, *smaller],
-        [sync.overlap, *(steps for steps in OVERLAPS if steps > sync.overlap)],
-        [sync.fragments, *other],
-    ):
-        streaming = overlap > 0 or fragments > 1
-        traits = method_traits(base["semi_sync.method"])
-        if fragments <= every and overlap < every and not (streaming and (traits.gossip or traits.per_step)):
-            yield base | dict(zip(KEYS[1:], (every, fragments, overlap, wire), strict=True))
+    for wire, fragments in itertools.product([sync.codec.wire, *smaller], [sync.fragments, *other]):
+        changes = base | {FRAGMENT_COUNT: fragments, WIRE: wire}
+        overlaps = [sync.overlap]
+        if streams and not traits.hub_clock:  # with the hub's clock, islands never wait for a result
+            hiding = _hiding_overlaps(scenario.changed(changes))
+            overlaps += [*(steps for steps in OVERLAPS if steps < max(hiding)), *hiding]
+        for overlap in dict.fromkeys(overlaps):
+            if overlap < fewest_steps:
+                candidate = changes | {OVERLAP: overlap}
+                if not (overlap or traits.hub_clock):  # a blocking exchange has no steps to keep
+                    candidate.pop(APPLY, None)
+                yield candidate
 
 
-def _methods(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Iterator[Settings]:
-    """Yield each usable method, with the connections and gateways that speed it up without changing its results."""
+def _hiding_overlaps(scenario: Scenario) -> list[int]:
+    """Return for each island the fewest steps that outlast an exchange."""
+    exchange_s = sum(predict(scenario).exchange_s.values())
+    return sorted(math.ceil(exchange_s / island.pace.step_s) for island in scenario.islands)
+
+
+def _methods(scenario: Scenario, is_valid: IsValid) -> Iterator[Settings]:
+    """Yield each usable method, with the hub that it needs and the settings that raise its merged tokens at no cost."""
     config = scenario.config
     for method in dict.fromkeys((config.semi_sync.method, "diloco", "decoupled")):
-        base: Settings = {"semi_sync.method": method}
+        base: Settings = {METHOD: method}
         if method_traits(method).hub_clock and not config.transport.traits.uses_hub:
             base["transport.kind"] = "hub"
-        if not is_valid(_flags(scenario, base)):
+        if is_valid(_flags(scenario, rebasing := base | _rebase(scenario, method))):
+            base = rebasing
+        elif not is_valid(_flags(scenario, base)):
             continue
         spread = base | {"island.gateways": "per_node"}
         if any(island.job.nodes > 1 for island in scenario.islands) and is_valid(_flags(scenario, spread)):
-            base = max(base, spread, key=lambda settings: _score(scenario.changed(settings)))
+            base = max(base, spread, key=lambda settings: _rate(scenario, settings).score)
         for streams in STREAMS:
             if WINDOW in predict(scenario.changed(base)).exchange_s:
                 base["transport.streams"] = streams

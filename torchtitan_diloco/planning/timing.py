@@ -49,6 +49,7 @@ class Timing:
         utilization: Their mean, weighted by GPUs.
         hub_core_s: The hub's CPU time on all threads together.
         saving_loss: The share of the utilization that checkpoints cost.
+        delay_s: Time from sending a fragment to applying its result. None if the islands share no anchor.
     """
 
     interval_s: float
@@ -59,6 +60,12 @@ class Timing:
     bottleneck: str
     hub_core_s: float = 0.0
     saving_loss: float = 0.0
+    delay_s: float | None = None
+
+    @property
+    def delay_share(self) -> float | None:
+        """The delay as a share of the time between two syncs of a fragment."""
+        return None if self.delay_s is None else self.delay_s / self.sync_period_s
 
 
 def predict(scenario: Scenario) -> Timing:
@@ -88,7 +95,20 @@ def predict(scenario: Scenario) -> Timing:
         utilization=utilization,
         bottleneck=SAVING if is_limit else free.bottleneck,
         saving_loss=lost / free.utilization,
+        delay_s=_delay_s(scenario, free),
     )
+
+
+def _delay_s(scenario: Scenario, timing: Timing) -> float | None:
+    """Return the longest time that an island has between sending a fragment and applying its result."""
+    sync = scenario.config.semi_sync
+    if not sync.traits.shared_anchor:
+        return None
+    exchange_s = sum(timing.exchange_s.values())
+    if sync.traits.hub_clock:  # an island applies a result only between two steps
+        return exchange_s + max(island.pace.step_s for island in scenario.islands)
+    fewest_steps = min(island.sync_every for island in scenario.islands)
+    return max(exchange_s, timing.interval_s * sync.overlap / fewest_steps)
 
 
 def _without_saves(scenario: Scenario) -> Timing:

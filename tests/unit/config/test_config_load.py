@@ -296,6 +296,7 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
             "training.dataloader.num_workers and training.dataloader.prefetch_factor: not used, because",
         ),
         ("", "checkpoint.enable = false"),
+        ('[semi_sync]\nnum_islands = 2\nfound = "any"', "only the longer history is kept"),
         (
             "[checkpoint]\nenable = true\nlast_save_model_only = true",
             "a finished run cannot be continued from its last checkpoint",

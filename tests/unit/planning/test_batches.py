@@ -73,3 +73,26 @@ def test_a_batch_for_an_assumed_number_of_ranks_has_a_warning(tmp_path, capsys):
 def test_a_method_without_deltas_has_no_shares(tmp_path, capsys):
     validate.main([write(tmp_path), "--semi_sync.method", "none"])
     assert "merge weight" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "second, flags, is_suggested",
+    [
+        ("", "", True),
+        ("training.global_batch_size = 4\nsemi_sync.sync_every = 10", "", True),
+        ("training.global_batch_size = 4", "", False),
+        ("", "--semi_sync.outer.adaptive true", False),
+        ("", "--semi_sync.method local_sgd", False),
+        ("", "--semi_sync.method gossip", False),
+        ("", "--semi_sync.outer.name adamw", False),
+        ("", "--semi_sync.merge.method rda", False),
+        ("", "--semi_sync.merge.weight equal", False),
+    ],
+)
+def test_validate_suggests_the_adaptive_step_for_unequal_islands_that_can_use_it(
+    second, flags, is_suggested, tmp_path, capsys
+):
+    validate.main([write(tmp_path, second), *flags.split()])
+    note = "note: the islands are unequal, with 20% to 80% of the tokens"
+    output = capsys.readouterr().out
+    assert (note in output, "set semi_sync.outer.adaptive = true" in output) == (is_suggested, is_suggested)

@@ -1,6 +1,7 @@
 """Errors, warnings and notes for merge rules, outer optimizers and moment averaging."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.outer import OuterConfig
@@ -40,6 +41,13 @@ def _broken_adaptive(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]
     for key, why in _SET_BY_ADAPTIVE.items():
         if get(config, key) != get(RunConfig(), key):
             yield (ADAPTIVE, key), f"{why}; remove it or {key}"
+
+
+def allows_adaptive(config: RunConfig) -> bool:
+    """Return whether the configuration would be valid with the adaptive outer step."""
+    sync = config.semi_sync
+    adaptive = replace(sync, outer=replace(sync.outer, adaptive=True))
+    return sync.traits.shared_anchor and not any(_broken_adaptive(replace(config, semi_sync=adaptive)))
 
 
 def _unread_keys(config: RunConfig) -> Iterator[tuple[str, str]]:

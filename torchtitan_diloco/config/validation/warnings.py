@@ -68,7 +68,7 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
     """Return the notes for a configuration; ``origins`` as in `Resolved`."""
     c = config
     found = []
-    if c.activation_checkpoint.mode == "selective":
+    if c.activation_checkpoint.mode == "selective" and origins["activation_checkpoint.mode"] == DEFAULT:
         found.append(
             'activation_checkpoint.mode = "selective" works per operation in TorchTitan 0.3 '
             "(v0.2's default was every second layer)"
@@ -101,7 +101,7 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             f'validation.dataset = "{c.validation.dataset}" is read by TorchTitan\'s own loader, which may download it; '
             "to validate on your own data, set data.held_out or validation.dataset_path"
         )
-    if not c.data.sources:
+    if not c.data.sources and c.training.dataset != "chat":  # [[data.sources]] cannot hold conversations
         found.append(
             f'training.dataset = "{c.training.dataset}" is read by TorchTitan\'s own loader, which keeps no ledger '
             "of the samples that were trained on; use [[data.sources]] to get one"
@@ -178,7 +178,8 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
             '(semi_sync.num_islands), even of a source that no other island has; set data.assignment = "elastic" to '
             "read all shards"
         )
-    if c.semi_sync.found == "any" and c.semi_sync.num_islands > 1:
+    hub_keeps_history = c.transport.traits.uses_hub and c.semi_sync.traits.shared_anchor
+    if c.semi_sync.found == "any" and c.semi_sync.num_islands > 1 and not hub_keeps_history:
         found.append(
             'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone, '
             "unless an absent island is known to be ahead; if islands still end up training separately, only the "

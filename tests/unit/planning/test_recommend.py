@@ -1,0 +1,142 @@
+"""`plan` counts the tokens that reach the model, and recommends settings that `validate` accepts."""
+
+import json
+import re
+import textwrap
+import tomllib
+
+import pytest
+import tomli_w
+
+from torchtitan_diloco.cli import plan, validate
+
+RUN = """
+model = { name = "llama3", flavor = "1B", hf_assets_path = "bundled:bpe2048" }
+training = { local_batch_size = 4, seq_len = 4096, steps = 20000 }
+[semi_sync]
+num_islands = 2
+sync_every = 20
+outer = { lr = 0.9, momentum = 0.7 }
+"""
+STREAMING = 'fragments = 4\noverlap = 9\ncodec.wire = "int4"\n'
+FAST = "--wan 10Gbit,1ms --step-s 1"
+UNEQUAL = f"{FAST} --step-s 3"
+HUB = '[transport]\nkind = "hub"\n'
+
+
+@pytest.fixture
+def file(tmp_path):
+    return tmp_path / "run.toml"
+
+
+@pytest.fixture
+def printed(file, capsys):
+    def run(options, more=None):
+        if more is not None:
+            file.write_text(RUN + more)
+        assert plan.main([str(file), *options.split()]) == 0
+        return capsys.readouterr().out
+
+    return run
+
+
+@pytest.fixture
+def planned(printed):
+    return lambda options, more=None: json.loads(printed(f"{options} --json", more))
+
+
+def merged_tables(old, new):
+    return old | {
+        key: merged_tables(old.get(key, {}), value) if isinstance(value, dict) else value
+        for key, value in new.items()
+    }
+
+
+def test_overwritten_steps_are_counted_and_rebasing_keeps_them(planned, printed):
+    lossy = planned(FAST, STREAMING)
+    kept = planned(FAST, f'{STREAMING}apply = "rebase"')
+    assert (lossy["overwritten_share"], kept["overwritten_share"]) == (pytest.approx(9 / 20), 0)
+    assert lossy["islands"][0]["overwritten_steps"] == pytest.approx(9)
+    assert lossy["utilization"] == kept["utilization"] == pytest.approx(kept["merged_share"])
+    assert kept["merged_tokens_per_s"] == pytest.approx(2 * 8 * 4 * 4096 * kept["utilization"])
+    assert lossy["merged_tokens_per_s"] == pytest.approx(0.55 * kept["merged_tokens_per_s"])
+    assert lossy["recommendation"]["settings"]["semi_sync.apply"] == "rebase"
+    output = printed(FAST, STREAMING)
+    assert "loses 9 steps per sync interval" in output and "45% of the sync interval" in output
+
+
+def test_a_run_that_meets_the_target_is_only_told_to_keep_its_overlap(planned):
+    found = planned(f"{FAST} --semi_sync.sync_every 500", STREAMING)
+    assert found["merged_share"] > 0.95
+    assert found["recommendation"]["flags"] == ["--semi_sync.apply", "rebase"]
+
+
+def test_decoupled_overwrites_the_steps_of_its_delay_whatever_the_overlap(planned):
+    found = planned(FAST, f'method = "decoupled"\ndecoupled.apply = "overwrite"\n{STREAMING}{HUB}')
+    assert found["overwritten_share"] == pytest.approx(found["delay_share"]) != pytest.approx(9 / 20)
+    assert found["recommendation"]["settings"]["semi_sync.decoupled.apply"] == "rebase"
+
+
+def test_the_delay_is_the_longer_of_the_exchange_and_the_overlap(planned):
+    blocking = planned(FAST, "")
+    assert blocking["delay_s"] == pytest.approx(sum(blocking["exchange_s"].values()))
+    assert blocking["delay_share"] == pytest.approx(blocking["delay_s"] / blocking["interval_s"])
+    assert planned(FAST, STREAMING)["delay_share"] == pytest.approx(9 / 20)
+    assert planned(FAST, 'method = "gossip"')["delay_share"] is None
+
+
+def test_of_equally_fast_settings_the_one_with_a_short_delay_wins(planned):
+    found = planned(FAST, f'{STREAMING}apply = "rebase"')
+    advice = found["recommendation"]
+    assert advice["merged_share"] == pytest.approx(found["merged_share"], abs=0.01)
+    assert advice["delay_share"] == pytest.approx(1 / 20) and advice["settings"]["semi_sync.sync_every"] == 20
+
+
+def test_a_slow_link_gets_int4_and_fragments_before_a_longer_interval(planned):
+    settings = planned("--wan 400Mbit,5ms --step-s 1", "")["recommendation"]["settings"]
+    assert (settings["semi_sync.codec.wire"], settings["semi_sync.sync_every"]) == ("int4", 20)
+    assert settings["semi_sync.fragments"] > 1
+
+
+def test_unequal_islands_get_decoupled_with_a_hub_and_the_adaptive_step(planned):
+    advice = planned(UNEQUAL, "")["recommendation"]
+    settings = advice["settings"]
+    assert (settings["semi_sync.method"], settings["transport.kind"]) == ("decoupled", "hub")
+    assert "need a hub" in advice["notes"][0] and "outer.adaptive = true" in advice["notes"][-1]
+    assert not any("need a hub" in note for note in planned(UNEQUAL, HUB)["recommendation"]["notes"])
+
+
+def test_decoupled_is_not_advised_if_a_site_could_not_reach_the_hub(planned):
+    sites = "".join(f'[[islands]]\nid = {i}\nsite = "marenostrum"\n' for i in range(2))
+    assert planned(UNEQUAL, sites)["recommendation"]["settings"]["semi_sync.method"] == "diloco"
+    with_spool = planned(UNEQUAL, f'[transport]\ndir = "spool"\n{sites}')
+    assert with_spool["recommendation"]["settings"]["semi_sync.method"] == "decoupled"
+
+
+@pytest.mark.parametrize(
+    ("options", "more"),
+    [
+        ("--wan 10Gbit,25ms", ""),
+        ("--wan 2Gbit,50ms", ""),
+        ("--wan 100Mbit,100ms", HUB),
+        ("--wan 2Gbit,50ms", f"{STREAMING}mix_alpha = 0.5"),
+        ("--wan 2Gbit,50ms", 'method = "gossip"'),
+        ("--wan 2Gbit,50ms", f'method = "decoupled"\ndecoupled.max_staleness = 32\n{HUB}'),
+        (UNEQUAL, ""),
+        (UNEQUAL, f'{STREAMING}apply = "rebase"'),
+        ("--wan 100Mbit,1ms", 'fragment_by = "layer"'),  # 16 layers
+    ],
+)
+def test_the_printed_tables_are_valid_in_the_file_and_give_the_promised_figures(
+    options, more, file, printed, planned, capsys
+):
+    advice = planned(options, more)["recommendation"]
+    tables = re.search(r"tables of the file:\n((?:    .*\n)+)", printed(options))[1]
+    edited = merged_tables(tomllib.loads(file.read_text()), tomllib.loads(textwrap.dedent(tables)))
+    file.write_text(tomli_w.dumps(edited))
+    assert validate.main([str(file)]) == 0
+    assert "has no effect" not in capsys.readouterr().out
+    after = planned(options)
+    for figure in ("merged_tokens_per_s", "overwritten_share", "delay_share"):
+        assert after[figure] == advice[figure]
+    assert after["merged_share"] >= 0.95 and after["recommendation"]["flags"] == []
