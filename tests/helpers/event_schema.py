@@ -96,6 +96,7 @@ OPTIONAL: dict[str, dict[str, Check]] = {
         "transport": TEXT,
         "sync_every": POSITIVE,
         "fragments": POSITIVE,
+        "overlap": WHOLE,
         "optimizer": lambda v: isinstance(v, dict),
         "package_version": TEXT,
         "weighting": TEXT,

@@ -23,6 +23,7 @@ def start_fields(config: IslandTrainerConfig) -> dict[str, Any]:
         "transport": config.transport.kind,
         "sync_every": config.island.own_sync_every or config.semi_sync.sync_every,
         "fragments": len(config.semi_sync.module_fqns_per_fragment or ()) or config.semi_sync.fragments,
+        "overlap": config.semi_sync.overlap,
         "optimizer": config.inner_settings,
         "package_version": __version__,
         "weighting": merge_weight(config.semi_sync.merge, config.semi_sync.outer),
