@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.reading import describe_wait
 from torchtitan_diloco.observe.summary import records
+from torchtitan_diloco.observe.summary.delay import DelayMeter
 from torchtitan_diloco.observe.summary.model import (
     ACTIVE,
     LATEST,
@@ -54,6 +55,7 @@ class SummaryBuilder:
         self._booked_s = 0.0  # the part of the next slot's stall that is already on the timeline
         self._norms: dict[int, float] = {}  # of each fragment's latest delta
         self._unmerged_t = 0.0  # earlier unmerged training is on the timeline
+        self._delay = DelayMeter(island)
 
     def add(self, events: Iterable[records.Record]) -> None:
         group: Any
@@ -76,6 +78,7 @@ class SummaryBuilder:
             handle = getattr(self, HANDLERS[kind])
             for event in group:
                 handle(event, self._advance(event))
+        self._delay.update(self.summary)
 
     def _advance(self, event: records.Record) -> float:
         """Move to the event's time, which never decreases, and return it."""
@@ -237,6 +240,7 @@ class SummaryBuilder:
         if summary.merge_t is not None:
             summary.merge_gaps = [*summary.merge_gaps, t - summary.merge_t][-LATEST:]
         summary.merge_t = t
+        self._delay.add(event, t, summary)
         totals.rounds += 1
         totals.participants += len(event.participants)
         # A gossip island's event has only its own tokens.
@@ -368,6 +372,7 @@ class SummaryBuilder:
         summary.deadline = event.deadline and event.deadline - self.zero
         summary.jobs_left = event.jobs_left
         summary.weighting = event.weighting
+        self._delay.start(event)
         self._joined, self._stepped_t, self._booked_s = False, None, 0.0
         self._async_checkpoint = event.async_checkpoint
 

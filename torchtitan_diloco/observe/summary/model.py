@@ -130,6 +130,8 @@ class Summary(Struct):
         jobs_left: The jobs of its Slurm chain after the latest one; None if unknown.
         unmerged_s: Its training time without a merge, from its `unmerged` event until its work is merged again.
         weighting: The rule by which merges weigh deltas; "" if unknown.
+        sync_delay_s: The median time from sending a fragment to applying its result, over the island's recent merges.
+        sync_period_s: The median time between two recent merges of the same fragment.
     """
 
     origin: float | None = None
@@ -203,6 +205,14 @@ class Summary(Struct):
     jobs_left: int | None = None
     unmerged_s: float | None = None
     weighting: str = ""
+    sync_delay_s: float | None = None
+    sync_period_s: float | None = None
+
+    def delay_share(self) -> float | None:
+        """Return the delay as a share of the sync interval. It exceeds 1 if the island misses rounds."""
+        if self.sync_delay_s is None or self.sync_period_s is None or self.sync_period_s < 1e-6:
+            return None
+        return self.sync_delay_s / self.sync_period_s
 
     def usual_interval_s(self) -> float:
         """Return the usual time between syncs. Medians leave out the one step that waited through an outage."""

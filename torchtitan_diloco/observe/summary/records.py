@@ -27,6 +27,7 @@ class Start(Record):
     deadline: float | None = None
     jobs_left: int | None = None
     weighting: str = ""
+    overlap: int = 0
 
 
 class Join(Record):
@@ -81,6 +82,7 @@ class Round(Record):
     rejected: tuple[int, ...] = ()
     tokens: int = 0
     local_steps: int = 0
+    exchange_s: float | None = None
 
 
 class Outlier(Record):

@@ -1,0 +1,41 @@
+"""Measure an island's delay, from sending a fragment to applying its result, and the sync interval to compare it with."""
+
+from collections import deque
+from statistics import median_low
+
+from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.observe.summary import records
+from torchtitan_diloco.observe.summary.model import RECENT, Summary
+
+
+class DelayMeter:
+    """Keeps the times of the last ``RECENT`` merges. Medians leave out a merge that waited through an outage."""
+
+    def __init__(self, island: int) -> None:
+        self._island = island
+        self._overlap = 0
+        self._merged_t: dict[int, float] = {}  # by fragment
+        self._delays: deque[float] = deque(maxlen=RECENT)
+        self._periods: deque[float] = deque(maxlen=RECENT)
+
+    def start(self, event: records.Start) -> None:
+        """Begin an incarnation. The time since the previous one is no sync interval."""
+        self._overlap = event.overlap
+        self._merged_t.clear()
+
+    def add(self, event: records.Round, t: float, summary: Summary) -> None:
+        """Count a committed slot that the island applied at ``t``."""
+        traits = method_traits(summary.method)
+        if not traits.shared_anchor:
+            return
+        if event.fragment in self._merged_t:
+            self._periods.append(t - self._merged_t[event.fragment])
+        self._merged_t[event.fragment] = t
+        if event.exchange_s is not None and self._island in event.participants:
+            # Without the hub's clock, a result that arrives early waits for the end of the overlap.
+            overlap_s = 0.0 if traits.hub_clock else self._overlap * summary.step_s
+            self._delays.append(max(event.exchange_s, overlap_s))
+
+    def update(self, summary: Summary) -> None:
+        summary.sync_delay_s = median_low(self._delays) if self._delays else None
+        summary.sync_period_s = median_low(self._periods) if self._periods else None
