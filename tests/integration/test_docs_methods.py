@@ -8,8 +8,9 @@ from tests.helpers.doc_pages import blocks, follow
 
 def shortened(page, steps):
     """Return the blocks of a page, with every run limited to `steps`."""
+    flags = f"--training.steps {steps} --training.tokens none"
     return [
-        (language, re.sub(r"(?m)^torchtitan-diloco run .*", rf"\g<0> --training.steps {steps}", block))
+        (language, re.sub(r"(?m)^torchtitan-diloco run .*", rf"\g<0> {flags}", block))
         for language, block in blocks(page)
     ]
 
@@ -29,7 +30,7 @@ def test_plan_prints_what_the_page_about_methods_shows(tmp_path):
 
 def test_the_replay_of_the_decoupled_recipe_ends_with_the_same_model(tmp_path):
     follow(shortened("decoupled.md", 48), tmp_path)
-    (digest,) = final_digests(tmp_path / "outputs/decoupled", 3)
+    (digest,) = final_digests(tmp_path / "outputs/laptop_decoupled", 3)
     assert digest and final_digests(tmp_path / "outputs/again", 3) == {digest}
 
 

@@ -43,8 +43,10 @@ node_local_dir = "/tmp"
 """
 SMALLER = {
     'flavor = "debugmodel"': 'flavor = "debugmodel"\nn_layers = 1',
-    "seq_len = 256": 'seq_len = 64\nlocal_batch_size = 1\nmixed_precision_param = "float32"',
-    "sync_every = 500": "sync_every = 10",
+    "global_batch_size = 8": 'mixed_precision_param = "float32"',  # the token budget then outlasts the test
+    # A round of 5 s lets the spool island's deltas arrive long before they are too stale.
+    "pace_step_seconds = 1.0": "pace_step_seconds = 0.25",
+    "sync_every = 60": "sync_every = 20",
     'remote = "': 'every_s = 0.5\nremote = "',
     "[hub]": "[hub]\nheartbeat_timeout_s = 30.0",  # three trainers may share one core
 }

@@ -1,0 +1,56 @@
+"""The recipes, the selftest's file and the tutorial's files follow the project's own advice."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.helpers.doc_pages import blocks
+from torchtitan_diloco import assets
+from torchtitan_diloco.cli import init, validate
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.planning import epochs
+
+FILES = {
+    **init.recipes(),
+    "selftest": (Path(assets.__file__).parent / "selftest.toml").read_text(),
+    **{Path(text.split()[1]).stem: text for language, text in blocks("tutorial.md") if language == "toml"},
+}
+USER_SUPPLIED = re.compile(r'folder "(assets/hf/|data/corpus-)\S+" does not exist')
+"""The tokenizer and the corpus of the large recipes."""
+BUNDLED_TOKENS = 1_000_000
+"""A lower bound of the bundled text's length, which `validate` knows once a run has prepared it."""
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def written(name):
+        Path(f"{name}.toml").write_text(FILES[name])
+        return load_config(f"{name}.toml").with_model()
+
+    return written
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_validate_has_no_warning_or_note(name, load, monkeypatch):
+    if "bundled:kjv" in FILES[name]:
+        monkeypatch.setattr(epochs, "_training_tokens", lambda path, config: BUNDLED_TOKENS)
+    lines = [str(line) for line in validate.remarks(load(name))]
+    remarks = [line for line in lines if line.startswith(("warning:", "note:"))]
+    assert [line for line in remarks if not USER_SUPPLIED.search(line)] == []
+
+
+@pytest.mark.parametrize("name", FILES)
+def test_the_steps_of_an_overlap_are_kept_unless_the_file_reproduces_a_paper(name, load):
+    sync = load(name).config.semi_sync
+    assert not sync.overlap or sync.keeps_overlap or "reproduces the paper" in FILES[name]
+
+
+@pytest.mark.parametrize("name", ["laptop_decoupled", "our-run"])
+def test_the_small_decoupled_runs_have_the_method_of_the_14b_recipe(name, load):
+    small, large = load(name).config, load("14b_decoupled").config
+    for key in ("method", "codec", "outer", "merge", "decoupled"):
+        assert getattr(small.semi_sync, key) == getattr(large.semi_sync, key)
+    assert (small.data.assignment, small.transport.kind) == (large.data.assignment, large.transport.kind)
