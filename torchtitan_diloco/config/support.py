@@ -60,6 +60,11 @@ FEATURES = (
         "--training.tokens 1e6",
         lambda m: m.token_budget,
     ),
+    Feature(
+        "[Keeping the overlap's steps with `semi_sync.apply`](methods.md#keep-the-steps-of-the-overlap)",
+        "--semi_sync.apply rebase",
+        lambda m: m.shared_anchor and not m.hub_clock,
+    ),
     Feature("Quantized deltas", "--semi_sync.codec.wire int8", lambda m: m.outer_loop),
     Feature(
         "[The guard on deltas](monitoring.md#the-guard)",

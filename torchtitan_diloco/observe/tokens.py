@@ -14,8 +14,8 @@ CAUSES: dict[str, str] = {
     "crash": "a crash or a return to an earlier checkpoint",
     "stop": "the island stopped before its progress was merged, and the run moved on",
     "stale": "the island fell behind the run; check its link",
-    "overwrite": 'results replaced the steps made during their exchange; lower semi_sync.overlap, or use "decoupled" '
-    'with apply = "rebase"',
+    "overwrite": 'results replaced the steps made during their exchange; set semi_sync.apply = "rebase", or with '
+    '"decoupled", semi_sync.decoupled.apply = "rebase"',
     "non_finite": "the weights were not finite",
     "rejected": "the guard rejected its progress for a rise in the loss or an abnormal norm",
     "duplicate": "another island had read the same samples",

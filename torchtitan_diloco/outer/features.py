@@ -28,6 +28,7 @@ class Feature(NamedTuple):
 
 FEATURES: dict[str, Feature] = {
     adaptive.SETTING: Feature("0.4.0", lambda settings: bool(settings.get(adaptive.SETTING))),
+    "semi_sync.apply": Feature("0.5.0", lambda settings: settings.get("semi_sync.apply") == "rebase"),
 }
 """Name -> feature. The name is sent, stored and shown to users, so it never changes. Prefer that of a setting."""
 

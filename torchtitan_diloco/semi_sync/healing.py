@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from torchtitan_diloco.exchange.transport import Joined
@@ -21,7 +21,7 @@ class StateChange(NamedTuple):
 
     Attributes:
         changed: Fragments that restart from their anchors.
-        late: Changed fragments whose anchor is the overdue result of a slot that this island sent.
+        late: Changed fragments whose anchor is the result of a slot that this island sent, and which keep their later steps.
         diverged: Whether the new history has diverged from the previous one.
         slot: The next slot to attempt.
         amendments: The run's adopted setting changes.
@@ -49,20 +49,29 @@ class StateChange(NamedTuple):
 
 
 def find_change(
-    outer: OuterState, before: Mapping[str, Any], sent: Mapping[int, PendingSync], restart_all: bool
+    outer: OuterState,
+    before: Mapping[str, Any],
+    sent: Mapping[int, PendingSync],
+    restart_all: bool,
+    counted: Collection[int] = (),
 ) -> StateChange:
-    """Compare the outer state with its description ``before`` the join or heal."""
+    """Compare the outer state with its description ``before`` the join or heal. See ``StateChange.counted``."""
     known = [(f["digest"], f["lineage"]) for f in before["fragments"]]
     rolled_back = outer.generation != generation_of(before)
     restart_all |= rolled_back
     changed = [i for i, s in enumerate(outer.states) if restart_all or (s.digest, s.lineage) != known[i]]
     diverged = rolled_back or have_diverged(before, outer.describe())
-    late = [
-        i
-        for i in changed
-        if i in sent and sent[i].overdue and outer.states[i].version == sent[i].version + 1 and not diverged
-    ]
-    return StateChange(changed, late, diverged, outer.slot, outer.amendments, outer.rollbacks)
+
+    def is_late(flight: PendingSync) -> bool:
+        if diverged or outer.states[flight.fragment].version != flight.version + 1:
+            return False
+        if flight.overdue:
+            return True
+        # If the delta was left out, the island has fallen behind. It gives up the few later steps too, and catches up.
+        return flight.sent is not None and flight.slot in counted and not restart_all
+
+    late = [i for i in changed if i in sent and is_late(sent[i])]
+    return StateChange(changed, late, diverged, outer.slot, outer.amendments, outer.rollbacks, tuple(counted))
 
 
 class CatchUp:

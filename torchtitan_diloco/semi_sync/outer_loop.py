@@ -42,6 +42,7 @@ from torchtitan_diloco.semi_sync.moment_sync import MomentSync
 from torchtitan_diloco.semi_sync.partition import dump, partition
 from torchtitan_diloco.semi_sync.pending import PendingSync
 from torchtitan_diloco.semi_sync.rewarm import Rewarm
+from torchtitan_diloco.semi_sync.sent_snapshots import SentSnapshots
 from torchtitan_diloco.semi_sync.session import Session
 from torchtitan_diloco.semi_sync.skipped_steps import log_loaded_step, log_skipped_steps
 from torchtitan_diloco.semi_sync.token_account import TokenAccount
@@ -80,6 +81,7 @@ class OuterLoop(SemiSync):
         self.failure_limit = FailureLimit(config.max_failed_slots)
         self.catch_up = CatchUp()
         self.data_path, self.storage, self._wire = build_gateways(setup, self.fragments, self.make_wire)
+        self.snapshots = SentSnapshots(self.fragments, self.data_path, self.counters)
         self.rewarm = Rewarm(setup.replica.optimizers if setup.replica else (), setup.rewarm_steps)
         self.loss_guard = LossGuard(setup)
         self.token_account = TokenAccount(setup.trace, setup.run_id, [f.numel for f in self.fragments])
@@ -173,7 +175,10 @@ class OuterLoop(SemiSync):
 
     def _resume(self, step: int) -> int:
         """Enter the run with the restored state, and return the step to continue from."""
-        return self._load_state(self._enter, step)
+        self.snapshots.resume(self.flights, self.token_account.joins)
+        step = self._load_state(self._enter, step)
+        self.snapshots.withdrawn = []
+        return step
 
     def _start_from_local_weights(self, step: int) -> None:
         """Create the outer state of an island without a checkpoint, which may have to bootstrap the run."""
@@ -243,7 +248,7 @@ class OuterLoop(SemiSync):
         ``settled`` lists the finished syncs that were already removed from ``flights``.
         """
         self.data_path.flush()
-        sent = {flight.fragment: flight for flight in (*self.flights, *settled)}
+        sent = {flight.fragment: flight for flight in (*self.snapshots.withdrawn, *self.flights, *settled)}
         # If the data is redistributed, other islands now read the samples of every fragment's unsent progress.
         loading = enter, step, self.state, sent, self.data.redistributed
         joined, change = self._wait(self.session.start_loading(*loading) if self.session else None)
@@ -289,6 +294,7 @@ class OuterLoop(SemiSync):
         if self.session:
             self.session.discard(change, sent, [f for f in self.flights if not change.keeps(f, joined)])
         self.flights = [flight for flight in self.flights if change.keeps(flight, joined)]
+        self.snapshots.restart(self.flights, change.changed)
         # A joining island with a diverged history may be past slots that the run has yet to attempt.
         self.next_slot = change.slot if joined.new_member else max(self.next_slot, change.slot)
         # If no fragment keeps the progress since the last commit, its samples are read again.
@@ -300,7 +306,7 @@ class OuterLoop(SemiSync):
             self.data.enter(self.outer, joined.present, healed=bool(change.changed))
         elif not joined.new_member:
             self.data.catch_up(self.outer)
-        elif change.changed and joined.receipts is not None:
+        elif change.changed and (joined.receipts is not None or not change.replaced):
             # Reading samples again would merge them twice into the fragments that keep their progress. Without a hub the
             # island does so all the same, because the audit could not tell what a later fork abandons.
             self.data.enter(self.outer, joined.present, healed=False)
@@ -436,6 +442,7 @@ class OuterLoop(SemiSync):
             flight.overdue = None  # snapshot again from the reset weights
         for index in range(len(self.fragments)):
             self.begin_at_anchor(index)
+        self.snapshots.restart(self.flights, range(len(self.fragments)))
         self.count_lost(cause)
 
     # ---- progress ----------------------------------------------------------------------------------------------------
@@ -453,9 +460,12 @@ class OuterLoop(SemiSync):
 
     def unmerged_tokens(self, index: int) -> int:
         """Return a fragment's tokens that can still be merged."""
-        if any(flight.landed and flight.fragment == index for flight in self.flights):
-            return 0  # the result will replace the steps since the send
-        return max(self.counters.tokens[index], self.token_account.in_flight(index))
+        flight = next((flight for flight in self.flights if flight.fragment == index), None)
+        tokens = self.counters.tokens[index]
+        rebased = tokens - flight.sent.tokens if flight and flight.sent else 0
+        if flight and flight.landed:
+            return rebased  # the result will replace the other steps
+        return max(tokens, self.token_account.in_flight(index) + rebased)
 
     def has_trained_enough(self) -> bool:
         """Return whether the pending work will spend the token budget. False except on the gateway."""
@@ -529,6 +539,7 @@ class OuterLoop(SemiSync):
     def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
         if self.session is None or (outer := self.session.outer) is None:
             return {}, {}
+        sent, snapshots = self.snapshots.state(self.flights, self.token_account.joins)
         own = {
             "steps": self.counters.steps,
             "tokens": self.counters.tokens,
@@ -536,13 +547,15 @@ class OuterLoop(SemiSync):
             "sync_every": self._sync_intervals(),
             "founders": self.data.founders,
             "landed": [(f.slot, f.fragment, f.apply_at) for f in self.flights if f.landed],
+            **sent,
             "account": self.token_account.state(),
             **({"merged": self.budget.merged} if self.budget else {}),
             "guard": self.session.guard.state() | self.loss_guard.state(),
             **self.rewarm.state(),
             **self.data.state(),
         }
-        return {"outer": outer.describe(), "own": own}, outer.tensors() | self.session.wire.residuals()
+        tensors = outer.tensors() | self.session.wire.residuals() | snapshots
+        return {"outer": outer.describe(), "own": own}, tensors
 
     def allocate(self, name: str) -> torch.Tensor | None:
         """Return the sharded tensor to read an entry of ``state`` into, or None if rank 0 holds it."""
@@ -568,12 +581,14 @@ class OuterLoop(SemiSync):
             raise ValueError(f'its run has elastic data, and cannot switch back; set {SETTING} = "{ELASTIC}"')
         self.counters.restore(own["steps"], own["tokens"])
         self.flights = [PendingSync(slot, i, at, landed=True) for slot, i, at in own.get("landed", ())]
+        self.snapshots.restore(own, tensors, self.flights)
         self.data.restore(own)
         self.loss_guard.restore(own.get("guard") or {})
         self.rewarm.restore(own)
-        self.token_account.restore(
-            own.get("account"), self.counters.tokens, generation_of(description["outer"])
-        )
+        held = list(self.counters.tokens)
+        for flight in self.flights:  # the account has their deltas as merged
+            held[flight.fragment] -= flight.sent.tokens if flight.sent else 0
+        self.token_account.restore(own.get("account"), held, generation_of(description["outer"]))
         # Older checkpoints lack "founders"; with permanent shards, it equals the number of members with unknown shards.
         unknown = [holds for holds in description["outer"]["members"].values() if holds is None]
         self.data.compare_founders(own.get("founders", len(unknown)))

@@ -4,6 +4,8 @@ import logging
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 
+import torch
+
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.data_path import completed
 from torchtitan_diloco.island.routing import Shards
@@ -16,7 +18,9 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class OverdueSnapshot:
-    """A fragment's local state at the step when an unreachable result was due.
+    """A fragment's local state at the step after which a result keeps the island's progress.
+
+    That is the step at which an unreachable result was due or, with ``semi_sync.apply = "rebase"``, that of the send.
 
     Attributes:
         values: This rank's shards of the fragment.
@@ -42,6 +46,9 @@ class PendingSync:
         report, resets: On the gateway, the delta's norm and ``DeltaGuard.resets`` when it was sent.
         withheld: Whether the guard keeps the island's progress out of the slot.
         vouched: ``Verdict.vouched`` when it was sent.
+        sent: With ``semi_sync.apply = "rebase"``, the fragment as it was sent. A withheld sync has none.
+        stored: ``sent`` as a flat tensor, once it is gathered for a checkpoint. Empty except on the gateway.
+        withdrawn: Whether the sync is kept only in case the run has merged it despite a stop.
     """
 
     slot: int
@@ -57,6 +64,14 @@ class PendingSync:
     resets: int = 0
     withheld: bool = False
     vouched: bool = False
+    sent: OverdueSnapshot | None = field(default=None, compare=False)
+    stored: torch.Tensor | None = field(default=None, compare=False)
+    withdrawn: bool = False
+
+    @property
+    def snapshot(self) -> OverdueSnapshot | None:
+        """The state since which the result keeps the island's progress; None if it keeps none."""
+        return self.sent or self.overdue
 
 
 def trace_round(

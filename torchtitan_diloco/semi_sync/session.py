@@ -180,8 +180,8 @@ class Session:
             if (joined := poll_join()) is None:
                 return None
             missed = math.inf if joined.new_member else outer.slot
-            counted = tuple(self._account.reconcile(outer, joined.receipts, missed))
-            return joined, find_change(outer, before, sent, restart_all)._replace(counted=counted)
+            counted = self._account.reconcile(outer, joined.receipts, missed)
+            return joined, find_change(outer, before, sent, restart_all, counted)
 
         return poll
 
@@ -191,12 +191,12 @@ class Session:
         """Drop the error feedback of the fragments and ``flights`` that a loaded state has replaced.
 
         SparseLoCo's residual holds most of the island's progress, so it survives a heal that fetches an overdue result.
-        Other settings reset it, as their recorded runs did.
+        Other settings reset it, as their recorded runs did. So does a withdrawn slot, whose new residual is gone.
         """
         codec = self._setup.config.codec
         is_sparse = codec.wire == "topk_2bit" or codec.error_decay != 1
         for index in change.changed:
-            if is_sparse and index in change.late:
+            if is_sparse and index in change.late and not sent[index].withdrawn:
                 slot = sent[index].slot
                 self.wire.settle(index, slot, committed=False, counted=slot in change.counted)
                 self.wire.merge.reset(index)

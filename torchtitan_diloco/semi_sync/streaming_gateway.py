@@ -136,8 +136,8 @@ class StreamingGateway:
             outcome = replace(outcome, reason=IDLE)
         committed = outcome.status == "committed"
         counted = committed and self._setup.island in outcome.participants
-        # Only the heal shows whether an overdue delta was merged.
-        if not (outcome.status == "behind" and flight.overdue):
+        # A fragment with a snapshot may keep its residual, and only the heal shows whether its delta was merged.
+        if not (outcome.status == "behind" and flight.snapshot):
             self._session.wire.settle(index, flight.slot, committed, counted)
         parent, positions = outer.lineage, outer.committed_positions()
         outcome.apply(outer, index)

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.data_path import Gather
+from torchtitan_diloco.observe.tokens import Cause
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.semi_sync.base import Setup
 from torchtitan_diloco.semi_sync.loss_guard import Verdict
@@ -24,6 +25,8 @@ class StreamingLoop(OuterLoop):
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
+        self.rebases = setup.config.keeps_overlap and setup.config.overlap > 0
+        """Whether results keep the steps that were trained since their sends."""
         parts = self.data_path, self.data, self.token_account
         self._gateway = StreamingGateway(setup, self.session, *parts) if self.session else None
 
@@ -116,11 +119,17 @@ class StreamingLoop(OuterLoop):
         """
         due = [flight for flight in self.flights if self.is_due(flight, step)]
         for flight in (flight for flight in due if flight.overdue is None):
-            index, counters = flight.fragment, self.counters
-            values = self.parameters.stage(self.fragments[index])
-            flight.overdue = OverdueSnapshot(values, counters.steps[index], counters.tokens[index])
+            flight.overdue = flight.sent or self._snapshot(flight.fragment)
         if self._gateway:
             self._gateway.warn_of_outage([flight.slot for flight in due], remind_s)
+
+    def _snapshot(self, index: int) -> OverdueSnapshot:
+        values = self.parameters.stage(self.fragments[index])
+        return OverdueSnapshot(values, self.counters.steps[index], self.counters.tokens[index])
+
+    def is_final(self, flight: PendingSync) -> bool:
+        """Return whether the run has no later slot for the fragment."""
+        return flight.slot + len(self.fragments) >= self.clock.slots
 
     def apply_overdue(self, index: int, overdue: OverdueSnapshot, alpha: float) -> None:
         """Mix the new anchor into the snapshot of a fragment, and keep the local progress made since."""
@@ -140,9 +149,7 @@ class StreamingLoop(OuterLoop):
             if flight.withheld:
                 self.count_lost("rejected", [index])
             elif flight.finite and not rejected:
-                self.count_lost(
-                    "duplicate" if self.setup.island in outcome.contested else "overwrite", [index]
-                )
+                self.count_lost(self._cause_of_loss(flight, outcome), [index])
             if outcome.asked or self.budget:
                 self._follow(self._ask(lambda session: session.state.amendments), self._merged_tokens())
         elif outcome.status == "behind":
@@ -161,6 +168,7 @@ class StreamingLoop(OuterLoop):
         elif outcome.status == "withdrawn":
             self.withdrawn = True
             self.next_slot = min(self.next_slot, flight.slot)
+            self.snapshots.withdraw(flight)
         discarded = outcome.status in ("committed", "failed") and not flight.finite
         if discarded:
             self.reset_non_finite()
@@ -171,6 +179,14 @@ class StreamingLoop(OuterLoop):
             self.reset_rejected()
         self.failure_limit.record(failed, outcome.reason)
         return step
+
+    def _cause_of_loss(self, flight: PendingSync, outcome: Outcome) -> Cause:
+        """Name the reason for any tokens that a committed slot has neither merged nor left in the weights."""
+        if self.setup.island in outcome.contested:
+            return "duplicate"
+        if flight.sent is None:
+            return "overwrite"
+        return "run_ended" if self.is_final(flight) else "stale"
 
     def _is_rejected(self, outcome: Outcome) -> bool:
         return outcome.status in ("committed", "failed") and self.setup.island in outcome.rejected
@@ -189,29 +205,37 @@ class StreamingLoop(OuterLoop):
 
         A slot that commits anyway is applied at its usual step, so that the restart does not change the result.
         """
-        step, landed = self.setup.trace.step, []
-        while self.flights:
-            flight = self.flights[0]
-            if not flight.landed:
-                if self._gateway:
-                    self._gateway.withdraw()
-                outcome = self._outcome(flight)
-                if outcome.status == "behind":  # heal after the restart
-                    outcome = replace(outcome, status="withdrawn")
-                    if self.session:
-                        self.session.abandon(flight)
-                early = outcome.status == "committed" and not self.is_due(flight, step)
-                if not early or not flight.finite or self._is_rejected(outcome):
-                    self.settle(outcome, step, time.monotonic())
-                    continue
+        step = self.setup.trace.step
+        # A periodic checkpoint of this step lacks the results and the snapshots, without which the later steps are lost.
+        self.taken += self.rebases and bool(self.flights or self.snapshots.withdrawn)
+        for flight in [flight for flight in self.flights if not flight.landed]:
+            self.flights.sort(key=lambda each: each.landed)  # ``settle`` takes the first
+            if self._gateway:
+                self._gateway.withdraw()
+            outcome = self._outcome(flight)
+            if outcome.status == "behind":  # heal after the restart
+                outcome = replace(outcome, status="withdrawn")
+                if self.session:
+                    self.session.abandon(flight)
+            if self._can_land(flight, outcome, step):
                 if self._gateway:
                     self._gateway.record(flight, outcome, flight.stall_s)
                 flight.landed = True
-            landed.append(self.flights.pop(0))
-        self.flights = landed
+            else:
+                self.settle(outcome, step, time.monotonic())
+        self.flights.sort(key=lambda each: each.slot)
         # The next job may send before it has a batch. A reset outdates a periodic checkpoint of this step.
         self.taken += self.check_loss(step, self.next_slot, may_exit=False).is_rejected
-        self.count_lost("overwrite", [flight.fragment for flight in landed])
+        self.snapshots.store(self.flights)
+        self.count_lost("overwrite", [flight.fragment for flight in self.flights])
+
+    def _can_land(self, flight: PendingSync, outcome: Outcome, step: int) -> bool:
+        """Return whether the next job can apply the result. It will not know of anything unusual about the slot."""
+        if outcome.status != "committed" or self.is_due(flight, step):
+            return False
+        if self.rebases:
+            return self.setup.island in outcome.participants
+        return flight.finite and not self._is_rejected(outcome)
 
     def _outcome(self, flight: PendingSync, patient: bool = True) -> Outcome:
         gateway = self._gateway

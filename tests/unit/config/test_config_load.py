@@ -92,6 +92,7 @@ def test_the_contracted_sections_are_there() -> None:
         "semi_sync.module_fqns_per_fragment": None,
         "semi_sync.overlap": 0,
         "semi_sync.mix_alpha": 0.0,
+        "semi_sync.apply": "overwrite",
         "semi_sync.codec.wire": "fp32",
         "semi_sync.codec.error_feedback": False,
         "semi_sync.codec.rounding": "nearest",

@@ -50,6 +50,7 @@ OMITTED_AT_DEFAULT = (
     "data.held_out",
     "data.assignment",
     "transport.all_reduce",
+    "semi_sync.apply",
     "semi_sync.decoupled.",
     "semi_sync.gossip.",
     *(f"semi_sync.merge.{key}" for key in ("rules", "ties_density", "dare_drop", "device", "consensus")),

@@ -23,6 +23,10 @@ class DiLoCo(StreamingLoop):
         delta  = anchor - local                          send
         anchor = outer_step(anchor, merge(deltas))       in the transport, while training continues
         local  = alpha * local + (1 - alpha) * anchor    take_over, ``overlap`` steps after the send
+
+    That discards the steps since the send. With ``semi_sync.apply = "rebase"`` they stay, for the next delta::
+
+        local  = alpha * sent + (1 - alpha) * anchor + (local - sent)
     """
 
     def after_inner_step(self, step: int, tokens: int) -> int:
@@ -68,12 +72,16 @@ class DiLoCo(StreamingLoop):
         began = time.monotonic()
         index = self.clock.fragment_of(slot)
         fragment = self.fragments[index]
-        local = self.data_path.capture(fragment)
-        moments = self.moments.capture(index, slot)
         flight = PendingSync(slot, index, self.clock.due(slot) + self.setup.config.overlap)
         verdict = self.loss_guard.verdict
         flight.withheld = verdict.action != "send"
         flight.vouched = verdict.vouched
+        # Steps that continue from withheld weights are as suspect as those, so the result replaces them too.
+        if self.rebases and not flight.withheld:
+            local = self.data_path.gather(fragment, self.snapshots.take(flight).copy)
+        else:
+            local = self.data_path.capture(fragment)
+        moments = self.moments.capture(index, slot)
         self.flights.append(flight)
         self.flights.sort(key=lambda f: f.slot)
         if self.setup.dump_sends and (values := self.parameters.present(fragment)):
@@ -86,8 +94,9 @@ class DiLoCo(StreamingLoop):
     def take_over(self, flight: PendingSync) -> None:
         """Mix the new anchor into the local parameters."""
         alpha = self.setup.config.mix_alpha
-        if flight.overdue is None:
+        # A token budget can end the run at a slot that was sent earlier. No delta would carry the steps since.
+        if flight.snapshot is None or (flight.sent and self.is_final(flight)):
             self.begin_at_anchor(flight.fragment, alpha)
         else:
-            self.apply_overdue(flight.fragment, flight.overdue, alpha)
+            self.apply_overdue(flight.fragment, flight.snapshot, alpha)
         self.moments.apply(self.outer, flight.fragment, flight.slot)
