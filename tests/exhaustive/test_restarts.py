@@ -28,10 +28,10 @@ class Run:
 
 
 def run(
-    corpus: Path, folder: Path, stop: int, order: tuple[int, int] = (0, 1), moment: Moment = MOMENTS[0]
+    corpus: Path, folder: Path, stop: int, order: tuple[int, int] = (0, 1), moment: Moment = MOMENTS[0], apply: str = "overwrite",
 ) -> Run:
     """One job of each island. stop: the step after which both are asked to stop, 0 = to the end."""
-    cluster = Cluster(corpus, **STREAMING, **{"training.steps": STEPS})
+    cluster = Cluster(corpus, **STREAMING, **{"training.steps": STEPS, "semi_sync.apply": apply})
     trainers = {i: cluster.start(i, folder) for i in order}
     for trainer in trainers.values():
         asked_after(cluster, trainer, stop, moment)
@@ -74,3 +74,15 @@ def test_a_run_that_is_stopped_twice_ends_with_the_bits_of_one_that_was_not(
         assert [name for name in mine if not torch.equal(mine[name], theirs[name])] == []
     assert stopped.audit.problems == straight.audit.problems == []
     assert stopped.audit.epochs == straight.audit.epochs
+
+
+@pytest.mark.slow
+def test_a_run_that_rebases_and_stops_before_a_result_is_due_ends_with_the_same_bits(corpus, tmp_path):
+    with one_world():
+        straight = run(corpus, tmp_path / "straight", 0, apply="rebase")
+        paused = run(corpus, tmp_path / "stopped", 10, moment=MOMENTS[-1], apply="rebase")
+        stopped = run(corpus, tmp_path / "stopped", 0, apply="rebase")
+    assert all("sent.0" in tensors for tensors in paused.tensors)
+    assert stopped.outer == straight.outer and stopped.steps == straight.steps
+    torch.testing.assert_close(stopped.tensors, straight.tensors, rtol=0, atol=0)
+    assert stopped.audit.problems == [] and stopped.audit.epochs == straight.audit.epochs

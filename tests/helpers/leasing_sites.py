@@ -81,7 +81,7 @@ class LeasingFleet:
             self.merged[job.fragment] += delta.round().astype(int).reshape(before.shape)
         after = read = self.merged.any(axis=0)
         if (
-            self.config.method != "decoupled" and self.config.overlap
+            self.config.method != "decoupled" and self.config.overlap and not self.config.keeps_overlap
         ):  # a result overwrites the steps since its send
             read = np.any([site.learner.read for site in self.sites], axis=0)
         for index, epoch in zip(*np.nonzero(after.any(axis=2) & ~before.any(axis=2)), strict=True):

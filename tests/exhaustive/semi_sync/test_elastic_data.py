@@ -38,11 +38,14 @@ def reserve(fleet):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", [*METHODS, "rebase"])
 def test_no_sample_is_merged_twice_under_random_faults(fleet_of, method, seed):
     rng = random.Random(seed)
     options = {"max_staleness": rng.choice([2, 2, 8]), "apply": rng.choice(["rebase", "rebase", "overwrite"])}
     shape = {"sync_every": 4, "fragments": rng.choice([1, 2, 4]), "overlap": rng.choice([0, 1, 3])}
+    if method == "rebase":
+        method = "diloco"
+        shape |= {"apply": "rebase", "overlap": shape["overlap"] or 2}
     fleet = fleet_of(2, 220, options, method, **shape)
     shards, chains = rng.choice([4, 16, 300]), []
     for island in (0, 1, rng.choice([2, 8, 41])):  # 8 and 41 claim in the shards of 0 and 1
@@ -67,6 +70,7 @@ def test_no_sample_is_merged_twice_under_random_faults(fleet_of, method, seed):
 SHAPES = {
     "decoupled": {"options": {"max_staleness": 2}, "overlap": 0},
     "streaming": {"method": "diloco", "overlap": 0},
+    "rebase": {"method": "diloco", "overlap": 3, "apply": "rebase"},
     "blocking": {"method": "diloco", "overlap": 0, "fragments": 1},
     "local_sgd": {"method": "local_sgd", "overlap": 0, "fragments": 1},
 }
@@ -126,7 +130,7 @@ def test_a_run_gains_a_site_and_loses_another_for_good(fleet_of, shape):
 
 
 @pytest.mark.slow
-@shapes("decoupled", "blocking")
+@shapes("decoupled", "blocking", "rebase")
 def test_nobody_waits_or_loses_work_in_a_hub_outage_that_outlasts_the_reserve(fleet_of, shape):
     fleet = small_fleet(fleet_of, 150, shape)
     fleet.add(0), fleet.add(1)
@@ -207,7 +211,7 @@ def test_one_ledger_is_enough_after_its_island_has_missed_whole_leases(fleet_of,
 
 
 @pytest.mark.parametrize("skip", [pytest.param(False, marks=pytest.mark.slow), True])
-@shapes("decoupled", "streaming")
+@shapes("decoupled", "streaming", "rebase")
 def test_a_rollback_rereads_or_skips_the_leased_samples(fleet_of, shape, skip):
     fleet = small_fleet(fleet_of, 80, shape)
     fleet.add(0, 1, [source(samples=200)]), fleet.add(1, 1, [source(samples=200)])

@@ -42,11 +42,19 @@ def random_fleet(fleet_of, rng, **settings):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("method", ["decoupled", "diloco"])
-def test_the_account_agrees_with_the_anchor_under_random_faults(fleet_of, method, seed):
+@pytest.mark.parametrize(
+    "shape",
+    [
+        {"method": "decoupled", "overlap": 1},
+        {"method": "diloco", "overlap": 1},
+        {"method": "diloco", "overlap": 5, "apply": "rebase"},
+    ],
+    ids=["decoupled", "diloco", "rebase"],
+)
+def test_the_account_agrees_with_the_anchor_under_random_faults(fleet_of, shape, seed):
     rng = random.Random(seed)
     options = {"max_staleness": rng.choice([2, 8]), "apply": rng.choice(["rebase", "rebase", "overwrite"])}
-    fleet, chains = random_fleet(fleet_of, rng, method=method, options=options, overlap=1)
+    fleet, chains = random_fleet(fleet_of, rng, options=options, **shape)
     for site in rng.choices(fleet.sites, k=4):
         fleet.clock.at(rng.uniform(5, 250), site.kill)
         fleet.cut(rng.randrange(3), begin := rng.uniform(5, 250), begin + rng.uniform(1, 80))
@@ -54,7 +62,8 @@ def test_the_account_agrees_with_the_anchor_under_random_faults(fleet_of, method
         fleet.clock.at(begin, fleet.network.kill_hub)
         fleet.clock.at(begin + rng.uniform(1, 40), fleet.network.start_hub)
     fleet.run(*chains)
-    fleet.check_accounts()
+    lost = fleet.check_accounts()
+    assert not (fleet.sites[0].config.apply == "rebase" and lost["overwrite"])
     assert audit_run([fleet.folder]).problems == []
 
 

@@ -18,6 +18,7 @@ MODES = {
     "local_sgd": {"method": "local_sgd", "fragments": 1, "overlap": 0},
     "fragments": {"method": "diloco", "fragments": 2, "overlap": 0},
     "streaming": {"method": "diloco", "fragments": 4, "overlap": 3},
+    "rebase": {"method": "diloco", "fragments": 4, "overlap": 3, "apply": "rebase"},
     "decoupled": {"method": "decoupled", "fragments": 2, "overlap": 1},
 }
 some_modes = pytest.mark.parametrize(
@@ -25,6 +26,7 @@ some_modes = pytest.mark.parametrize(
     [
         pytest.param("blocking", marks=pytest.mark.slow),
         pytest.param("streaming", marks=pytest.mark.slow),
+        pytest.param("rebase", marks=pytest.mark.slow),
         "decoupled",
     ],
 )

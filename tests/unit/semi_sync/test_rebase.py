@@ -12,6 +12,7 @@ from benchmarks.harness.virtual_sites import virtual_network
 from tests.helpers.amended_run import STEPS, AmendedRun
 from tests.helpers.counting_sites import TOKENS, Counting, Fleet
 from tests.helpers.restored_islands import together
+from tests.helpers.tiers import slow
 from tests.unit.semi_sync.test_outage import MEAN, founded, hub, values  # noqa: F401 - hub is a fixture
 from tests.unit.semi_sync.test_withholding import Scripted
 from torchtitan_diloco.config.load import load_config
@@ -26,6 +27,8 @@ from torchtitan_diloco.outer.features import markers
 
 QUICKSTART = Path(__file__).parents[3] / "train_configs" / "quickstart.toml"
 SETTING = "semi_sync.apply"
+
+pytestmark = pytest.mark.ci
 
 
 @pytest.fixture
@@ -62,6 +65,12 @@ def assert_every_step_merged_once(fleet):
 
 def stop_all(fleet, seconds):
     fleet.run(*(partial(site.run_job, seconds) for site in fleet.sites))
+
+
+def resume_together(fleet):
+    """A new hub waits for the previous members. Otherwise the first island to return would commit a due slot alone."""
+    fleet.network.start_hub()
+    fleet.run()
 
 
 def stored_snapshots(site):
@@ -201,12 +210,12 @@ def test_the_account_continues_from_a_checkpoint_with_a_landed_slot(fleet_of, tm
 
 def stop_in_an_outage(fleet, begin):
     """Stop all islands at step 14. The hub has been unreachable since ``begin`` seconds after the send of step 12."""
-    send = type(fleet.sites[0].learner).train
+    train = Counting.train
 
     def cut_later(learner, step):
         if step == 12 and fleet.sites[learner.island].jobs == 1:
             fleet.cut(learner.island, fleet.clock.now + begin, fleet.clock.now + 40)
-        return send(learner, step)
+        return train(learner, step)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Counting, "train", cut_later)
@@ -223,7 +232,7 @@ def test_a_withdrawn_slot_loses_no_step_whether_or_not_the_hub_has_merged_it(fle
     fleet = fleet_of(fragments=fragments, sync_every=4 * fragments)
     stop_in_an_outage(fleet, 0.5 if merged else 0.05)
     assert fleet.network.hub.run.state.slot == 2 + merged
-    fleet.run()
+    resume_together(fleet)
     assert_every_step_merged_once(fleet)
 
 
@@ -325,7 +334,7 @@ class Poisoned(Scripted):
         return super().train(step)
 
 
-@pytest.mark.parametrize("overlap", [3, 7])
+@pytest.mark.parametrize("overlap", [*slow(3), 7])
 @pytest.mark.parametrize(
     ("learner", "cause"),
     [
@@ -342,15 +351,16 @@ def test_bad_steps_never_reach_the_model_and_good_ones_follow(fleet_of, learner,
     assert_one_model(fleet)
     assert set(fleet.check_accounts()) == {cause}
     assert not fleet.arrived[:, POISON].any()
-    assert fleet.arrived[:, 0] == pytest.approx([88, 88], abs=0.01) and fleet.arrived[:, 1].min() > 56
+    assert fleet.arrived[:, 0] == pytest.approx([88, 88], abs=0.01)
+    assert events(fleet.folder / "island-1", "round")[-1]["participants"] == [0, 1, 2]
 
 
-@pytest.mark.parametrize("stop_s", [45.5, 49.5, 50.5, 53.5])
+@pytest.mark.parametrize("stop_s", [*slow(45.5, 49.5, 50.5), 53.5])
 def test_a_stop_while_the_guard_withholds_or_resets_keeps_the_books(fleet_of, stop_s):
     fleet = fleet_of(steps=72, overlap=7)
     fleet.sites[1].learner = Poisoned(1, range(42, 52), 1.0, high=range(42, 52))
     stop_all(fleet, stop_s)
-    fleet.run()
+    resume_together(fleet)
     assert_one_model(fleet)
     assert set(fleet.check_accounts()) == {"rejected"}
     assert not fleet.arrived[:, POISON].any() and fleet.arrived[:, 0] == pytest.approx([72, 72], abs=0.01)

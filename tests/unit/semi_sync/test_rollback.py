@@ -22,6 +22,7 @@ STEPS = 96
 METHODS = {
     "blocking": {"method": "diloco", "fragments": 1, "overlap": 0},
     "streaming": {"method": "diloco"},
+    "rebase": {"method": "diloco", "overlap": 5, "apply": "rebase"},
     "local_sgd": {"method": "local_sgd", "fragments": 1, "overlap": 0},
     "decoupled": {"method": "decoupled"},
 }
