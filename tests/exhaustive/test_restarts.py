@@ -28,7 +28,12 @@ class Run:
 
 
 def run(
-    corpus: Path, folder: Path, stop: int, order: tuple[int, int] = (0, 1), moment: Moment = MOMENTS[0], apply: str = "overwrite",
+    corpus: Path,
+    folder: Path,
+    stop: int,
+    order: tuple[int, int] = (0, 1),
+    moment: Moment = MOMENTS[0],
+    apply: str = "overwrite",
 ) -> Run:
     """One job of each island. stop: the step after which both are asked to stop, 0 = to the end."""
     cluster = Cluster(corpus, **STREAMING, **{"training.steps": STEPS, "semi_sync.apply": apply})

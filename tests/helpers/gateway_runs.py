@@ -10,7 +10,15 @@ from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.configure import trainer_config
 
 
-def train(*, folder: str, file: str, run_id: str, islands: list[dict], released_model: bool = False) -> dict:
+def train(
+    *,
+    folder: str,
+    file: str,
+    run_id: str,
+    islands: list[dict],
+    released_model: bool = False,
+    stop_after: int = 0,
+) -> dict:
     """Train as one rank of an island. Each island has "ranks", a rendezvous "port" and "overrides"."""
     places = [(number, rank) for number, island in enumerate(islands) for rank in range(island["ranks"])]
     number, rank = places[int(os.environ["RANK"])]
@@ -27,5 +35,22 @@ def train(*, folder: str, file: str, run_id: str, islands: list[dict], released_
             load_config(file, [*island["overrides"], "--island.id", str(number)]).with_model().one_island()
         )
         with contextlib.closing(trainer_config(loaded).build()) as trainer:
+            if stop_after:
+                stop_with_landed_slots(trainer, stop_after)
             trainer.train()
     return {"finished": trainer.finished}
+
+
+def stop_with_landed_slots(trainer, step: int) -> None:
+    """Stop after ``step``, and let the slots in flight commit instead of withdrawing them."""
+    exchange = trainer.method.after_inner_step
+
+    def exchange_and_stop(made, tokens):
+        following = exchange(made, tokens)
+        if made == step:
+            trainer.drain.request("SIGTERM")
+        return following
+
+    trainer.method.after_inner_step = exchange_and_stop
+    if trainer.method._gateway:
+        trainer.method._gateway.withdraw = lambda: None

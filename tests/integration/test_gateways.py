@@ -87,7 +87,8 @@ class Runs:
 
     def train(self):
         run_cases(self.folder, self.cases)
-        assert all(rank["finished"] for name in self.cases for rank in facts(self.folder, name))
+        for name, case in self.cases.items():
+            assert all(rank["finished"] == ("stop_after" not in case) for rank in facts(self.folder, name))
         self.cases = {}
         self.servers.close()
 
@@ -163,6 +164,24 @@ def test_the_adaptive_step_has_the_same_bits_with_gateways_and_after_a_resume(ru
     assert [event["round"] for event in events(runs.island("two"), "round")] == [0, 1, 2, 2]
     assert_same_outer_state(runs.island("one"), runs.island("two"), 12)
     assert events(runs.island("one"), "round")[0]["weights"][:2] == pytest.approx([0.453, 0.320], abs=1e-3)
+
+
+@pytest.mark.parametrize("transport", ["gloo", "hub"])
+def test_rebasing_has_the_same_bits_with_gateways_and_a_stop_between_sends_and_results(runs, transport):
+    settings = f"--semi_sync.fragments 2 --semi_sync.overlap 3 --semi_sync.apply rebase {FEEDBACK}"
+    runs.add("one", transport, settings, (2, 1, ""), (1, 1, ""))
+    runs.add("two", transport, settings, (2, 2, ""), (1, 1, ""))
+    runs.cases["two"]["stop_after"] = 4  # the step of a periodic checkpoint
+    runs.train()
+    assert len(list(runs.island("two").glob("checkpoint/step-4/sent.*"))) == 4
+    runs.add("two", transport, settings, (2, 2, ""), (1, 1, ""))
+    runs.train()
+    assert digests(runs.island("one")) == digests(runs.island("one", 1))
+    for number in (0, 1):
+        assert_same_outer_state(runs.island("one", number), runs.island("two", number), 8)
+        counts = events(runs.island("two", number), "account")[-1]["counts"]
+        assert counts["merged"] == counts["trained"] > 0
+    assert audit_run([runs.island("two").parent]).problems == []
 
 
 def test_a_groups_outer_rate_applies_across_the_gateways_parts(runs):

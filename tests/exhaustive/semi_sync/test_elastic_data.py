@@ -125,7 +125,10 @@ def test_a_run_gains_a_site_and_loses_another_for_good(fleet_of, shape):
     fleet.clock.at(50.5, first.kill)
     fleet.run(first.run_job, second.run_job, partial(chain, new, lambda: 1000, lambda: 0, 20))
     assert fleet.check()[0].consumed == 400 and new.trained > 150
-    assert set(fleet.lost()) <= {"crash"}
+    lost = fleet.lost()
+    if fleet.config.overlap:  # the new site joins while slots are in flight, and heals once
+        assert lost.pop("stale", 0) <= fleet.config.sync_every * new.learner.batch_size
+    assert set(lost) <= {"crash"}
     assert not any("#0." in name for name in fleet.network.hub.run.state.leases.positions)
 
 

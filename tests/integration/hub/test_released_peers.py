@@ -131,6 +131,19 @@ def test_an_old_hub_refuses_a_token_budget_or_elastic_data_by_name(released, tmp
             island.join()
 
 
+def test_a_hub_of_release_0_4_refuses_rebasing_by_name(package_of, tmp_path):
+    hub, settings_of = HubProcess(tmp_path), hub_islands.settings_of
+    rebasing = lambda *given: settings_of(*given) | {"semi_sync.apply": "rebase"}
+    upgrade = r"feature semi_sync\.apply; upgrade torchtitan-diloco to 0\.5\.0 or newer on the hub"
+    with ExitStack() as stack:
+        stack.callback(hub.kill)
+        stack.enter_context(mock.patch.object(hub_process, "REPO", package_of("0.4.0")))
+        stack.enter_context(mock.patch.object(hub_islands, "settings_of", rebasing))
+        hub.start()
+        with pytest.raises(UserError, match=upgrade), island_at(hub.url, uses_feature=False) as island:
+            island.join()
+
+
 def test_an_old_hub_refuses_newer_codec_settings_by_name(released, tmp_path):
     hub, upgrade = HubProcess(tmp_path), r"semi_sync\.codec.* upgrade torchtitan-diloco on the hub"
     with ExitStack() as stack:

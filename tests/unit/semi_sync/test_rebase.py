@@ -134,7 +134,9 @@ def test_the_merge_weights_count_whole_intervals(fleet_of, tmp_path):
 
 
 def test_mix_alpha_mixes_the_sent_weights_and_leaves_the_later_steps_whole(tmp_path):
-    config = SemiSyncConfig(sync_every=4, overlap=2, mix_alpha=0.25, apply="rebase", num_islands=2, outer=MEAN)
+    config = SemiSyncConfig(
+        sync_every=4, overlap=2, mix_alpha=0.25, apply="rebase", num_islands=2, outer=MEAN
+    )
     train, learners = founded(tmp_path, config)
     train(6)
     assert [values(learner) for learner in learners] == [0.25 * 4 + 0.75 * 8 + 2, 0.25 * 12 + 0.75 * 8 + 6]
