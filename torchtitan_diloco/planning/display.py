@@ -124,6 +124,8 @@ def _outcome_lines(advice: Recommendation) -> Iterator[str]:
     yield f"Merged: {_merged(advice)}"
     if advice.overwritten_share:
         yield f"Overwritten: the islands lose {advice.overwritten_share:.1%} of their steps to the results"
+    elif advice.delay_s is not None:
+        yield "Overwritten: none; the islands lose no steps to the results"
     if delay := _delay(advice):
         yield f"Delay: {delay}"
 

@@ -6,7 +6,7 @@ import re
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.planning.model_size import known_shape, layer_parameters
-from torchtitan_diloco.planning.resources import Bytes, inner_state, shard_size
+from torchtitan_diloco.planning.resources import Bytes, inner_state, keeps_sent_fragments, shard_size
 from torchtitan_diloco.planning.traffic import fragment_count
 from torchtitan_diloco.sites.schema import Site
 
@@ -42,7 +42,8 @@ def unverified(config: RunConfig) -> list[str]:
 
 def gpu_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     items, fragments = tensor_memory(config, parameters, world), fragment_count(config.semi_sync)
-    if config.semi_sync.traits.hub_clock and fragments > 1 and not config.training.enable_cpu_offload:
+    rebases = config.semi_sync.traits.hub_clock or keeps_sent_fragments(config)
+    if rebases and fragments > 1 and not config.training.enable_cpu_offload:
         shard = _BYTES[config.training.dtype] * shard_size(config, parameters, world)
         items["fragments being exchanged"] = shard * min(KEPT_FRAGMENTS / fragments, 0.5)
     return items | {"runtime and allocator": RUNTIME + FRAGMENTATION * sum(items.values())}

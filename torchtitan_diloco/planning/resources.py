@@ -64,6 +64,12 @@ def slots_in_flight(config: RunConfig) -> int:
     )
 
 
+def keeps_sent_fragments(config: RunConfig) -> bool:
+    """Return whether the ranks of a streaming island hold each fragment in flight as it was sent, to rebase it."""
+    sync = config.semi_sync
+    return sync.keeps_overlap and sync.overlap > 0 and not sync.traits.hub_clock
+
+
 def shard_size(config: RunConfig, parameters: int, world: int) -> int:
     """Return the number of parameters on each of ``world`` ranks."""
     return math.ceil(parameters / max(1, world // config.parallelism.data_parallel_replicate_degree))
@@ -105,6 +111,7 @@ def rank_memory(config: RunConfig, parameters: int, world: int) -> Bytes:
     return _nonzero(
         {
             "staging": FLOAT32 * shard * _share_unmerged(config) * (not traits.standalone),
+            "sent fragments": FLOAT32 * shard * _share_in_flight(config) * keeps_sent_fragments(config),
             "reference parameters": FLOAT32 * shard * traits.hub_clock,
             "the guard's comparison": shard * _weight_bytes(config) * compares,
             "checkpoint copy": inner * _saves_in_background(config),

@@ -30,7 +30,7 @@ class Learner:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("recipe", "least_merged"), [("14b_decoupled", 0.999), ("14b_three_islands", 0.95)])
+@pytest.mark.parametrize(("recipe", "least_merged"), [("14b_decoupled", 0.999), ("14b_three_islands", 0.999)])
 def test_the_slowest_site_keeps_training_and_its_work_is_merged(recipe, least_merged, tmp_path):
     config = load_config(RECIPES / f"{recipe}.toml").config
     scenario = build_scenario(config, [parse_link("2Gbit,25ms")])

@@ -63,6 +63,14 @@ def test_overwritten_steps_are_counted_and_rebasing_keeps_them(planned, printed)
     assert lossy["recommendation"]["settings"]["semi_sync.apply"] == "rebase"
     output = printed(FAST, STREAMING)
     assert "loses 9 steps per sync interval" in output and "45% of the sync interval" in output
+    assert "lose no steps" in output.partition("Recommended:")[2]
+
+
+def test_rebasing_needs_memory_for_the_fragments_in_flight(planned):
+    (lossy, _), (kept, _) = (planned(FAST, STREAMING + more)["islands"] for more in ("", 'apply = "rebase"'))
+    assert kept["host_memory"].keys() - lossy["host_memory"].keys() == {"sent fragments"}
+    assert kept["host_memory"]["sent fragments"] == pytest.approx(2 / 4 * 4 * planned(FAST)["parameters"])
+    assert kept["gpu_memory"].keys() - lossy["gpu_memory"].keys() == {"fragments being exchanged"}
 
 
 def test_a_run_that_meets_the_target_is_only_told_to_keep_its_overlap(planned):
