@@ -125,7 +125,7 @@ def _outcome_lines(advice: Recommendation) -> Iterator[str]:
     if advice.overwritten_share:
         yield f"Overwritten: the islands lose {advice.overwritten_share:.1%} of their steps to the results"
     elif advice.delay_s is not None:
-        yield "Overwritten: none; the islands lose no steps to the results"
+        yield "Overwritten: none; an island loses no steps to the results"
     if delay := _delay(advice):
         yield f"Delay: {delay}"
 

@@ -63,7 +63,7 @@ def test_overwritten_steps_are_counted_and_rebasing_keeps_them(planned, printed)
     assert lossy["recommendation"]["settings"]["semi_sync.apply"] == "rebase"
     output = printed(FAST, STREAMING)
     assert "loses 9 steps per sync interval" in output and "45% of the sync interval" in output
-    assert "lose no steps" in output.partition("Recommended:")[2]
+    assert "loses no steps" in output.partition("Recommended:")[2]
 
 
 def test_rebasing_needs_memory_for_the_fragments_in_flight(planned):
