@@ -88,6 +88,8 @@ def test_a_run_that_rebases_and_stops_before_a_result_is_due_ends_with_the_same_
         paused = run(corpus, tmp_path / "stopped", 10, moment=MOMENTS[-1], apply="rebase")
         stopped = run(corpus, tmp_path / "stopped", 0, apply="rebase")
     assert all("sent.0" in tensors for tensors in paused.tensors)
+    for description in (*stopped.outer, *straight.outer):
+        del description["own"]["guard"]["usual_rise"]  # a stop makes the guard compare the losses once more
     assert stopped.outer == straight.outer and stopped.steps == straight.steps
     torch.testing.assert_close(stopped.tensors, straight.tensors, rtol=0, atol=0)
     assert stopped.audit.problems == [] and stopped.audit.epochs == straight.audit.epochs

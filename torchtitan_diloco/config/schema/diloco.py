@@ -281,8 +281,8 @@ class SemiSyncConfig:
     gossip: GossipConfig = field(default_factory=GossipConfig)
     """Settings of method "gossip"."""
     apply: Literal["overwrite", "rebase"] = "overwrite"
-    """What a result of "diloco" or "local_sgd" does with the steps trained during the `overlap`: "overwrite" discards them, as
-    in the Streaming DiLoCo paper; "rebase" keeps them on top of the new anchor, for the fragment's next delta."""
+    """What a result of "diloco" or "local_sgd" does with the steps trained during the `overlap`: "overwrite" discards them,
+    as in the Streaming DiLoCo paper; "rebase" keeps them on top of the new anchor, for the fragment's next delta."""
 
     @property
     def traits(self) -> MethodTraits:
