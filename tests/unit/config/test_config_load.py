@@ -92,6 +92,7 @@ def test_the_contracted_sections_are_there() -> None:
         "semi_sync.module_fqns_per_fragment": None,
         "semi_sync.overlap": 0,
         "semi_sync.mix_alpha": 0.0,
+        "semi_sync.apply": "overwrite",
         "semi_sync.codec.wire": "fp32",
         "semi_sync.codec.error_feedback": False,
         "semi_sync.codec.rounding": "nearest",
@@ -296,6 +297,7 @@ def test_a_trainer_takes_its_file_from_the_command_line() -> None:
             "training.dataloader.num_workers and training.dataloader.prefetch_factor: not used, because",
         ),
         ("", "checkpoint.enable = false"),
+        ('[semi_sync]\nnum_islands = 2\nfound = "any"', "only the longer history is kept"),
         (
             "[checkpoint]\nenable = true\nlast_save_model_only = true",
             "a finished run cannot be continued from its last checkpoint",
