@@ -31,7 +31,6 @@ CASES = [
     Case(VIRTUAL, FLEET, 2 * STEPS),
     Case(VIRTUAL, arms.FLEET_SLOW_LINK, torchft=arms.TORCHFT_SLOW_LINK),
     Case(REAL, FLEET, torchft=TORCHFT),
-    Case(REAL, arms.QUARTER_SPEED),
 ]
 
 
