@@ -280,7 +280,8 @@ class OuterLoop(SemiSync):
             self.loss_guard.restart()
             self.rewarm.start(setup.rollback_rewarm_steps)
         for index, tokens in enumerate(self.counters.tokens):
-            self.token_account.retain(index, 0 if index in change.changed else tokens, "rollback")
+            held = min(tokens, self.unmerged_tokens(index))  # the counters still include a landed delta
+            self.token_account.retain(index, 0 if index in change.changed else held, "rollback")
 
     def _adopt(self, joined: Joined, change: StateChange, sent: Mapping[int, PendingSync], step: int) -> int:
         """Bring the parameters, the pending syncs and the data in line with a loaded state."""

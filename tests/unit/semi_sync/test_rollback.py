@@ -160,6 +160,24 @@ def test_a_queued_island_with_more_tokens_follows_and_its_stopped_deltas_are_dro
     assert list((run.folder / "island-1" / "forks").iterdir())
 
 
+@pytest.mark.parametrize("apply", ["overwrite", "rebase"])
+def test_a_rollback_to_a_stop_with_a_landed_slot_blames_no_stop(apply, tmp_path, monkeypatch):
+    with virtual_network() as network:
+        run = Run(network, tmp_path, monkeypatch, method="diloco", overlap=3, apply=apply)
+        run.fleet.run(*(partial(site.run_job, 13.5) for site in run.sites))
+        assert all(site.method.flights[0].landed for site in run.sites)
+        run.states.append((14, run.state.copy()))  # the islands then keep their checkpoints
+        stopped = [(site._saved, site.learner) for site in run.sites]
+        run.fleet.run(*(partial(site.run_job, 30) for site in run.sites))
+        run.by_request(14)
+        for site, checkpoint in zip(run.sites, stopped, strict=True):
+            site._saved, site.learner = checkpoint
+        run.fleet.run()
+        run.check()
+        for row in run.fleet.status()["islands"]:
+            assert set(row["tokens_lost_by_cause"]) - {"overwrite"} == {"rollback"}
+
+
 def test_the_discarded_history_loses_at_a_hub_that_has_lost_its_folder(run):
     run.clock.at(75, partial(run.at_hub, 16))
     run.fleet.run(partial(run.sites[0].run_job, 95), partial(run.sites[1].run_job, 70))
