@@ -20,7 +20,9 @@ from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
 from torchtitan_diloco.config.validation.consistency import agreement
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.hub.core.coordinator import Hub
 from torchtitan_diloco.hub.core.slot import MergeJob
+from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.net import hub_messages
 from torchtitan_diloco.net.hub_messages import RunSpec
 from torchtitan_diloco.outer.features import markers
@@ -181,6 +183,31 @@ def test_a_stop_after_a_slot_has_committed_loses_no_step(fleet_of, overlap, save
     fleet.run()
     assert_every_step_merged_once(fleet)
     assert stored_snapshots(fleet.sites[0]) == []
+
+
+@pytest.mark.parametrize("waits", [True, False])
+@pytest.mark.parametrize("stops", [(11.5, 11.5), (12.5, 10.5), *slow((13.5, 13.5))], ids=str)
+def test_an_island_that_returns_late_keeps_its_steps_only_if_the_hub_waits(fleet_of, stops, waits):
+    """The islands stop with a slot that is due, withdrawn or landed. ``waits`` is ``hub serve --resume-together``."""
+    fleet = fleet_of(steps=64)
+    network = fleet.network
+    first, second = fleet.sites
+    first.config.found = second.config.found = "wait_all"
+    fleet.run(*(partial(site.run_job, seconds) for site, seconds in zip(fleet.sites, stops, strict=True)))
+    if waits:
+        timeouts = Timeouts(network.lease_s, resume_together=True)
+        network.hub = Hub(timeouts, network.store, fleet.clock.monotonic)
+
+    def return_late():
+        fleet.clock.sleep(30)
+        return second.run_job()
+
+    fleet.run(first.run_job, return_late)
+    if waits:
+        assert_every_step_merged_once(fleet)
+    else:
+        assert_one_model(fleet)
+        assert 0 < fleet.check_accounts()["stop"] <= (8 + 3) * TOKENS
 
 
 def test_a_periodic_checkpoint_holds_the_snapshot_of_a_landed_slot(fleet_of):
