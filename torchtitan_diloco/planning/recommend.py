@@ -104,6 +104,8 @@ def recommend(scenario: Scenario, is_valid: Callable[[list[str]], bool]) -> Reco
         best = least
     chosen = scenario.changed(best.changes)
     notes = [*_requirements(scenario, best.changes), *_shortfalls(chosen, best)]
+    if chosen.config.semi_sync.sync_every > scenario.config.semi_sync.sync_every:
+        notes.append("No candidate with the current H meets the targets. A larger H may raise the loss.")
     if slow_rule:
         notes.append("The merge rule is the limit: choose a cheaper one, or see --merge-threads.")
     if current.score < GOOD_UTILIZATION and (cores := _enough_hub_cores(scenario)):

@@ -148,3 +148,10 @@ def test_the_printed_tables_are_valid_in_the_file_and_give_the_promised_figures(
     for figure in ("merged_tokens_per_s", "overwritten_share", "delay_share"):
         assert after[figure] == advice[figure]
     assert after["merged_share"] >= 0.95 and after["recommendation"]["flags"] == []
+
+
+@pytest.mark.parametrize("options, is_raised", [(FAST, False), ("--wan 100Mbit,50ms", True)])
+def test_a_recommendation_that_raises_h_says_what_that_may_cost(planned, options, is_raised):
+    advice = planned(options, "")["recommendation"]
+    assert (advice["settings"]["semi_sync.sync_every"] > 20) == is_raised
+    assert any("A larger H may raise the loss" in note for note in advice["notes"]) == is_raised
