@@ -320,7 +320,7 @@ class Supervisor:
         self._do("requeue_job", code, *([_start_time(minutes)] if minutes else []), *excluded)
 
     def _launch(self, size: int, step: int, restore_cache: bool) -> None:
-        """Start a step. Without ``restore_cache`` it compiles anew, in case a bad kernel prevented a checkpoint."""
+        """Start a step. Without ``restore_cache`` it compiles again, in case a bad kernel prevented a checkpoint."""
         facts, state = self._facts, self._state
         state.launched_at = max(facts.now, state.launched_at + 1)  # incarnations must differ
         state.launch_step = step

@@ -255,7 +255,7 @@ class IslandReport(Struct):
 
 
 class Outage(Struct):
-    """A crash of the hub: its last sign of life in epoch seconds, and the time until the next hub started."""
+    """A crash of the hub: its last heartbeat in epoch seconds, and the time until the next hub started."""
 
     at: float
     seconds: float
