@@ -51,7 +51,8 @@ def test_three_local_sites_roll_back_and_resume(package, tmp_path):
     assert list((tmp_path / "my-model").glob("*.safetensors"))
 
 
-def test_three_sites_through_a_killed_hub_and_an_amendment(package, tmp_path):
+def test_three_sites_through_a_killed_hub_and_an_amendment(package, tmp_path_factory):
+    tmp_path = tmp_path_factory.mktemp("t")  # the paths of Slurm's sockets must be short
     if not shutil.which("rclone"):
         pytest.skip("rclone is not installed")
     if not shutil.which("ip") or subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
