@@ -9,6 +9,7 @@ from statistics import fmean
 from benchmarks.speed_up.arms import ALONE, FLEET, RATE, RATES, SEARCHES, STEPS, Arm, Run
 from benchmarks.speed_up.results import VIRTUAL, Outcome, Results
 from benchmarks.speed_up.search import Point, climb
+from torchtitan_diloco.errors import UserError
 
 TUNING_SEED, SEEDS = 0, (1, 2, 3)
 TRIALS = 20
@@ -69,7 +70,7 @@ class Comparison:
         return fmean(outcome["loss"] for outcome in self.outcomes(engine, arm, steps))
 
     def bracket(self, engine: str, fleet: Arm, steps: int, baseline: Arm) -> tuple[int, int]:
-        """Return the neighbouring lengths between which the baseline's mean loss passes the fleet's."""
+        """Return the neighbouring lengths between which the baseline's mean loss passes the fleet's. Raises UserError."""
         target = self.loss(engine, fleet, steps)
         if engine == VIRTUAL:
             guess = steps * (fleet.compute if baseline == ALONE else 1.4)
@@ -82,7 +83,10 @@ class Comparison:
             index -= 1
         while index < len(pairs) - 1 and self.loss(engine, baseline, pairs[index][1]) > target:
             index += 1
-        return pairs[index]
+        shorter, longer = pairs[index]
+        if not self.loss(engine, baseline, longer) <= target <= self.loss(engine, baseline, shorter):
+            raise UserError(f"{baseline.name}: no two lengths of {LENGTHS} enclose the loss {target:.3f}")
+        return shorter, longer
 
     def ratio(self, engine: str, fleet: Arm, steps: int, baseline: Arm) -> Ratio:
         """Return how many times as long as the fleet the baseline needs for the fleet's final loss."""

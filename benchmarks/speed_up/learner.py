@@ -19,7 +19,7 @@ from torchtitan_diloco.island.replica import Replica
 
 WORKLOAD = Llama(Path(__file__).with_name("base.toml"))
 DOCUMENTS = 16384
-BATCHES = (36_000, 9_000, 9_000)
+BATCHES = (34_000, 16_000, 12_000)
 """The batches of each island. No sample occurs twice, and the first island reads the same ones in every arm."""
 
 Weights = Mapping[str, torch.Tensor]

@@ -11,6 +11,7 @@ from benchmarks.speed_up.results import REAL, VIRTUAL, Results
 from benchmarks.speed_up.search import climb
 from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.planning.link import parse_link
 from torchtitan_diloco.planning.scenario import build_scenario
 from torchtitan_diloco.planning.timing import TCP_EFFICIENCY, predict
@@ -54,6 +55,14 @@ def test_the_ratio_is_interpolated_between_the_lengths_that_enclose_the_loss(
     assert {run.seed for run in measured} == set(SEEDS) and {run.settings[RATE] for run in measured} == {
         0.008
     }
+
+
+def test_a_ratio_is_never_extrapolated(tmp_path, monkeypatch):
+    monkeypatch.setitem(WORTH, "ours", 9.0)
+    with pytest.raises(UserError, match="enclose the loss"):
+        Comparison(Results(tmp_path / "runs.jsonl", {VIRTUAL: Modelled()})).ratio(
+            VIRTUAL, FLEET, STEPS, ALONE
+        )
 
 
 def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
