@@ -132,7 +132,7 @@ def test_a_lone_island_keeps_its_model_when_its_next_job_has_100_times_the_rate(
     ):
         faulty = train(tmp_path, 24, lr=1.0, **constant)
     assert faulty["weights"] == healthy["weights"]
-    assert [rate for rate in rates if rate][5:8] == pytest.approx([1.0, 0.05, 0.1]), "it warms up"
+    assert [rate for rate in rates if rate][3:6] == pytest.approx([1.0, 0.05, 0.1]), "it warms up"
     assert (
         events(tmp_path, "outlier")[0]["step"] == 22
         and event_schema.problems(events(tmp_path, "outlier")) == []
