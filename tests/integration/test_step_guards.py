@@ -134,7 +134,7 @@ def test_a_lone_island_keeps_its_model_when_its_next_job_has_100_times_the_rate(
     assert faulty["weights"] == healthy["weights"]
     assert [rate for rate in rates if rate][3:6] == pytest.approx([1.0, 0.05, 0.1]), "it warms up"
     assert (
-        events(tmp_path, "outlier")[0]["step"] == 22
+        events(tmp_path, "outlier")[0]["step"] == 20
         and event_schema.problems(events(tmp_path, "outlier")) == []
     )
     assert not any(event["committed"] for event in events(tmp_path, "round")[4:])
