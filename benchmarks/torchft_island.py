@@ -107,14 +107,6 @@ class PacedTrainer(FaultTolerantTrainer):
         with patch.object(upstream, "maybe_semi_sync_training", configured):
             super().train()
 
-    def anchors(self) -> dict[int, torch.Tensor]:
-        """Return the global value of each parameter, by the parameter's id."""
-        return {
-            id(parameter): fragment.original_parameters[name]
-            for fragment in self.fragments
-            for name, parameter in fragment._model_fragment.named_parameters()
-        }
-
     def train_step(self, data_iterator: Any) -> None:
         self._began = time.monotonic()
         self.trace.step = self.step

@@ -169,22 +169,27 @@ def server_words(run: Run, folder: Path, bind: str) -> list[str]:
     """Return the command of the Lighthouse, or of the hub after writing its tokens."""
     if run.arm != "decoupled":
         return ["lighthouse", "--bind", bind]
-    tokens = {f"island-{i}": secrets.token_hex(32) for i in range(ISLANDS)}
+    return [
+        "hub",
+        "serve",
+        str(CONFIG),
+        "--job.name",
+        "wan",
+        "--hub.bind",
+        bind,
+        *write_tokens(folder, ISLANDS),
+    ]
+
+
+def write_tokens(folder: Path, islands: int) -> list[str]:
+    """Write each island's token file and the hub's list of tokens. Return the hub's option that names the list."""
+    tokens = {f"island-{i}": secrets.token_hex(32) for i in range(islands)}
     files = {f"{name}.token": token for name, token in tokens.items()}
     files["tokens.toml"] = "".join(f'{name} = "{token}"\n' for name, token in tokens.items())
     for name, text in files.items():
         (folder / name).touch(0o600)
         (folder / name).write_text(text)
-    return [
-        "syncer",
-        str(CONFIG),
-        "--job.name",
-        "wan",
-        "--syncer.bind",
-        bind,
-        "--syncer.tokens",
-        "tokens.toml",
-    ]
+    return ["--hub.tokens", "tokens.toml"]
 
 
 def island_environment(address: str) -> dict[str, str]:

@@ -37,7 +37,7 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         help="only these rows, counted from 0",
     )
     parser.add_argument(
-        "--pace", type=float, default=0.15, help="seconds per step of the fastest real island"
+        "--pace", type=float, default=0.25, help="seconds per step of the fastest real island"
     )
     parser.add_argument(
         "--plot", type=Path, help="write the figure to this file; needs the `benchmarks` extra"

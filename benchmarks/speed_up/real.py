@@ -26,7 +26,7 @@ from benchmarks.quality_study.settings import Settings, with_settings
 from benchmarks.speed_up import programs
 from benchmarks.speed_up.arms import Run
 from benchmarks.speed_up.learner import WORKLOAD, held_out_loss
-from benchmarks.wan import island_environment
+from benchmarks.wan import island_environment, write_tokens
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.planning.timing import TCP_EFFICIENCY
@@ -102,12 +102,14 @@ def _server_command(run: Run, folder: Path, bind: str) -> list[str]:
     """Return the command of the hub, after writing its tokens, or that of the Lighthouse."""
     if run.arm.method == "torchft":
         return ["lighthouse", "--bind", bind, "--join-timeout-ms", "60000"]  # TorchFT's own timeout
-    tokens = {f"island-{island}": secrets.token_hex(32) for island in range(len(run.arm.slowdowns))}
-    files = {f"{name}.token": token for name, token in tokens.items()}
-    for name, text in (files | {"tokens.toml": tomli_w.dumps(tokens)}).items():
-        (folder / name).touch(0o600)
-        (folder / name).write_text(text)
-    return ["hub", "serve", "island-0.toml", "--hub.bind", bind, "--hub.tokens", "tokens.toml"]
+    return [
+        "hub",
+        "serve",
+        "island-0.toml",
+        "--hub.bind",
+        bind,
+        *write_tokens(folder, len(run.arm.slowdowns)),
+    ]
 
 
 def _execute(run: Run, pace_s: float, folder: Path) -> None:

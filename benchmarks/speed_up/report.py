@@ -23,14 +23,15 @@ class Case(NamedTuple):
 
 
 CASES = [
-    Case(VIRTUAL, FLEET, torchft=TORCHFT),
-    Case(VIRTUAL, arms.QUARTER_SPEED),
-    Case(VIRTUAL, arms.QUEUED),
+    Case(REAL, FLEET, torchft=TORCHFT),
     Case(VIRTUAL, FLEET, STEPS // 4),
     Case(VIRTUAL, FLEET, STEPS // 2),
+    Case(VIRTUAL, FLEET, torchft=TORCHFT),
     Case(VIRTUAL, FLEET, 2 * STEPS),
     Case(VIRTUAL, arms.FLEET_SLOW_LINK, torchft=arms.TORCHFT_SLOW_LINK),
-    Case(REAL, FLEET, torchft=TORCHFT),
+    Case(VIRTUAL, arms.QUARTER_SPEED),
+    Case(VIRTUAL, arms.QUARTER_SPEED_SLOW_LINK),
+    Case(VIRTUAL, arms.QUEUED),
 ]
 
 

@@ -19,9 +19,7 @@ def test_the_guides_have_at_most_20000_words():
 
 
 def test_the_measurements_have_at_most_5000_words():
-    sections = re.split(r"^(?=#{1,3} )", (DOCS / "measurements.md").read_text(), flags=re.M)
-    not_counted = ("### Gain from added sites\n", "### Time to a fixed loss\n")
-    assert sum(len(text.split()) for text in sections if not text.startswith(not_counted)) <= 5_000
+    assert len((DOCS / "measurements.md").read_text().split()) <= 5_000
 
 
 def test_the_index_lists_every_benchmark():

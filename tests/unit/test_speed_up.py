@@ -4,10 +4,11 @@ import math
 
 import pytest
 
+from benchmarks.harness.releases import REPO
 from benchmarks.speed_up import arms, report
 from benchmarks.speed_up.arms import ALONE, FLEET, RATE, SEARCHES, STEPS, TORCHFT, Run, TorchFTSchedule
 from benchmarks.speed_up.comparison import SEEDS, TUNING_SEED, Comparison
-from benchmarks.speed_up.results import REAL, VIRTUAL, Results
+from benchmarks.speed_up.results import PUBLISHED, REAL, VIRTUAL, Results
 from benchmarks.speed_up.search import climb
 from tests.helpers.wan import needs_root
 from torchtitan_diloco.config.load import load_config
@@ -67,7 +68,8 @@ def test_a_ratio_is_never_extrapolated(tmp_path, monkeypatch):
 
 def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
     path = tmp_path / "runs.jsonl"
-    trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), report.CASES[:1]))
+    case = report.Case(VIRTUAL, FLEET, torchft=TORCHFT)
+    trained = list(report.table(Comparison(Results(path, {VIRTUAL: Modelled()})), [case]))
     assert trained[-1].endswith("| 1.90 (1.90 to 1.90) | 2.71 (2.71 to 2.71) |")
     assert list(report.table(Comparison(Results(path, {})), report.CASES)) == trained
 
@@ -81,6 +83,14 @@ def test_the_links_are_those_that_plan_predicts_for_the_recipe(link):
     assert link.model_steps == pytest.approx(model_s / step_s, rel=0.03)
     assert link.exchange_steps == pytest.approx(sum(predict(scenario).exchange_s.values()) / step_s, rel=0.03)
     assert config.semi_sync.sync_every == report.SYNC_EVERY
+
+
+def test_the_docs_hold_the_tables_of_the_published_results():
+    published = Comparison(Results(PUBLISHED, {}))
+    rows = list(report.table(published, report.CASES))
+    assert len(rows) == 2 + len(report.CASES)
+    assert "\n".join(rows) in (REPO / "docs/measurements.md").read_text()
+    assert "\n".join(report.settings_table(published)) in (REPO / "benchmarks/speed_up/README.md").read_text()
 
 
 def test_torchft_waits_for_what_its_shortest_delay_leaves_of_an_all_reduce():
