@@ -121,7 +121,8 @@ def test_a_run_moves_to_04_and_back_with_the_same_losses(
     [
         pytest.param("semi_sync.fragments=2 semi_sync.overlap=1", marks=pytest.mark.ci, id="streaming"),
         pytest.param(
-            "semi_sync.fragments=2 semi_sync.method=decoupled semi_sync.decoupled.quorum=2",
+            # Without a pace, the first island can finish while the second still fetches its initial weights.
+            "semi_sync.fragments=2 semi_sync.method=decoupled semi_sync.decoupled.quorum=2 debug.pace_step_seconds=0.5",
             marks=pytest.mark.ci,
             id="decoupled",
         ),
