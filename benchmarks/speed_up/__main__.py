@@ -67,6 +67,10 @@ def main(argv: Sequence[str]) -> int:
     options = parse(argv)
     cases = [report.CASES[row] for row in options.cases] if options.cases else report.CASES
     try:
+        if not (options.train or options.results.exists()):
+            raise UserError(
+                f"--results: {options.results} does not exist; add `virtual` or `real` to create it"
+            )
         comparison = Comparison(Results(options.results, engines(options)))
         print("\n".join(report.table(comparison, cases)))
         stored = Comparison(Results(options.results, {}))

@@ -5,6 +5,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean
+from typing import NamedTuple
 
 from benchmarks.speed_up.arms import ALONE, FLEET, RATE, RATES, SEARCHES, STEPS, Arm, Run
 from benchmarks.speed_up.results import VIRTUAL, Outcome, Results
@@ -31,10 +32,15 @@ class Ratio:
         return f"{self.mean:.2f} ({min(self.seeds):.2f} to {max(self.seeds):.2f})"
 
 
-def time_for(loss: float, shorter: tuple[float, float], longer: tuple[float, float]) -> float:
-    """Interpolate between two runs' (time, loss), taking the loss to be linear in the logarithm of the time."""
-    share = (shorter[1] - loss) / (shorter[1] - longer[1])
-    return shorter[0] * math.pow(longer[0] / shorter[0], share)
+class EndPoint(NamedTuple):
+    time: float
+    loss: float
+
+
+def time_for(loss: float, shorter: EndPoint, longer: EndPoint) -> float:
+    """Interpolate between two runs, taking the loss to be linear in the logarithm of the time."""
+    share = (shorter.loss - loss) / (shorter.loss - longer.loss)
+    return shorter.time * math.pow(longer.time / shorter.time, share)
 
 
 class Comparison:
@@ -61,47 +67,48 @@ class Comparison:
 
         return climb(starts, ladders, TRIALS, loss)
 
-    def outcomes(self, engine: str, arm: Arm, steps: int) -> list[Outcome]:
+    def outcomes(self, engine: str, arm: Arm, steps: int, seeds: Sequence[int] = SEEDS) -> list[Outcome]:
         """Return one for each seed. The tuning has seen none of them."""
         settings = self.settings(arm, steps)
-        return [self._results.outcome(engine, Run(arm, steps, seed, settings)) for seed in SEEDS]
+        return [self._results.outcome(engine, Run(arm, steps, seed, settings)) for seed in seeds]
 
-    def loss(self, engine: str, arm: Arm, steps: int) -> float:
-        return fmean(outcome["loss"] for outcome in self.outcomes(engine, arm, steps))
+    def end_point(self, engine: str, arm: Arm, steps: int, seeds: Sequence[int] = SEEDS) -> EndPoint:
+        """Return the mean over the seeds."""
+        outcomes = self.outcomes(engine, arm, steps, seeds)
+        return EndPoint(fmean(each["time"] for each in outcomes), fmean(each["loss"] for each in outcomes))
 
-    def bracket(self, engine: str, fleet: Arm, steps: int, baseline: Arm) -> tuple[int, int]:
+    def bracket(
+        self, engine: str, fleet: Arm, steps: int, baseline: Arm, seeds: Sequence[int] = SEEDS
+    ) -> tuple[int, int]:
         """Return the neighbouring lengths between which the baseline's mean loss passes the fleet's. Raises UserError."""
-        target = self.loss(engine, fleet, steps)
-        if engine == VIRTUAL:
+
+        def loss(length: int) -> float:
+            return self.end_point(engine, baseline, length, seeds).loss
+
+        target = self.end_point(engine, fleet, steps, seeds).loss
+        if (engine, seeds) == (VIRTUAL, SEEDS):
             guess = steps * (fleet.compute if baseline == ALONE else 1.4)
             shorter = max(length for length in LENGTHS[:-1] if length <= guess)
         else:
             shorter = self.bracket(VIRTUAL, fleet, steps, baseline)[0]
         pairs = list(itertools.pairwise(LENGTHS))
         index = LENGTHS.index(shorter)
-        while index > 0 and self.loss(engine, baseline, pairs[index][0]) < target:
+        while index > 0 and loss(pairs[index][0]) < target:
             index -= 1
-        while index < len(pairs) - 1 and self.loss(engine, baseline, pairs[index][1]) > target:
+        while index < len(pairs) - 1 and loss(pairs[index][1]) > target:
             index += 1
         shorter, longer = pairs[index]
-        if not self.loss(engine, baseline, longer) <= target <= self.loss(engine, baseline, shorter):
+        if not loss(longer) <= target <= loss(shorter):
             raise UserError(f"{baseline.name}: no two lengths of {LENGTHS} enclose the loss {target:.3f}")
         return shorter, longer
 
     def ratio(self, engine: str, fleet: Arm, steps: int, baseline: Arm) -> Ratio:
         """Return how many times as long as the fleet the baseline needs for the fleet's final loss."""
-        lengths = self.bracket(engine, fleet, steps, baseline)
-        arms = [(fleet, steps), *((baseline, length) for length in lengths)]
-        runs = [self.outcomes(engine, arm, length) for arm, length in arms]
 
-        def over(seeds: slice) -> float:
-            own, shorter, longer = (
-                (
-                    fmean(each["time"] for each in outcomes[seeds]),
-                    fmean(each["loss"] for each in outcomes[seeds]),
-                )
-                for outcomes in runs
-            )
-            return time_for(own[1], shorter, longer) / own[0]
+        def over(seeds: Sequence[int]) -> float:
+            own = self.end_point(engine, fleet, steps, seeds)
+            lengths = self.bracket(engine, fleet, steps, baseline, seeds)
+            shorter, longer = (self.end_point(engine, baseline, length, seeds) for length in lengths)
+            return time_for(own.loss, shorter, longer) / own.time
 
-        return Ratio(over(slice(None)), tuple(over(slice(i, i + 1)) for i in range(len(SEEDS))))
+        return Ratio(over(SEEDS), tuple(over([seed]) for seed in SEEDS))

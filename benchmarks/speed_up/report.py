@@ -42,7 +42,7 @@ def table(comparison: Comparison, cases: list[Case]) -> Iterator[str]:
     for engine, fleet, steps, torchft in cases:
         with suppress(NotRun):
             cells = [engine, fleet.name, f"{fleet.compute:.2f}", str(steps // SYNC_EVERY)]
-            cells.append(f"{comparison.loss(engine, fleet, steps):.3f}")
+            cells.append(f"{comparison.end_point(engine, fleet, steps).loss:.3f}")
             cells.append(str(comparison.ratio(engine, fleet, steps, ALONE)))
             cells.append(str(comparison.ratio(engine, fleet, steps, torchft)) if torchft else "")
             yield f"| {' | '.join(cells)} |"
@@ -65,9 +65,9 @@ def plot(comparison: Comparison, path: Path) -> None:
     """Draw the real trainers' held-out loss against time. Raises NotRun."""
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(7.5, 3.8), layout="constrained")
+    figure = Figure(figsize=(7.5, 3.2), layout="constrained")
     panel = figure.subplots()
-    target = comparison.loss(REAL, FLEET, STEPS)
+    unit, target = comparison.end_point(REAL, FLEET, STEPS)
     names = {
         FLEET: "Three islands, this package",
         TORCHFT: "Three islands, TorchFT",
@@ -77,23 +77,20 @@ def plot(comparison: Comparison, path: Path) -> None:
         lengths = [STEPS] if arm == FLEET else comparison.bracket(REAL, FLEET, STEPS, arm)
         for length in lengths:
             curves = [np.array(outcome["curve"]).T for outcome in comparison.outcomes(REAL, arm, length)]
-            times = np.mean([time for time, _ in curves], axis=0) / STEPS
+            times = np.mean([time for time, _ in curves], axis=0) / unit
             losses = np.mean([loss for _, loss in curves], axis=0)
             panel.plot(
                 times, losses, f"C{color}-o", markevery=[-1], label=name if length == lengths[0] else None
             )
         if arm != FLEET:
             ratio = comparison.ratio(REAL, FLEET, STEPS, arm).mean
-            reached = (
-                ratio * np.mean([each["time"] for each in comparison.outcomes(REAL, FLEET, STEPS)]) / STEPS
-            )
-            panel.plot(reached, target, f"C{color}|", markersize=12)
+            panel.plot(ratio, target, f"C{color}|", markersize=12)
             panel.annotate(
-                f"{ratio:.2f} times as long", (reached, target), (0, -20 - 12 * (color - 1)),
+                f"{ratio:.2f} times as long", (ratio, target), (0, -20 - 12 * (color - 1)),
                 textcoords="offset points", ha="center", color=f"C{color}",
             )  # fmt: skip
     panel.axhline(target, color="k", linestyle=":", linewidth=1)
-    panel.set(xlabel=f"Time, in units of {STEPS:,} steps of the fastest island", ylabel="Held-out loss")
+    panel.set(xlabel="Time, relative to this package's run", ylabel="Held-out loss")
     panel.set(xlim=(0, None), ylim=(target - 0.15, target + 0.6))
     panel.legend(frameon=False)
     panel.grid(alpha=0.3)

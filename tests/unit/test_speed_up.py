@@ -6,6 +6,7 @@ import pytest
 
 from benchmarks.harness.releases import REPO
 from benchmarks.speed_up import arms, report
+from benchmarks.speed_up.__main__ import main
 from benchmarks.speed_up.arms import ALONE, FLEET, RATE, SEARCHES, STEPS, TORCHFT, Run, TorchFTSchedule
 from benchmarks.speed_up.comparison import SEEDS, TUNING_SEED, Comparison
 from benchmarks.speed_up.results import PUBLISHED, REAL, VIRTUAL, Results
@@ -64,6 +65,22 @@ def test_a_ratio_is_never_extrapolated(tmp_path, monkeypatch):
         Comparison(Results(tmp_path / "runs.jsonl", {VIRTUAL: Modelled()})).ratio(
             VIRTUAL, FLEET, STEPS, ALONE
         )
+
+
+def test_a_seed_far_from_the_mean_is_interpolated_between_its_own_lengths(tmp_path):
+    def engine(run):
+        worth = {1: 1.0, 3: 3.5}.get(run.seed, 1.9) if run.arm == FLEET else 1.0
+        return {"loss": 3 + 6000 / (worth * run.steps), "time": run.steps}  # not linear in the logarithm
+
+    ratio = Comparison(Results(tmp_path / "runs.jsonl", {VIRTUAL: engine})).ratio(
+        VIRTUAL, FLEET, STEPS, ALONE
+    )
+    assert ratio.seeds == pytest.approx([1.0, 1.9, 3.5], rel=0.02)
+
+
+def test_a_missing_results_file_is_refused(tmp_path, capsys):
+    assert main(["--results", str(tmp_path / "absent.jsonl")]) == 2
+    assert "absent.jsonl does not exist" in capsys.readouterr().err
 
 
 def test_stored_runs_are_not_repeated_and_a_row_needs_all_of_its_runs(tmp_path):
