@@ -157,14 +157,22 @@ class Cluster:
         self._daemons[node].kill()
         self._daemons[node].wait()
 
-    def power_off(self, node: str) -> None:
-        """Kill a node's slurmd and everything that runs there."""
-        self.kill_node(node)
-        log, doomed = str(self.folder / f"slurmd.{node}.log"), []
+    def step_daemons(self, node: str) -> list[psutil.Process]:
+        """Return the slurmstepd processes of a node. Its log identifies them, since other clusters use the same job ids."""
+        log, found = str(self.folder / f"slurmd.{node}.log"), []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
                 if process.name() == "slurmstepd" and any(file.path == log for file in process.open_files()):
-                    doomed += [process, *process.children(recursive=True)]
+                    found.append(process)
+        return found
+
+    def power_off(self, node: str) -> None:
+        """Kill a node's slurmd and everything that runs there."""
+        self.kill_node(node)
+        doomed = []
+        for process in self.step_daemons(node):
+            with contextlib.suppress(psutil.Error):
+                doomed += [process, *process.children(recursive=True)]
         for process in doomed:
             with contextlib.suppress(psutil.Error):
                 process.kill()

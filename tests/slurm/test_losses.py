@@ -4,6 +4,7 @@ Each time the chain goes on. Slurm finds out by itself after minutes; here an ad
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import psutil
@@ -52,9 +53,10 @@ def losses(tmp_path_factory: pytest.TempPathFactory, corpus) -> Iterator[Losses]
         followed(first)
         cluster.start_node(node)
 
-        for process in psutil.process_iter():
-            if process.name() == "slurmstepd" and f"[{second}." in " ".join(process.cmdline()):
-                process.kill()
+        for process in cluster.step_daemons(cluster.job(second)["NodeList"]):
+            with suppress(psutil.Error):
+                if f"[{second}." in " ".join(process.cmdline()):
+                    process.kill()
         give_up(second)
         followed(second)
 
