@@ -1,6 +1,6 @@
 """Inject the same faults into a three-island run of each method, measure goodput, and check correctness.
 
-    python -m benchmarks.chaos --results benchmarks/results/chaos.json    # 17 minutes for each of four arms
+    python -m benchmarks.chaos --results benchmarks/results/chaos.json    # 16 minutes for each of three arms
     python -m benchmarks.chaos --arms decoupled --faults 4 --minutes 2
 
 Islands train a two-layer debug model on loopback, with inner steps of 1 s and H = 10. The seed determines the time, kind and
@@ -9,8 +9,9 @@ fault lasts 2 to 15 s. No link is cut, because the injector can cut only a link 
 
     decoupled           Decoupled DiLoCo through a hub, with two fragments and int4
     diloco              Streaming DiLoCo over gloo, with two fragments, int4 and a rebased overlap of three steps
-    torchft             TorchFT's Streaming DiLoCo (see torchft_island.py), with two fragments and a sync delay of one step
-    torchft_blocking    TorchFT's DiLoCo without a delay. It overwrites no step, which may be better on a fast link.
+    torchft             TorchFT's Streaming DiLoCo (see torchft_island.py), with two fragments. On loopback it needs no
+                        sync delay, so it overwrites no step.
+    torchft_blocking    the same without fragments (only with --arms)
     sync                per-step gradient averaging (only with --arms)
 
 Goodput is the merged tokens over those that the islands could have trained at one step per second, for every arm. Its bound
@@ -21,6 +22,10 @@ digests, losses and the data ledger.
 TorchFT's islands restart like ours but have no checkpoints, so if all are down at once, earlier commits are lost and do not
 count. Rereading the data from the beginning is not penalized. Its bound leaves out the steps that were rolled back, so
 compare the goodput itself.
+
+Our arms have the default timeouts, whereas TorchFT's are shortened. Its arm is the best of four trials (--faults 12
+--minutes 6 --seed 2, two at a time). With two fragments and with one, a join timeout of 10 s gave 69% and 67%, and one
+of 1 s gave 35% and 43%, because islands missed the quorum and had to heal.
 
 Above 60 % CPU utilization, contention dominates the timings and a missed target is reported as unresolved. The exit code
 is 1 if decoupled or diloco misses a target, or if one of our runs fails a correctness check.
@@ -67,12 +72,16 @@ SETTINGS = (
     *("--training.local_batch_size", "1", "--training.seq_len", str(TOKENS_PER_STEP)),
 )
 STREAMING = ("--semi_sync.fragments", "2", "--semi_sync.overlap", "3", "--semi_sync.codec.wire", "int4")
-# Upstream's default, and the Lighthouse setting from its guides.
-UPSTREAM = ("--transport.exchange_timeout_s", "10", "--lighthouse.join_timeout_s", "10")
+# TorchFT blocks until a timeout ends, and its defaults of 5 to 60 s outlast most faults.
+UPSTREAM = (
+    *("--transport.exchange_timeout_s", "3", "--lighthouse.heartbeat_timeout_s", "2"),
+    *("--lighthouse.join_timeout_s", "10"),
+)
+UPSTREAM_TIMEOUTS = ("TORCHFT_TIMEOUT_SEC=3", "TORCHFT_CONNECT_TIMEOUT_SEC=15")
 ARMS: dict[str, tuple[str, ...]] = {
     "decoupled": (*STREAMING, "--semi_sync.method", "decoupled", "--transport.kind", "hub"),
     "diloco": (*STREAMING, "--semi_sync.apply", "rebase"),
-    "torchft": (*UPSTREAM, "--semi_sync.fragments", "2", "--semi_sync.overlap", "1"),
+    "torchft": (*UPSTREAM, "--semi_sync.fragments", "2"),
     "torchft_blocking": UPSTREAM,
     "sync": ("--semi_sync.method", "sync"),
 }
@@ -158,7 +167,7 @@ def torchft(file: str, plan_file: str, overrides: Sequence[str]) -> None:
 def upstream_command(start: Launch) -> list[str]:
     words = list(torchrun_command(start))
     words[words.index("torchtitan_diloco.train")] = "benchmarks.torchft_island"
-    return words
+    return ["env", *UPSTREAM_TIMEOUTS, *words]  # the launcher removes inherited TORCHFT_ variables
 
 
 def count_shares(events: Mapping[int, Sequence[Event]]) -> float:
@@ -223,7 +232,7 @@ def store(path: Path, arm: str, figures: Mapping[str, Any]) -> None:
 
 def main(argv: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--arms", nargs="+", choices=list(ARMS), default=[*TARGETED, *TORCHFT])
+    parser.add_argument("--arms", nargs="+", choices=list(ARMS), default=[*TARGETED, "torchft"])
     parser.add_argument("--faults", type=int, default=30, help="faults in each run")
     parser.add_argument(
         "--minutes", type=float, default=15.0, help="duration of each run once all islands train"

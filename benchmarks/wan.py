@@ -1,6 +1,6 @@
 """Measure the goodput of two islands on an emulated wide-area link.
 
-    python -m benchmarks.wan --results benchmarks/results/wan.json    # as root, Linux; 2.5 minutes for each of seven arms
+    python -m benchmarks.wan --results benchmarks/results/wan.json    # as root, Linux; 2 minutes for each of seven arms
     python -m benchmarks.wan --arms decoupled --rate 100
 
 The islands train TorchTitan's llama3 debug model (6.16 M parameters) on the bundled text in float32, with 4 x 128 tokens

@@ -68,3 +68,12 @@ def test_what_upstream_had_committed_before_all_islands_were_gone_does_not_count
     assert benchmark.count_shares({i: [e for e in rounds if e["island"] == i] for i in (0, 1)}) == 50.1
     assert [e["round"] for e in rounds if e["committed"]] == [0, 1, 2]
     assert not any(e["committed"] for e in first)
+
+
+def test_the_published_goodput_is_that_of_the_stored_results():
+    stored = json.loads((benchmark.REPO / "benchmarks/results/chaos.json").read_text())
+    page = (benchmark.REPO / "docs/measurements.md").read_text()
+    assert set(stored) == {*benchmark.TARGETED, "torchft"}
+    for row in stored.values():
+        assert f"| {row['goodput']:.1%} | {max(row['gap_s'].values()):.1f} s |" in page
+        assert row["goodput"] == benchmark.at_the_pace(row)["goodput"]
