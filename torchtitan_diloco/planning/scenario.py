@@ -99,7 +99,7 @@ def build_scenario(
     """
     count, sites = config.semi_sync.num_islands, {table.id: table.site for table in config.islands}
     profiles = {name: load_site(name, near) for name in {site, *filter(None, sites.values())}}
-    jobs = [Job.of_island(for_island(config, i), profiles[sites.get(i) or site]) for i in range(count)]
+    jobs = [Job.of_island(_as_deployed(config, i), profiles[sites.get(i) or site]) for i in range(count)]
     given = _per_island(step_s, count, "--step-s") if step_s else None
     islands = []
     for i, (job, link) in enumerate(zip(jobs, _per_island(links, count, "--wan"), strict=True)):
@@ -115,6 +115,14 @@ def build_scenario(
     return Scenario(
         config, parameters_and_flops(config)[0], tuple(islands), hub_rate, merge_threads, save_rate
     )
+
+
+def _as_deployed(config: RunConfig, island: int) -> RunConfig:
+    """Return an island's settings, with the spool that `hub init` gives it if [[hub.mirrors]] names it."""
+    own = for_island(config, island)
+    if any(mirror.island == island for mirror in config.syncer.mirrors):
+        own.transport.kind = "spool"
+    return own
 
 
 def has_stated_size(job: Job) -> bool:

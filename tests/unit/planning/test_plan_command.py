@@ -110,6 +110,16 @@ def test_diloco_predictions_are_within_a_tenth_of_the_measurements():
         assert predict(scenario).utilization == pytest.approx(run["utilization"], rel=0.1)
 
 
+def test_an_island_that_the_hub_mirrors_is_planned_with_a_spool(plan, tmp_path):
+    file = tmp_path / "run.toml"
+    mirror = '\n[[hub.mirrors]]\nisland = 1\nremote = "rclone:store:spools/run"\n'
+    file.write_text(Path(SMALL).read_text().replace('kind = "gloo"', 'kind = "hub"') + mirror)
+    found = plan("--wan 2Gbit --step-s 1 --semi_sync.method decoupled --semi_sync.fragments 5", file=file)
+    direct, mirrored = (island["host_memory"]["staging"] for island in found["islands"])
+    assert mirrored == pytest.approx(5 * direct)
+    assert any("the mirror's period" in warning for warning in found["warnings"])
+
+
 def test_totals(plan):
     found = plan("--wan 1MB/s --step-s 2.5 --slurm.nodes 3")
     assert found["bytes_sent"] == 4 * 6_163_712 and found["total_bytes"] == pytest.approx(
