@@ -30,6 +30,14 @@ def crashed_and_healed():
     return log.event("heal", 2, seconds=7, bytes=50, step=140).join(140).train(10)
 
 
+def test_the_wait_for_the_final_exchange_does_not_set_the_speed_of_a_finished_island(tmp_path):
+    log = EventLog().start().join().train(10)
+    log.write(tmp_path)
+    assert rows(tmp_path, log.t)[0]["tokens_per_s"] == 100 / 3
+    log.event("end").write(tmp_path)
+    assert rows(tmp_path, log.t)[0]["tokens_per_s"] == 100
+
+
 def test_every_figure_of_the_status(tmp_path):
     EventLog(1).start().join().train(10).event("drain", reason="walltime").write(tmp_path)
     log = EventLog().start(site="lumi").join().train(10).event("checkpoint", 4, seconds=4)

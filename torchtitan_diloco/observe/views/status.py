@@ -1,6 +1,7 @@
 """The current figures of each island."""
 
 from copy import deepcopy
+from statistics import median_low
 from typing import Any
 
 from torchtitan_diloco.observe.summary.builder import outage_cause
@@ -75,6 +76,8 @@ def run_status(run: Run) -> dict[str, Any]:
 def _figures(report: IslandReport) -> dict[str, Any]:
     summary, totals, state = report.summary, report.summary.totals, state_of(report)
     now, validated = totals.t + report.quiet_s, summary.held_out.last()
+    # The last logging interval of a finished island includes its wait for the final exchange.
+    step_s = median_low(summary.latest_step_s or [summary.step_s]) if state == "done" else summary.step_s
     measured = {
         "loss": summary.loss,
         "held_out_loss": validated.value if validated else None,
@@ -82,7 +85,7 @@ def _figures(report: IslandReport) -> dict[str, Any]:
         "held_out_sources": summary.held_out_sources,
         "delta_norm": norm.value if (norm := summary.delta_norms.last()) else None,
         "tokens": totals.tokens,
-        "tokens_per_s": summary.step_tokens / summary.step_s if summary.step_s > 1e-9 else None,
+        "tokens_per_s": summary.step_tokens / step_s if step_s > 1e-9 else None,
         "mfu": summary.mfu,
         "delay_s": summary.sync_delay_s,
         "delay_share": summary.delay_share(),
