@@ -16,7 +16,7 @@ def test_neither_the_outer_loop_nor_an_outage_of_eight_intervals_harms_a_lone_is
     alone = Learner(case, 0, SYNC_EVERY)
     for step in range(1, STEPS + 1):
         alone.train(step)
-    plain = Result({name: weight.detach() for name, weight in alone.weights.items()}, [], [], 0.0, []).loss
+    plain = Result({name: weight.detach() for name, weight in alone.weights.items()}, [], [], 0.0).loss
     steady = run(case, tmp_path / "steady").loss
     interrupted = run(
         Case((Island(outage=(800.0, 800.0 + 8 * SYNC_EVERY)),), RECIPE, STEPS), tmp_path / "cut"
