@@ -107,8 +107,9 @@ def test_a_killed_island_heals_once_before_its_first_inner_step_and_continues_wh
     battered: Battered, what: str
 ) -> None:
     kill, other, back = battered.after(what)
-    # If admitted between a slot's last inner step and its outcome, the island takes part in that slot first.
-    kinds = [event["event"] for event in back if event["event"] not in ("waiting", "account", "round")]
+    # Depending on when the island is admitted, a slot or the guard's comparison precedes its first `inner` event.
+    ignored = ("waiting", "account", "round", "comparison")
+    kinds = [event["event"] for event in back if event["event"] not in ignored]
     assert kinds[:4] == ["start", "heal", "join", "inner"]
     assert kinds.count("heal") == 1
     heal, join, first = (next(e for e in back if e["event"] == kind) for kind in ("heal", "join", "inner"))

@@ -93,11 +93,11 @@ def test_no_version_has_two_digests(hubbed: Hubbed) -> None:
 
 def test_the_killed_island_takes_the_state_from_the_hub_before_its_first_step(hubbed: Hubbed) -> None:
     back = hubbed.run.incarnations(1)[-1]
-    # If admitted between a slot's last inner step and its outcome, the island takes part in that slot first.
+    # Depending on when the island is admitted, a slot or the guard's comparison precedes its first `inner` event.
     kinds = [
         event["event"]
         for event in back
-        if event["event"] not in ("waiting", "account", "checkpoint", "round")
+        if event["event"] not in ("waiting", "account", "checkpoint", "round", "comparison")
     ]
     assert kinds[:4] == ["start", "heal", "join", "inner"]
     heal = next(event for event in back if event["event"] == "heal")
