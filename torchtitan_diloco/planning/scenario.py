@@ -14,6 +14,7 @@ from torchtitan_diloco.observe.goodput import Pace
 from torchtitan_diloco.planning.link import Link
 from torchtitan_diloco.planning.model_size import parameters_and_flops
 from torchtitan_diloco.sites.load import load_site
+from torchtitan_diloco.sites.network import mirror_of
 from torchtitan_diloco.slurm.job import Job
 
 T = TypeVar("T")
@@ -120,7 +121,7 @@ def build_scenario(
 def _as_deployed(config: RunConfig, island: int) -> RunConfig:
     """Return an island's settings, with the spool that `hub init` gives it if [[hub.mirrors]] names it."""
     own = for_island(config, island)
-    if any(mirror.island == island for mirror in config.syncer.mirrors):
+    if mirror_of(config, island):
         own.transport.kind = "spool"
     return own
 

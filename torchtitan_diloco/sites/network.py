@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from torchtitan_diloco.config.schema.diloco import MirrorConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.rules import broken_relations
@@ -14,6 +15,11 @@ def sites_of(config: RunConfig, near: Path | None = None) -> dict[int, Profile]:
     """Map island ids to profiles, for [[islands]] tables with a known site. ``near`` is the run's file."""
     known = site_names(near)
     return {table.id: load_site(table.site, near) for table in config.islands if table.site in known}
+
+
+def mirror_of(config: RunConfig, island: int) -> MirrorConfig | None:
+    """Return the [[hub.mirrors]] table that names an island. Such an island uses a spool at any site."""
+    return next((entry for entry in config.syncer.mirrors if entry.island == island), None)
 
 
 def kind_at(config: RunConfig, site: Profile) -> str:

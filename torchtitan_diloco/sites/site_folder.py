@@ -20,7 +20,7 @@ from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.listening import url_of
 from torchtitan_diloco.sites.load import Profile, folders, load_site
-from torchtitan_diloco.sites.network import broken_transport, kind_at, sites_of
+from torchtitan_diloco.sites.network import broken_transport, kind_at, mirror_of, sites_of
 from torchtitan_diloco.standalone.forward import ADDRESS_FILE
 from torchtitan_diloco.standalone.mirror import RCLONE
 
@@ -66,7 +66,7 @@ def site_folder(run: Resolved, island: int, credentials: dict[str, str]) -> Site
     config = for_island(run.config, island)
     site = next((table.site for table in config.islands if table.id == island), "")
     profile = load_site(site, run.path) if site else None
-    mirror = next((entry for entry in config.syncer.mirrors if entry.island == island), None)
+    mirror = mirror_of(config, island)
     transport, written = config.transport, {}
     remote, sites = mirror.remote if mirror else "", sites_of(config, run.path)
     # Each site's checks ask for a spool's folder if any site is closed.
