@@ -106,11 +106,13 @@ class DiLoCoTrainer(GraphSafeTrainer):
         config.agreement |= as_settings(self.record.identity)
         self.trial = StepInjector(config.pace_step_seconds, folder if config.inject_faults else None)
         self.slow_ranks = SlowRankWatch(self.group, self.trace, self.device)
-        dims, training = self.parallel_dims, config.training
+        dims = self.parallel_dims
+        training = config.training
         sequences = local_batch_size(self) * dims.dp_replicate * dims.dp_shard
         self.tokens_per_step = self.gradient_accumulation_steps * sequences * training.seq_len
         self._setup = setup = build_setup(self, self.group, self.trace, self.drain, self.started)
-        self._exchanged, setup.on_rollback = setup.parameters, self._roll_back
+        self._exchanged = setup.parameters
+        setup.on_rollback = self._roll_back
         setup.pack_record = self.record.pack
         self._build_guards(setup)
         self.method = semi_sync.make_method(setup)
@@ -131,7 +133,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         return trace
 
     def _build_guards(self, setup: semi_sync.Setup) -> None:
-        guard, replica = setup.config.guard, setup.replica
+        guard = setup.config.guard
+        replica = setup.replica
         self._passes: list[tuple[dict[str, Any], torch.Tensor]] = []  # the current step's batches and losses
         self._losses: StepLosses | None = None
         if setup.config.traits.outer_loop and guard.judges_loss:
@@ -146,7 +149,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self._learning = LearningCheck(replica, self.group, interval, uses_graphs)
 
     def _watch_walltime(self, folder: Path) -> Walltime:
-        checkpoint, specs = self.config.checkpoint, self._exchanged.specs | self._exchanged.omitted
+        checkpoint = self.config.checkpoint
+        specs = self._exchanged.specs | self._exchanged.omitted
         each = getattr(checkpoint, "bytes_per_parameter", 20) if checkpoint.enable else 0
         nbytes = int(each * sum(spec.numel for spec in specs.values()))
         anchor = sum(spec.numel for spec in self._exchanged.specs.values()) * torch.float32.itemsize
@@ -154,7 +158,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         walltime = Walltime(
             self.config.walltime, folder, checkpoint_bytes=nbytes, compared_steps=steps, anchor_bytes=anchor
         )
-        self.trace.listener, self.drain.due = walltime.learn, walltime.due
+        self.trace.listener = walltime.learn
+        self.drain.due = walltime.due
         return walltime
 
     def _connect_components(self, setup: semi_sync.Setup, last_step: int) -> None:
@@ -284,7 +289,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
             move_schedule(self.lr_schedulers, step - 1)
             self.step = self.trace.step = step
         self.metrics_processor.begin_step(step)
-        seen, self._passes = self.ntokens_seen, []
+        seen = self.ntokens_seen
+        self._passes = []
         tolerance: AbstractContextManager[None] = nullcontext()
         if self._skipper:
             tolerance = self._skipper.tolerating_logged_loss(step, self.metrics_processor.should_log(step))

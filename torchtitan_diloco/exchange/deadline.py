@@ -13,7 +13,8 @@ class Deadline:
     """
 
     def __init__(self, timeout_s: float, last_progress: Callable[[], float]) -> None:
-        self._timeout_s, self._last_progress = timeout_s, last_progress
+        self._timeout_s = timeout_s
+        self._last_progress = last_progress
         self.restart()
 
     def restart(self) -> None:

@@ -25,7 +25,8 @@ class StateDownloader:
 
     def done(self) -> None:
         """Release the downloaded data."""
-        self._coming, self._moving = {}, None
+        self._coming = {}
+        self._moving = None
 
     def progress(self) -> str:
         """Describe the download progress; "" when idle. Called from another thread."""

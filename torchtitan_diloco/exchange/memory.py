@@ -77,7 +77,8 @@ class MemoryNet:
         alone.
         """
         self.now = 0.0
-        self.patience_s, self.overdue = patience_s, False
+        self.patience_s = patience_s
+        self.overdue = False
         self.founders: dict[int, MemoryTransport] = {}
         self.door = threading.Condition()  # serializes joins
         self.script = script or (lambda boundary: Delivery())
@@ -112,7 +113,8 @@ class MemoryNet:
 
     def renew(self, by: Member | None = None, delay: float = 0.05) -> None:
         """Deliver a new epoch to each present member in turn. ``by`` is the requester."""
-        members, number = self.present(), next(self._epochs)
+        members = self.present()
+        number = next(self._epochs)
         epoch = Epoch(f"epoch-{number}", members)
         for i, member in enumerate(members):
             self.at(delay * (1 + i), partial(self._enter, member, epoch, number))
@@ -233,8 +235,11 @@ class MemoryTransport(Transport):
 
     def join(self, hello: Hello, state: OuterState) -> Joined:
         self.me = hello.member
-        self.protocol, self.outranked = SlotProtocol(self.me, self.merge), False
-        self.state, self.step, self.clock = state, hello.step, hello.clock
+        self.protocol = SlotProtocol(self.me, self.merge)
+        self.outranked = False
+        self.state = state
+        self.step = hello.step
+        self.clock = hello.clock
         with self.net.door:
             if self.net.patience_s is not None and not hello.finished:
                 self._await_bootstrap(hello, self.net.patience_s)
@@ -242,7 +247,9 @@ class MemoryTransport(Transport):
 
     def _await_bootstrap(self, hello: Hello, patience_s: float) -> None:
         """Wait until the run exists or this island must bootstrap it. Raises Resumable."""
-        net, rule, islands = self.net, hello.found, hello.num_islands
+        net = self.net
+        rule = hello.found
+        islands = hello.num_islands
         what = awaited(rule, islands, patience_s)
         since, net.founders[hello.island] = net.now, self
         try:
@@ -301,7 +308,8 @@ class MemoryTransport(Transport):
         assert source.state is not None
         if not whole and source.state.generation > state.generation:
             raise LineageSuperseded("the run was rolled back")
-        mine, tensors = state.describe(), state.tensors()
+        mine = state.describe()
+        tensors = state.tensors()
         description = to_hold(mine, source.state.describe(), whole, self.clock)
         for i, (wanted, held) in enumerate(zip(description["fragments"], mine["fragments"], strict=True)):
             if wanted != held:

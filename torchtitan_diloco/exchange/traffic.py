@@ -11,8 +11,10 @@ class TransferProgress:
     """Progress of a transfer of ``total`` bytes, shown in MB (1e6 bytes) and MB/s. ``before``: bytes already present."""
 
     def __init__(self, total: int, before: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
-        self.total, self.moved = total, before
-        self._before, self._clock = before, clock
+        self.total = total
+        self.moved = before
+        self._before = before
+        self._clock = clock
         self._began = self._last = clock()
 
     def reach(self, moved: int) -> None:

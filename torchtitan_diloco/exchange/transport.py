@@ -116,7 +116,8 @@ class Joined:
 
     def as_one_heal(self) -> Heal:
         """Combine repeated catch-up downloads into a single heal."""
-        size, seconds = sum(heal.bytes for heal in self.heals), sum(heal.seconds for heal in self.heals)
+        size = sum(heal.bytes for heal in self.heals)
+        seconds = sum(heal.seconds for heal in self.heals)
         return Heal(self.heals[-1].source, size, seconds, self.heals[-1].version)
 
 

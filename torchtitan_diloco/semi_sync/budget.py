@@ -39,7 +39,8 @@ class BudgetTracker:
     """Follows the results that the island has applied. Equal on all ranks, except for ``is_covered``."""
 
     def __init__(self, setup: Setup, configured: int) -> None:
-        self._setup, self._configured = setup, configured
+        self._setup = setup
+        self._configured = configured
         self.tokens = configured
         self.merged = MergedTokens()
         self._reported: tuple[int, int] | None = None
@@ -49,7 +50,8 @@ class BudgetTracker:
     def follow(self, clock: SlotClock, amendments: Sequence[Amendment], merged: MergedTokens | None) -> None:
         """Take the run's budget and, unless None, its merged tokens."""
         assert clock.budget is not None
-        before, self.tokens = self.tokens, clock.budget.in_effect(amendments).tokens
+        before = self.tokens
+        self.tokens = clock.budget.in_effect(amendments).tokens
         self.merged = merged or self.merged
         # The operator's `amend` replaces the configured budget on purpose, so the files need no edit.
         is_amended = any(TOKENS in each.changes and not is_automatic(each) for each in amendments)

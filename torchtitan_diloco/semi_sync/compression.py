@@ -57,7 +57,8 @@ class Compressor:
             )
         except ValueError as error:
             raise UserError(str(error)) from error
-        self._run_id, self._island = run_id, island
+        self._run_id = run_id
+        self._island = island
         self._encoders = self.merge.make_plans()
         self._feedback = (
             [ErrorFeedback(encoder, decay=config.error_decay) for encoder in self._encoders]

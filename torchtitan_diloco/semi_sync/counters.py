@@ -31,7 +31,8 @@ class FailureLimit:
     """Enforces ``semi_sync.max_failed_slots``."""
 
     def __init__(self, limit: int) -> None:
-        self._limit, self.count = limit, 0
+        self._limit = limit
+        self.count = 0
 
     def record(self, failed: bool, reason: str) -> None:
         """Raise UserError once too many consecutive slots have failed."""

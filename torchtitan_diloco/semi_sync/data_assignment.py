@@ -68,8 +68,12 @@ class DataAssignment:
         island: int,
         founders: int | None = None,
     ) -> None:
-        self._feed, self._ledger, self._group, self._island = feed, ledger, group, island
-        self.founders, self.reassigns = founders, founders is None
+        self._feed = feed
+        self._ledger = ledger
+        self._group = group
+        self._island = island
+        self.founders = founders
+        self.reassigns = founders is None
         self.redistributed = False
         """Whether the samples since the last commit are given up at the next join, as when the island count has changed."""
         self.guest = False

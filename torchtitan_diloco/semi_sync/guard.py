@@ -53,7 +53,9 @@ class DeltaGuard:
     """
 
     def __init__(self, config: GuardConfig, trace: Trace, fragments: int, judges_loss: bool = False) -> None:
-        self._config, self._trace, self._judges_loss = config, trace, judges_loss
+        self._config = config
+        self._trace = trace
+        self._judges_loss = judges_loss
         self._jumps: set[int] = set()  # fragments whose latest delta was far above their history
         self._unreported = ""  # the reason for withholding, until a slot's event has it
         self._stored = Stored([[] for _ in range(fragments)])
@@ -81,7 +83,8 @@ class DeltaGuard:
 
         If the loss has ``vouched`` for the island's scale, a delta that is smaller than the weights is not judged.
         """
-        mode, threshold = self._config.mode, self._config.threshold
+        mode = self._config.mode
+        threshold = self._config.threshold
         if mode == "off":
             return DeltaReport(mode, threshold, 0.0, steps, 0.0)
         # The weights change slowly, so they are read only when the version has doubled.
@@ -139,14 +142,16 @@ class DeltaGuard:
 
     def with_withheld(self, outcome: Result) -> Result:
         """Add a risen loss to the outcome of the first slot that lacks the island's progress, for its ``round`` event."""
-        why, self._unreported = self._unreported, ""
+        why = self._unreported
+        self._unreported = ""
         reasons = {**outcome.outliers, self._trace.island: why}
         return replace(outcome, reason=describe_outliers(reasons)) if why else outcome
 
     def _count_rejection(self, why: str, is_harmful: bool) -> None:
         self.resets += 1
         if is_harmful:
-            self._stored.rejections, self._latest = self._stored.rejections + 1, why
+            self._stored.rejections = self._stored.rejections + 1
+            self._latest = why
 
     def _announce(self, index: int, slot: int, why: str, rejected: bool, **fields: float) -> None:
         self._stored.probation = CLEAN_INTERVALS * len(self._stored.history)
@@ -167,7 +172,8 @@ class DeltaGuard:
 
     def roll_back(self, slot: int) -> None:
         """Forget the rejections, and a history whose scale dates from ``slot`` or later, since it may be the fault."""
-        stored, self._weights = self._stored, {}
+        stored = self._stored
+        self._weights = {}
         if stored.probation:
             self._trace.alert(ALERT, "")
         if stored.steady_since < slot:

@@ -90,7 +90,8 @@ class CatchUp:
         """Call after each step. Returns its duration once, when the island has to decide whether to skip."""
         if not self.late:
             return None
-        before, self.stepped = self.stepped, time.monotonic()
+        before = self.stepped
+        self.stepped = time.monotonic()
         self.late = before is None  # the step time is known after the second step
         return None if before is None else self.stepped - before
 

@@ -31,7 +31,9 @@ class LeaseHolder:
         self, island: int, founders: int, layouts: Mapping[str, Layout], holds: Holds, term: int
     ) -> None:
         self._known = set(range(founders))
-        self._island, self._layouts, self._term = island, layouts, term
+        self._island = island
+        self._layouts = layouts
+        self._term = term
         self._masks = {source: parse_mask(holds[source]) for source in layouts}
         self.committed: dict[str, int] = {}
         self._given_up: dict[str, int] = {}  # leases that are left to expire, and the turn of that decision
@@ -89,7 +91,8 @@ class LeaseHolder:
             in_flight: The positions of deltas that may yet be merged. Their leases cannot be read again.
             skipped: The ends of samples that must not be read again.
         """
-        turn, leases = (outer.leases or Leases()).turn, self._own(outer)
+        turn = (outer.leases or Leases()).turn
+        leases = self._own(outer)
         in_flight = self._pending(outer, in_flight)
         self._restarts += 1
         self._given_up = {name: min(turn, since) for name, since in self._given_up.items()}
@@ -102,7 +105,8 @@ class LeaseHolder:
 
     def spans(self, outer: OuterState, read: Positions, avoid: Positions | None = None) -> Spans:
         """Follow a new table. The positions in ``read`` must be valid, and none of them moves back."""
-        turn, leases = (outer.leases or Leases()).turn, self._own(outer)
+        turn = (outer.leases or Leases()).turn
+        leases = self._own(outer)
         read = {name: end for name, end in read.items() if name in leases} | self._pending(outer, read)
         self.committed = {name: lease.done for name, lease in leases.items()}
         self._given_up = {
@@ -129,7 +133,8 @@ class LeaseHolder:
         names = {name: parse_name(name) for name in (*pool.leases, *read)}
         names = {name: n for name, n in names.items() if (n.source, n.island) == (source, self._island)}
         spans: dict[str, tuple[int, int]] = {}
-        has_grant, free = False, pool.free
+        has_grant = False
+        free = pool.free
         for name, position in avoid.items():
             if parse_name(name).source == source:
                 free -= pool.unleased(name, position)
@@ -169,11 +174,14 @@ class LeaseHolder:
         they round the number of islands up.
         """
         if self._island in holders:
-            index, count = holders.index(self._island), len(holders)
+            index = holders.index(self._island)
+            count = len(holders)
         else:
             known = sorted({self._island, *self._known, *holders})
-            index, count = known.index(self._island), 1 << (max(len(known), NEWCOMER_LANES) - 1).bit_length()
-        count, shards = min(count, layout.shards), shards_of(held)
+            index = known.index(self._island)
+            count = 1 << (max(len(known), NEWCOMER_LANES) - 1).bit_length()
+        count = min(count, layout.shards)
+        shards = shards_of(held)
         return held & periodic(1 << index % count, count, layout.shards) or 1 << shards[index % len(shards)]
 
     def meet(self, islands: Iterable[int]) -> None:

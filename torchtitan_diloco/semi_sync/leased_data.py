@@ -52,7 +52,8 @@ class LeasedData(DataAssignment):
     is_leased = True
 
     def __init__(self, setup: Setup, fragments: int) -> None:
-        config, feed = setup.config, cast(LeaseFeed, setup.feed)
+        config = setup.config
+        feed = cast(LeaseFeed, setup.feed)
         if not hasattr(feed, "leases") or not feed.holds():
             raise UserError(
                 f'data.assignment = "elastic": island {setup.island} has no shard to read; give it [[data.sources]] '

@@ -22,7 +22,9 @@ class LiveConfig:
 
     def __init__(self, config: SemiSyncConfig, trace: Trace, steps: int = ENDLESS) -> None:
         """``steps`` limits the sync interval while a token budget leaves the run's length open."""
-        self._config, self._trace, self._steps = config, trace, steps
+        self._config = config
+        self._trace = trace
+        self._steps = steps
         self.agreed: tuple[Amendment, ...] = ()
         self._refused: set[str] = set()
 

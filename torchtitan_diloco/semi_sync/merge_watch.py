@@ -32,7 +32,9 @@ class MergeWatch:
     """
 
     def __init__(self, trace: Trace, drain: DrainFlag, account: TokenAccount) -> None:
-        self._trace, self._drain, self._account = trace, drain, account
+        self._trace = trace
+        self._drain = drain
+        self._account = account
         self._step = UsualDuration()
         self._steps = 0
         self._step_began = self._interval_s = 0.0

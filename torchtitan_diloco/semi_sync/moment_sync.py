@@ -16,7 +16,9 @@ class MomentSync:
 
     def __init__(self, setup: Setup, fragments: Sequence[Fragment], path: DataPath) -> None:
         """Raises UserError if moments are needed and the inner optimizer has none."""
-        self._setup, self._fragments, self._path = setup, fragments, path
+        self._setup = setup
+        self._fragments = fragments
+        self._path = path
         config = setup.config
         self._schedule = build_moment_schedule(
             config.merge, config.optimizer_state, fragments, config.traits.hub_clock

@@ -68,7 +68,9 @@ class OuterLoop(SemiSync):
 
     def __init__(self, setup: Setup) -> None:
         config = setup.config
-        self.setup, self.group, self.parameters = setup, setup.group, setup.parameters
+        self.setup = setup
+        self.group = setup.group
+        self.parameters = setup.parameters
         self.fragments = partition(config, list(setup.parameters.specs.values()))
         self.clock = SlotClock(config.sync_every, setup.steps, len(self.fragments), setup.sync_every)
         self.clock = self.clock.with_budget(Budget.of(setup.tokens, config.overlap, config.traits.hub_clock))
@@ -119,7 +121,8 @@ class OuterLoop(SemiSync):
             raise UserError(str(error)) from error
 
     def make_wire(self) -> Compressor:
-        setup, config = self.setup, self.setup.config
+        setup = self.setup
+        config = self.setup.config
         # Ranks other than the gateway only validate the settings.
         fragments = self.fragments if self.group.is_gateway else ()
         return Compressor(
@@ -191,7 +194,8 @@ class OuterLoop(SemiSync):
         if self.session:
             self.session.adopt(self._initial_state(anchors))
             if self.begun is not None:
-                feed, tokens = self.setup.feed, self._initial_tokens(self.begun)
+                feed = self.setup.feed
+                tokens = self._initial_tokens(self.begun)
                 positions = feed.positions() if feed else {}
                 self.session.state.begin(
                     self.begun, self.clock.reached(step), positions, tokens, self.inherited_amendments
@@ -263,8 +267,10 @@ class OuterLoop(SemiSync):
     def _roll_back(self, change: StateChange, step: int) -> None:
         """Drop what the island holds of the discarded history. ``step`` is its last step before the rollback."""
         missed = since(change.rollbacks, self.rollbacks[-1].generation if self.rollbacks else 0)
-        missed, self.rollbacks = missed or change.rollbacks[-1:], change.rollbacks
-        setup, target = self.setup, min(rollback.step for rollback in missed)
+        missed = missed or change.rollbacks[-1:]
+        self.rollbacks = change.rollbacks
+        setup = self.setup
+        target = min(rollback.step for rollback in missed)
         kept = min(step, self.clock.own_step(target))
         if self.session:
             logger.warning("island %d follows the rollback to step %d", setup.island, missed[-1].step)
@@ -518,7 +524,8 @@ class OuterLoop(SemiSync):
         on_drain: Callable[[Session], None] = Session.stop_waiting,
     ) -> T:
         """Call ``poll`` on the gateway until it has a result, and return that on all ranks."""
-        setup, session = self.setup, self.session
+        setup = self.setup
+        session = self.session
 
         def watch() -> T | None:
             assert session is not None and poll is not None
@@ -565,7 +572,8 @@ class OuterLoop(SemiSync):
         return self.storage.new_values(int(index)) if known else None
 
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
-        own, fragments = description["own"], len(description["outer"]["fragments"])
+        own = description["own"]
+        fragments = len(description["outer"]["fragments"])
         if fragments != len(self.fragments):
             raise ValueError(f"it has {fragments} fragments; set semi_sync.fragments back, to {fragments}")
         if own["layout"] != fingerprint(self.fragments):

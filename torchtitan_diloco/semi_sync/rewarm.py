@@ -17,7 +17,8 @@ class Rewarm:
 
     def start(self, steps: int = 0) -> None:
         """Begin a warm-up of the usual length, or of ``steps``, unless a longer one has just begun."""
-        self._steps, self._done = max(steps or self._usual, 0 if self._done else self._steps), 0
+        self._steps = max(steps or self._usual, 0 if self._done else self._steps)
+        self._done = 0
 
     def state(self) -> dict[str, Any]:
         """Describe an unfinished warm-up. A checkpoint does not show it otherwise, since saving fills in zero moments."""

@@ -57,7 +57,9 @@ class Session:
     def __init__(
         self, setup: Setup, fragments: Sequence[Fragment], wire: Compressor, account: TokenAccount
     ) -> None:
-        self._setup, self._fragments, self._account = setup, fragments, account
+        self._setup = setup
+        self._fragments = fragments
+        self._account = account
         self.wire = wire
         self.guard = DeltaGuard(setup.config.guard, setup.trace, len(fragments), setup.judges_loss)
         self.outer: OuterState | None = None
@@ -82,7 +84,8 @@ class Session:
         was_member = False
         while True:
             if self.requests.load(self.state):
-                step, finished = clock.amended(self.state.amendments).due(self.state.slot - 1), False
+                step = clock.amended(self.state.amendments).due(self.state.slot - 1)
+                finished = False
                 was_member = self._is_rejoining
             try:
                 return self._join(clock.amended(self.state.amendments), step, finished, was_member)
@@ -174,7 +177,9 @@ class Session:
         If that is interrupted, the outer state stays as it was: a checkpoint must not pair a rolled-back one with the
         discarded weights.
         """
-        outer, before, self._is_rejoining = self.state, self.state.copy(), True
+        outer = self.state
+        before = self.state.copy()
+        self._is_rejoining = True
         self.disconnect(reason)
         try:
             joined = enter()
@@ -208,7 +213,8 @@ class Session:
 
         If the island's history has diverged from the run's, its ``checkpoint`` is saved first.
         """
-        outer, before = self.state, self.state.describe()
+        outer = self.state
+        before = self.state.describe()
         poll_join = self.start(join_preserving_fork, enter, step, outer, checkpoint, self._setup.trace)
 
         def poll() -> Loaded | None:

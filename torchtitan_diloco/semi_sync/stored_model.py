@@ -99,10 +99,8 @@ def _partitions(
 
 def _read(stored: Stored, layout: Layout, block: Fragment) -> torch.Tensor:
     """Assemble the flat float32 values of ``block``, whose pieces are whole tensors."""
-    flat, files = (
-        torch.empty(block.numel, dtype=torch.float32),
-        parts_by_tensor(stored.description["tensors"]),
-    )
+    flat = torch.empty(block.numel, dtype=torch.float32)
+    files = parts_by_tensor(stored.description["tensors"])
     targets = {piece.spec.name: piece for piece in block.pieces}
     for name, fragment in layout.items():
         paths = {first: stored.folder / file for first, file in files[name].items()}

@@ -39,13 +39,11 @@ class StreamingGateway:
     def __init__(
         self, setup: Setup, session: Session, path: DataPath, data: DataAssignment, account: TokenAccount
     ) -> None:
-        self._setup, self._session, self._path, self._data, self._account = (
-            setup,
-            session,
-            path,
-            data,
-            account,
-        )
+        self._setup = setup
+        self._session = session
+        self._path = path
+        self._data = data
+        self._account = account
         self.reminded = -math.inf
         """Monotonic time of the last warning about an overdue result."""
 
@@ -67,7 +65,10 @@ class StreamingGateway:
 
         ``interval`` is the number of inner steps in a sync interval.
         """
-        slot, index, outer, wire = flight.slot, flight.fragment, self._session.state, self._session.wire
+        slot = flight.slot
+        index = flight.fragment
+        outer = self._session.state
+        wire = self._session.wire
         header = self._session.header(
             index, slot, counters, finite=True, asked=asked, **self._data.header(outer, interval=interval)
         )
@@ -77,9 +78,12 @@ class StreamingGateway:
             header = replace(header, steps=steps, tokens=0, finite=not steps)
         is_permanent = not (self._data.reassigns or flight.withheld)
         self._account.send(index, slot, header.tokens, header.positions if is_permanent else None)
-        transport, outer_step = self.transport, outer.outer_step(index, slot)
-        path, fragment = self._path, outer.fragments[index]
-        guard, anchor = self._session.guard, outer.states[index].anchor
+        transport = self.transport
+        outer_step = outer.outer_step(index, slot)
+        path = self._path
+        fragment = outer.fragments[index]
+        guard = self._session.guard
+        anchor = outer.states[index].anchor
 
         def step_and_prefetch(merged: Merged) -> OuterStepResult:
             """Runs in the transport's thread, so that the result reaches the ranks before it is due."""
@@ -117,7 +121,8 @@ class StreamingGateway:
 
     def poll(self, flight: PendingSync, patient: bool) -> Outcome | None:
         """See ``StreamingLoop.poll``."""
-        outer, index = self._session.state, flight.fragment
+        outer = self._session.state
+        index = flight.fragment
         if not wait([flight.offered], POLL_S).done:
             return None
         flight.offered.result()
@@ -139,7 +144,8 @@ class StreamingGateway:
         # A fragment with a snapshot may keep its residual, and only the heal shows whether its delta was merged.
         if not (outcome.status == "behind" and flight.snapshot):
             self._session.wire.settle(index, flight.slot, committed, counted)
-        parent, positions = outer.lineage, outer.committed_positions()
+        parent = outer.lineage
+        positions = outer.committed_positions()
         outcome.apply(outer, index)
         if committed or outcome.status == "failed":
             state = outer.states[index]
@@ -162,7 +168,8 @@ class StreamingGateway:
             self.transport.withdraw()
 
     def record(self, flight: PendingSync, outcome: Outcome, stall_s: float) -> None:
-        setup, state = self._setup, self._session.state.states[flight.fragment]
+        setup = self._setup
+        state = self._session.state.states[flight.fragment]
         if flight.withheld:
             outcome = self._session.guard.with_withheld(outcome)
         trace_round(

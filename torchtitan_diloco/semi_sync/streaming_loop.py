@@ -161,7 +161,8 @@ class StreamingLoop(OuterLoop):
                 self.count_lost("run_ended", [index])
         elif outcome.status == "behind":
             rejoins = self.session.rejoins if self.session else None
-            rollbacks, step = self.rollbacks, self._load_state(self._heal, step, [flight])
+            rollbacks = self.rollbacks
+            step = self._load_state(self._heal, step, [flight])
             if self.session:
                 self.session.abandon(flight)
             if self.rollbacks != rollbacks:  # the slot belongs to the discarded history

@@ -70,11 +70,14 @@ class TokenAccount:
     """
 
     def __init__(self, trace: Trace, run_id: str, sizes: Sequence[int]) -> None:
-        self._trace, self._shares = trace, [size / sum(sizes) for size in sizes]
+        self._trace = trace
+        self._shares = [size / sum(sizes) for size in sizes]
         self._stored = Stored(run_id, [FragmentAccount() for _ in sizes])
         self._file: InPlaceFile | None = None
         self._reach: tuple[str, int] | None = None  # of the latest delta
-        self._is_open, self._changed, self._reported_steps = False, False, 0
+        self._is_open = False
+        self._changed = False
+        self._reported_steps = 0
         if trace.folder is not None:
             try:
                 line = (trace.folder / FILE).read_bytes().partition(b"\n")[0]
@@ -177,7 +180,8 @@ class TokenAccount:
         for rollback in since(outer.rollbacks, self._stored.generation or 0):
             for fragment, version in zip(self.fragments, rollback.versions, strict=True):
                 self._roll_back(fragment, version, rollback.slot)
-            self._stored.generation, self._changed = rollback.generation, True
+            self._stored.generation = rollback.generation
+            self._changed = True
         for index, entry in enumerate(outer.describe()["fragments"]):
             self.rewind(index, partial(_survives, entry))
 
@@ -187,14 +191,16 @@ class TokenAccount:
         fragment.sent = {number: delta for number, delta in fragment.sent.items() if number < slot}
         kept = [each for each in fragment.history if each.version <= version]
         if later := fragment.history[len(kept) :]:
-            before, after = kept[-1] if kept else MergeTotal(0, "", 0), later[0]
+            before = kept[-1] if kept else MergeTotal(0, "", 0)
+            after = later[0]
             if len(fragment.history) >= HISTORY and before.version < version:
                 share = (version - before.version) / (after.version - before.version)
                 before = MergeTotal(
                     version, "", before.merged + round(share * (after.merged - before.merged))
                 )
                 kept.append(before)
-            fragment.history, fragment.merged = kept, before.merged
+            fragment.history = kept
+            fragment.merged = before.merged
 
     def reconcile(self, outer: OuterState, receipts: Receipts | None, before: float) -> list[int]:
         """Adopt a loaded state, and settle the deltas numbered below ``before``, whose outcomes the island missed.
@@ -237,7 +243,8 @@ class TokenAccount:
         self.publish()
         if self._file is not None:
             self._file.close()
-        self._file, self._is_open = None, False
+        self._file = None
+        self._is_open = False
 
     # ---- storing and reporting -------------------------------------------------------------------------------------
 
@@ -258,7 +265,9 @@ class TokenAccount:
             self._stored.generation = generation
         for fragment, total, tokens in zip(self.fragments, saved, held, strict=True):
             if not self.joins or (total.merged > fragment.merged and not is_outdated):
-                fragment.merged, fragment.history, fragment.sent = total.merged, [total], {}
+                fragment.merged = total.merged
+                fragment.history = [total]
+                fragment.sent = {}
                 self._stored.trained = max(
                     self._stored.trained, total.merged + sum(fragment.lost.values()) + tokens
                 )
@@ -269,7 +278,9 @@ class TokenAccount:
 
     def counts(self) -> TokenCounts:
         """Return the totals. A token counts in proportion to the parameters of each fragment."""
-        counts, total, lost = TokenCounts(self._stored.steps, self._stored.trained), 0.0, dict[str, float]()
+        counts = TokenCounts(self._stored.steps, self._stored.trained)
+        total = 0.0
+        lost = dict[str, float]()
         for index, (fragment, share) in enumerate(zip(self.fragments, self._shares, strict=True)):
             total += share * fragment.merged
             for cause, tokens in fragment.lost.items():

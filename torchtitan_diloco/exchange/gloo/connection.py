@@ -84,7 +84,8 @@ class Connection:
 
     def open(self, me: Peer, listener: Listener, hello: Hello | None = None) -> None:
         """Announce this island. Raises UserError if the Lighthouse does not answer."""
-        self._me, self._listener = me.member, listener
+        self._me = me.member
+        self._listener = listener
         hello = hello or Hello(me.island, me.incarnation, me.started, me.run_id, 1, {}, 0)
         self.primary = PrimaryComponent(hello, me.tokens_total, lambda: self.membership.phase)
         self.membership = Membership(

@@ -228,7 +228,8 @@ class ControlServer:
     async def _tensor(self, request: Request) -> Response:
         if refused := self._refused(request):
             return refused
-        key, name = request.path_params["key"], request.path_params["name"]
+        key = request.path_params["key"]
+        name = request.path_params["name"]
         with self._lock:
             state = self._shelf.get(key)
             self._read[key] = time.monotonic()

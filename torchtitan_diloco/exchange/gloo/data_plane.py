@@ -51,7 +51,8 @@ def serve_store(host: str, port: int, timeout: timedelta) -> tuple[dist.TCPStore
 
 def _arrived(receives: Iterable[tuple[tuple[int, int], Any, int]]) -> int:
     """Count the bytes of completed (sender and stream, work, bytes) receives in broken groups. Streams complete in order."""
-    total, over = 0, set()
+    total = 0
+    over = set()
     for connection, work, size in receives:
         if connection in over:
             continue
@@ -288,4 +289,6 @@ class GlooDataPlane:
         self._between = {lane: held for lane, held in self._between.items() if held[0][0] != slot}
 
     def close(self) -> None:
-        self._kept, self._between, self._through = {}, {}, {}
+        self._kept = {}
+        self._between = {}
+        self._through = {}

@@ -94,7 +94,8 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
 
     def connect(self) -> None:
         """Create the group. Raises RuntimeError if a member does not connect."""
-        wanted, timeout = self.wanted, self._timeout
+        wanted = self.wanted
+        timeout = self._timeout
         assert wanted is not None
         if self.connected:
             return

@@ -192,7 +192,8 @@ class Membership:
         self._quorum_interval_s = quorum_interval_s
         self._on_change = on_change
         self.hold_s = hold_s
-        self._on_return, self._awake = on_return, awake
+        self._on_return = on_return
+        self._awake = awake
         self._note = note
         self.gaps = 0
         self.view_gaps = 0
@@ -210,7 +211,8 @@ class Membership:
         self.peers: list[Peer] = []
         self.quorums = 0
         self.marks_progress = False
-        self._marked, self._next_mark = me.progress, 0.0
+        self._marked = me.progress
+        self._next_mark = 0.0
         self.lost_since: float | None = None
         self._threads = [
             threading.Thread(target=self._heartbeats, daemon=True, name="lighthouse-heartbeat"),
@@ -349,7 +351,8 @@ class Membership:
             self.gaps += self.is_offline
             self._answered_at = time.monotonic()
             if self.lost_since is not None:
-                seconds, self._was_lost = time.time() - self.lost_since, True
+                seconds = time.time() - self.lost_since
+                self._was_lost = True
                 logger.info("the Lighthouse at %s answers again, after %.1f s", self.address, seconds)
                 self._on_return(seconds)
                 self.lost_since = None
@@ -388,7 +391,8 @@ class Membership:
 
     def _is_believed(self, number: int, replicas: frozenset[str], peers: list[Peer]) -> bool:
         """Return False if the quorum may lack members only because they have not reconnected to the Lighthouse yet."""
-        before, self._quorum = self._quorum, (number, replicas)
+        before = self._quorum
+        self._quorum = (number, replicas)
         # A Lighthouse that has not restarted gives each new replica set a higher id.
         if self._was_lost or (number <= before[0] and replicas != before[1]):
             self._was_lost, self._hold_until = False, time.monotonic() + self.hold_s

@@ -26,7 +26,10 @@ class PauseDetector:
         wait: Callable[[float], bool] | None = None,
         awake: Callable[[], bool] = lambda: True,
     ) -> None:
-        self._limit_s, self._on_gap, self._clock, self._awake = limit_s, on_gap, clock, awake
+        self._limit_s = limit_s
+        self._on_gap = on_gap
+        self._clock = clock
+        self._awake = awake
         self._at = float("inf")  # time of the last heartbeat
         self._stop = threading.Event()
         self._wait = wait or self._stop.wait

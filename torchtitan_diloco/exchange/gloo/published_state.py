@@ -37,7 +37,8 @@ class PublishedState:
     def close(self) -> None:
         """Release the state."""
         with self._lock:
-            self._held, self._settled = None, {}
+            self._held = None
+            self._settled = {}
 
     def _advance(self, held: OuterState) -> None:
         self._settled = {slot: ended for slot, ended in self._settled.items() if slot >= held.slot}

@@ -117,7 +117,8 @@ class Rendezvous:
         self._claim()
         self._deadline.restart()
         self._membership.marks_progress = self._hello.found != "wait_all"
-        self._generation, is_founder = state.generation, False
+        self._generation = state.generation
+        is_founder = False
         joined: Joined | None = None
         while joined is None:
             if self._brings_rollback():
@@ -198,7 +199,9 @@ class Rendezvous:
 
         An unresponsive incarnation is replaced immediately. Raises UserError if one stays alive.
         """
-        me, since, until = self._hello, time.time(), None
+        me = self._hello
+        since = time.time()
+        until = None
 
         def held_by(peers: View) -> Peer | None:
             return other_start(me.member, [p for p in peers if p.phase not in GONE])
@@ -261,7 +264,8 @@ class Rendezvous:
 
         Unresponsive peers are treated as leaving.
         """
-        me, slot = self._hello.member, 0
+        me = self._hello.member
+        slot = 0
         for peer in self._others():
             with suppress(httpx.HTTPError, ValueError, KeyError):
                 with PeerClient(peer.url, self._hello.run_id, PEER_TIMEOUT_S) as client:
@@ -413,7 +417,8 @@ class Rendezvous:
 
         Raises Resumable if an absent island is ahead of them.
         """
-        hello, present = self._hello, len(founders(peers))
+        hello = self._hello
+        present = len(founders(peers))
         if self._rule.is_restart(peers) or holders(peers):
             return False
         if self._membership.seen_as("due") or not may_bootstrap(
@@ -430,7 +435,8 @@ class Rendezvous:
 
     def _all_are_in(self, peers: View) -> bool:
         """On the initial member: whether all bootstrapping islands have its state."""
-        hello, ready = self._hello, len(in_phase(peers, "ready"))
+        hello = self._hello
+        ready = len(in_phase(peers, "ready"))
         if ready >= hello.num_islands - 1:
             return True
         return (
@@ -601,7 +607,8 @@ class Rendezvous:
 
     def _is_outvoted(self, founder: Member, peers: View, state: OuterState) -> bool:
         """Whether more initial islands agree with one another than with ``founder``. All islands get the same result."""
-        settings, changed = {self._hello.member: self._hello.settings}, amended(state.amendments)
+        settings = {self._hello.member: self._hello.settings}
+        changed = amended(state.amendments)
         for peer in peers:
             if peer.member != self._hello.member:
                 settings[peer.member], theirs = self._settings_of(peer)

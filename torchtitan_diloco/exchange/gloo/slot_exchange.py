@@ -79,7 +79,8 @@ class SlotExchange:
 
     def open(self, hello: Hello, on_outcome: Callable[[Header, Outcome], None]) -> None:
         """Accept events, which queue until ``start``. ``on_outcome`` sees each outcome before ``result`` returns it."""
-        self._me, self._on_outcome = hello.member, on_outcome
+        self._me = hello.member
+        self._on_outcome = on_outcome
         self._protocol = SlotProtocol(self._me, self._merge)
         self._outbox = Outbox(self._me, hello.run_id, PEER_TIMEOUT_S)
 
@@ -195,7 +196,8 @@ class SlotExchange:
         while self._connection.is_stalled():  # the detector thread is about to report it
             time.sleep(0.01)
         if self._interruption:
-            why, self._interruption = self._interruption, ""
+            why = self._interruption
+            self._interruption = ""
             for effect in self._protocol.lost_touch(why):
                 self._perform(effect)
 

@@ -101,7 +101,8 @@ class StateTransfer:
 
     def _linger(self) -> None:
         """At the end of the run, stay for an island that has just been lost: it can only finish with this state."""
-        deadline, began = Deadline(LINGER_S, self._last_served), time.time()
+        deadline = Deadline(LINGER_S, self._last_served)
+        began = time.time()
         logged = False
         while not deadline.expired and not self._stop.is_set():
             if not (behind := self._connection.behind(self._connection.known)):

@@ -43,7 +43,8 @@ class GlooTransport(Transport):
                 "lighthouse.address is empty: start one with `torchtitan-diloco lighthouse` and give its address "
                 '(http://HOST:PORT), or set semi_sync.method = "none" to train one island alone'
             )
-        self._host, self._port = advertised(island.advertise, lighthouse.address), island.port
+        self._host = advertised(island.advertise, lighthouse.address)
+        self._port = island.port
         self._connection = Connection(lighthouse, lambda: self.awake(), transport.exchange_timeout_s)
         self._slots = SlotExchange(self._host, transport, merge, self._connection)
         self._slots.unmerged_timeout_s = island.unmerged_timeout_s
@@ -97,7 +98,8 @@ class GlooTransport(Transport):
 
     def publish(self, state: OuterState) -> None:
         self._states.publish(state)
-        self._budget, self._generation = AgreedBudget.of(state.amendments).tokens, state.generation
+        self._budget = AgreedBudget.of(state.amendments).tokens
+        self._generation = state.generation
         self._connection.announce(state.slot, state.standing)
         self._slots.skip_to(state.slot)
 

@@ -60,7 +60,8 @@ class Average:
             return
         (partner,), message = session.partners, self._encode("part", stripe)
         session.send(partner, _topic("part", stripe), message)
-        theirs, mine = self._receive(partner, "part", stripe), self._decode(message, stripe)
+        theirs = self._receive(partner, "part", stripe)
+        mine = self._decode(message, stripe)
         if theirs is not None and mine is not None:
             self._store(stripe, self._mean({session.island: mine, partner: theirs}))
 
@@ -119,7 +120,9 @@ class Average:
 
     def _decode(self, message: bytes, stripe: Stripe) -> torch.Tensor | None:
         """Return None unless the message holds finite values of the right length."""
-        numel, body, form = stripe[2] - stripe[1], memoryview(message)[:-1], message[-1:]
+        numel = stripe[2] - stripe[1]
+        body = memoryview(message)[:-1]
+        form = message[-1:]
         if form == PLAIN and len(body) == 4 * numel:
             values = tensor_of(body)
         elif form == ENCODED and len(body) == self.codec.nbytes(numel):

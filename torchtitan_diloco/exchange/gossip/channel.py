@@ -30,7 +30,9 @@ class Channel:
     """Thread-safe. ``missed`` maps each dropped peer to the reason."""
 
     def __init__(self, mailbox: Mailbox, turn: int, peers: Mapping[int, Status]) -> None:
-        self.mailbox, self.turn, self.island = mailbox, turn, mailbox.status.island
+        self.mailbox = mailbox
+        self.turn = turn
+        self.island = mailbox.status.island
         self.missed: dict[int, str] = {}
         self.bytes_sent = self.bytes_received = 0
         self._members = {island: status.member for island, status in peers.items()}

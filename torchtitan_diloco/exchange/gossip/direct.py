@@ -136,7 +136,8 @@ def _server_of(inbox: Inbox, run_id: str) -> uvicorn.Server:
         for method, path, handler in InboxRoutes(inbox, lists_all=False).routes()
         if method != "GET"  # the only reader is in this process
     ]
-    app, keep_alive_s = Starlette(routes=routes), int(1.5 * KEPT_S)
+    app = Starlette(routes=routes)
+    keep_alive_s = int(1.5 * KEPT_S)
     return uvicorn.Server(
         uvicorn.Config(app, log_level="warning", lifespan="off", ws="none", timeout_keep_alive=keep_alive_s)
     )

@@ -50,7 +50,8 @@ class HttpMailbox(Mailbox):
 
     def put(self, peer: Member, turn: int, topic: str, data: bytes) -> None:
         self._pace.take(len(data))
-        params, headers = {"key": key_of(peer, turn, topic)}, {CHECKSUM: xxhash.xxh3_64_hexdigest(data)}
+        params = {"key": key_of(peer, turn, topic)}
+        headers = {CHECKSUM: xxhash.xxh3_64_hexdigest(data)}
         self._request(
             peer.island, "PUT", MESSAGE, params=params, headers=headers, content=data, timeout=self.timeout_s
         )
@@ -99,9 +100,11 @@ class HttpMailbox(Mailbox):
 
     def _on_reply(self, statuses: dict[int, Status]) -> None:
         """Handle the statuses that a remote inbox lists."""
-        me, now = self.status, time.monotonic()
+        me = self.status
+        now = time.monotonic()
         if statuses.get(me.island, me).member == me.member:
-            self._duplicate_since, self._rejection = None, None
+            self._duplicate_since = None
+            self._rejection = None
             return
         since = self._duplicate_since = self._duplicate_since or now
         if now - since > DUPLICATE_TIMEOUTS * self.lighthouse.heartbeat_timeout_s:

@@ -26,7 +26,8 @@ class Mailbox(ABC):
     reset = "start a new run"
 
     def __init__(self, status: Status, lighthouse: LighthouseConfig, transport: TransportConfig) -> None:
-        self.status, self.lighthouse = status, lighthouse
+        self.status = status
+        self.lighthouse = lighthouse
         self.streams = transport.streams or STREAMS
         self.timeout_s = transport.exchange_timeout_s
         self.stopped = threading.Event()

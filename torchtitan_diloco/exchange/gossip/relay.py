@@ -68,7 +68,8 @@ class RelayMailbox(HttpMailbox):
     def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
         key = key_of(peer, turn, topic)
         with self._lock:
-            received, self._unacknowledged = self._unacknowledged, set()
+            received = self._unacknowledged
+            self._unacknowledged = set()
         params = {"key": key, "wait_ms": int(1000 * wait_s), "ack": sorted(received)}
         response = self._link.request(
             "GET", MESSAGE, params=params, timeout=wait_s + self.lighthouse.heartbeat_timeout_s

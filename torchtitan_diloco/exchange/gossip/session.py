@@ -26,7 +26,8 @@ class Session(Channel):
         at = self.group.index(self.island)
         self.partners = self.group[at + 1 :] + self.group[:at]  # rotated, to spread the load over the links
         self.seconds = 0.0
-        self._began, self._wait_s = time.monotonic(), wait_s
+        self._began = time.monotonic()
+        self._wait_s = wait_s
 
     def __enter__(self) -> Self:
         self.mailbox.update(turn=self.turn, active=True, dropped=[])

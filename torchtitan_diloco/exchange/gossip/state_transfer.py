@@ -46,7 +46,8 @@ def _send(mailbox: Mailbox, peer: Status, snapshot: Snapshot) -> None:
 
 def fetch_state(mailbox: Mailbox, source: Status) -> Snapshot:
     """Download the state of ``source``. Raises ConnectionError."""
-    peer, request = source.island, mailbox.status.request + 1
+    peer = source.island
+    request = mailbox.status.request + 1
     channel = Channel(mailbox, UNORDERED, {peer: source})
     mailbox.update(source=peer, request=request)
     header = channel.receive(peer, f"state:{request}")

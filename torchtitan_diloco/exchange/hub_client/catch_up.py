@@ -29,7 +29,8 @@ class LogReader:
     """Downloads and applies log entries. ``get`` fetches the missing ranges of a path; an interrupted download resumes."""
 
     def __init__(self, merge: Merge, get: Callable[[str, Upload], None]) -> None:
-        self._merge, self._get = merge, get
+        self._merge = merge
+        self._get = get
         self._partial: dict[str, Upload] = {}
         self._progress: dict[str, tuple[OuterState, list[Replayed]]] = {}  # of an interrupted catch-up
 
@@ -54,14 +55,19 @@ class LogReader:
         self._progress = {}
         if state_key(head.describe()) != target:
             return []
-        state.states, state.slot = head.states, head.slot
-        state.positions, state.members, state.leases = head.positions, head.members, head.leases
+        state.states = head.states
+        state.slot = head.slot
+        state.positions = head.positions
+        state.members = head.members
+        state.leases = head.leases
         return done
 
     def apply(self, state: OuterState, entry: Mapping[str, Any]) -> Replayed | None:
         """Advance ``state`` by one entry. Return None, changing nothing, if the result differs from the hub's."""
-        began, record = time.monotonic(), SlotRecord.from_json(entry["record"])
-        fragment, advance = record.slot % len(state.states), None
+        began = time.monotonic()
+        record = SlotRecord.from_json(entry["record"])
+        fragment = record.slot % len(state.states)
+        advance = None
         if record.status == "committed":
             result = self._partial.get(record.digest) or Upload(
                 record.nbytes, state.storage.new_payload(fragment, record.slot, record.nbytes)

@@ -36,11 +36,13 @@ class Connection:
         self.retry_policy = RetryPolicy(island, token_file, patience_s)
         self.link: Link | None = None
         self.waiting: Waiting | None = None
-        self.last_alive, self.last_progress = time.monotonic(), float("-inf")
+        self.last_alive = time.monotonic()
+        self.last_progress = float("-inf")
         self.transfer_s = 0.0
         self._counted_until = float("-inf")
         self.following = self.rolled_back = False
-        self.stopped, self.closed = threading.Event(), threading.Event()
+        self.stopped = threading.Event()
+        self.closed = threading.Event()
 
     def open(self, link: Link) -> None:
         self.link = link
@@ -86,7 +88,8 @@ class Connection:
     def count_transfer(self, since: float) -> None:
         """Add the time from ``since`` until now to ``transfer_s``. Concurrent transfers count once."""
         now = time.monotonic()
-        since, self._counted_until = max(since, self._counted_until), now
+        since = max(since, self._counted_until)
+        self._counted_until = now
         self.transfer_s += now - since
 
     def _state_moved(self, size: int) -> None:

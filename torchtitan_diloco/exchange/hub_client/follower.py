@@ -61,7 +61,8 @@ class Follower:
         gated: bool,
         prepare: Callable[[int, torch.Tensor], None],
     ) -> None:
-        self._transport, self._prepare = transport, prepare
+        self._transport = transport
+        self._prepare = prepare
         self._view = HubView(state.copy())
         self._changed = threading.Condition()
         self._allowed = -1 if gated else float("inf")
@@ -75,7 +76,8 @@ class Follower:
         with self._changed:
             if wait_s and not self._view.updates:
                 self._changed.wait(wait_s)
-            view, self._view = self._view, replace(self._view, updates=())
+            view = self._view
+            self._view = replace(self._view, updates=())
         return view
 
     def allow(self, slot: int, wait_s: float) -> bool:
@@ -88,7 +90,8 @@ class Follower:
 
     def pause(self) -> None:
         """Download no more results, which leaves the link and the memory to a stopping island."""
-        self._allowed, self._paused = -1, True
+        self._allowed = -1
+        self._paused = True
 
     def _update(self, change: Callable[[HubView], HubView]) -> None:
         with self._changed:
@@ -103,7 +106,8 @@ class Follower:
     def _poll_results(self) -> None:
         if self._paused and not self._is_allowed(0):
             return
-        transport, state = self._transport, self._view.state.copy()
+        transport = self._transport
+        state = self._view.state.copy()
         transport.resubmit_lost()
         entries = transport.long_poll("/log", PollLog(state_key(state.describe())).to_json())["entries"]
         for entry in entries or ():

@@ -83,8 +83,10 @@ class HubLink:
     ) -> None:
         """Raises UserError where files that the settings name, or the environment's proxies, cannot be used."""
         self._arguments = config, run_id, member, streams
-        self._urls, self._at = list(config.urls), 0
-        self._pace, self._ca_file = pace, config.ca_file
+        self._urls = list(config.urls)
+        self._at = 0
+        self._pace = pace
+        self._ca_file = config.ca_file
         self._epoch = 0
         self._is_lost = False  # the latest response was not from this run's hub
         self._lock = threading.Lock()
@@ -102,7 +104,8 @@ class HubLink:
         self._hedge = Hedge(self._beats)
         self._bulk = ClientPool(partial(client, SERVERS, CHUNK_S, is_direct()))
         # A transfer occupies its streams until it ends, so shared ones would leave one direction of the link idle.
-        self._uploads, self._downloads = Chunks(streams, "hub-upload"), Chunks(streams, "hub-download")
+        self._uploads = Chunks(streams, "hub-upload")
+        self._downloads = Chunks(streams, "hub-download")
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Unpickle as another gateway's own link, which transfers its chunks. Rank 0 schedules and rate-limits them."""
@@ -157,7 +160,8 @@ class HubLink:
         self._uploads.each(send, ranges)
 
     def _put_chunk(self, path: str, query: dict[str, int], start: int, chunk: memoryview) -> None:
-        where, headers = {"offset": start, **query}, {CHECKSUM: xxhash.xxh3_64_hexdigest(chunk)}
+        where = {"offset": start, **query}
+        headers = {CHECKSUM: xxhash.xxh3_64_hexdigest(chunk)}
         self._send(self._bulk, "PUT", path, params=where, content=chunk.tobytes(), headers=headers)
 
     def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None:
@@ -202,7 +206,8 @@ class HubLink:
         if self._is_lost:  # only a new connection looks up the hub's name again
             arguments["headers"] = {**arguments.get("headers", {}), "connection": "close"}
         if path.startswith(":"):  # of another process on the hub's machine
-            url, path = f"{urlsplit(url).scheme}://{host_of(url)}", path
+            url = f"{urlsplit(url).scheme}://{host_of(url)}"
+            path = path
         elif "://" in path:
             place = urlsplit(path)
             if url.startswith("https:") and place.scheme != "https":
@@ -240,7 +245,8 @@ class HubLink:
                 f"{url} is an earlier incarnation of the hub, number {epoch}, not {self._epoch}"
             )
         with self._lock:
-            self._epoch, self._is_lost = max(self._epoch, int(epoch)), False
+            self._epoch = max(self._epoch, int(epoch))
+            self._is_lost = False
         if refusal is not None:
             raise RequestError(*refusal)
         return response
@@ -276,5 +282,6 @@ def _gateway_link(arguments: tuple[TransportConfig, str, Member, int], at: int, 
             _links[key]._at = at
         link = _links[key]
         if epoch > link._epoch:  # rank 0 has found a restarted hub, perhaps at another address
-            link._at, link._epoch = at, epoch
+            link._at = at
+            link._epoch = epoch
     return link

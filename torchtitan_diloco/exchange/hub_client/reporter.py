@@ -44,11 +44,16 @@ class Reporter:
     ) -> None:
         """Start reporting. ``unwritten`` is ``Trace.unwritten``."""
         self._unwritten = unwritten
-        self._on_alert, self._alerts = on_alert, dict[str, str]()
-        self._config, self._run_id, self._member = config, run_id, member
+        self._on_alert = on_alert
+        self._alerts = dict[str, str]()
+        self._config = config
+        self._run_id = run_id
+        self._member = member
         self._log = IslandLog(folder, member.island)
         self._interval_s = SPOOL_S if config.traits.hub_files else HTTP_S
-        self._closing, self._error, self._failing = threading.Event(), "", False
+        self._closing = threading.Event()
+        self._error = ""
+        self._failing = False
         self._is_fatal = False
         self._thread = threading.Thread(target=self._run, daemon=True, name="hub-report")
         self._thread.start()

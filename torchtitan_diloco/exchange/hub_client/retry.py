@@ -31,7 +31,10 @@ class RetryPolicy:
     def __init__(
         self, island: int, token_file: str, patience_s: float, now: Callable[[], float] = time.monotonic
     ) -> None:
-        self._island, self._token_file, self._patience_s, self._now = island, token_file, patience_s, now
+        self._island = island
+        self._token_file = token_file
+        self._patience_s = patience_s
+        self._now = now
         self._since: float | None = None
         self._last_rejection = ""
 

@@ -69,13 +69,18 @@ class Session:
     def __init__(
         self, connection: Connection, interval_s: float, amend: bool, awake: Callable[[], bool]
     ) -> None:
-        self._connection, self._interval_s, self._amend, self._awake = connection, interval_s, amend, awake
-        self.admitted, self.rejoins = False, 0
+        self._connection = connection
+        self._interval_s = interval_s
+        self._amend = amend
+        self._awake = awake
+        self.admitted = False
+        self.rejoins = 0
         self.is_in_outage: Callable[[], bool] = lambda: False
         self.found_after_s = connection.patience_s
         self._joining = threading.RLock()
         self._overdue = False  # timed out, and the bootstrap rule allows fewer islands
-        self._step, self._step_s = 0, 0.0
+        self._step = 0
+        self._step_s = 0.0
         self._heartbeat_due = threading.Event()
         self._last_response = self._last_join_reply = time.monotonic()
         self._settling = False  # the hub is back, and waits for islands that may have died meanwhile
@@ -127,7 +132,8 @@ class Session:
 
         Raises Resumable, LineageSuperseded after a rollback, and UserError as ``RetryPolicy`` does.
         """
-        pause, since = RETRY_S, time.time()
+        pause = RETRY_S
+        since = time.time()
         if deadline is not None:
             deadline.restart()  # the previous request has succeeded
         while True:
@@ -161,7 +167,8 @@ class Session:
 
     def _enter(self, state: OuterState, deadline: Deadline) -> None:
         """Repeat the join request until the hub's state is ready, uploading this island's state if the run starts from it."""
-        began, uploaded = time.time(), float("inf")
+        began = time.time()
+        uploaded = float("inf")
         has_sent_state = False
         while True:
             request = Join(
@@ -282,7 +289,8 @@ class Session:
             raise
         except ValueError as error:  # for example from a proxy; it must not end the heartbeats
             raise Unreachable(f"the reply to a heartbeat is not the hub's: {error}") from None
-        self._last_response, self._settling = time.monotonic(), answer.settling
+        self._last_response = time.monotonic()
+        self._settling = answer.settling
         return answer
 
     @property

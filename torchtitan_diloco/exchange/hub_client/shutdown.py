@@ -23,7 +23,8 @@ class WithdrawalTimeout:
     """Gives the hub ``seconds`` in total to resolve withdrawn slots; torchrun kills 30 s after its SIGTERM."""
 
     def __init__(self, seconds: float, now: Callable[[], float] = time.monotonic) -> None:
-        self._seconds, self._now = seconds, now
+        self._seconds = seconds
+        self._now = now
         self._until: float | None = None
 
     def begin(self) -> None:

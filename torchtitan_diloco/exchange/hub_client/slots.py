@@ -62,8 +62,11 @@ class SlotExchange:
     """Each open slot has a thread that retries until the hub responds. The training loop collects the outcomes."""
 
     def __init__(self, connection: Connection, session: Session, merge: Merge, withdraw_s: float) -> None:
-        self._connection, self._session, self._merge = connection, session, merge
-        self._withdraw_s, self._withdrawal = withdraw_s, WithdrawalTimeout(withdraw_s)
+        self._connection = connection
+        self._session = session
+        self._merge = merge
+        self._withdraw_s = withdraw_s
+        self._withdrawal = WithdrawalTimeout(withdraw_s)
         self.traffic = Traffic()
         self._offers: dict[int, Offer] = {}
         self._outcomes: dict[int, Outcome] = {}
@@ -162,7 +165,8 @@ class SlotExchange:
             try:
                 return self._exchange(offer)
             except (Unreachable, RequestError):
-                offer.retrying, offer.uploaded = True, False
+                offer.retrying = True
+                offer.uploaded = False
                 raise
 
         with self._reporting_faults():

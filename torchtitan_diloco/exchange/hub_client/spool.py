@@ -99,7 +99,10 @@ class SpoolLink:
     ) -> None:  # fmt: skip
         """key: digest of the island's token, if it has one. Raises UserError when the folder cannot be written."""
         self.url = str(spool)
-        self._member, self._started, self._holds, self._notes_s = member, started, holds, notes_s
+        self._member = member
+        self._started = started
+        self._holds = holds
+        self._notes_s = notes_s
         up, down, refused = folders(spool, run_id)
         example = Name("note", member, 0, 64 * "0", "json")
         if Name.parse(str(example)) is None:
@@ -132,14 +135,16 @@ class SpoolLink:
         self._read: set[str] = set()
         self._sequence = 0
         self._joined_as = -1  # sequence of the last join; notes about earlier requests are ignored
-        self._why, self._stranger = "", ""
+        self._why = ""
+        self._stranger = ""
         self._awaited: list[int] = []  # the islands that the hub is waiting for, as of its latest note
         self._awaited_until = float("-inf")
         self._note_seen = -1
         self.heard = time.monotonic()
         """When the latest message from the hub arrived, or a large one was on its way."""
         self._beat_body: Any = {"step": 0, "slot": 0, "idle_s": 0.0}
-        self._noted_at, self._looked_at = float("-inf"), float("-inf")
+        self._noted_at = float("-inf")
+        self._looked_at = float("-inf")
 
     def close(self) -> None:
         """Nothing is held open."""
@@ -214,9 +219,11 @@ class SpoolLink:
         except (OSError, Damaged, Unreachable) as error:
             if state and message is not None and offered(message)["log"]:
                 self._done(message)
-                self._offer, self._unlogged = None, True
+                self._offer = None
+                self._unlogged = True
             elif state:
-                self._offer, self._whole = None, True
+                self._offer = None
+                self._whole = True
             elif message is not None:
                 self._results.pop(int(what[1]))
                 self._done(message)
@@ -236,7 +243,8 @@ class SpoolLink:
             if request is None or request.lost or not is_same_join(request.body, body):
                 if request is not None:
                     self._drop("join")
-                    self._brought, self._brought_as = {}, -1
+                    self._brought = {}
+                    self._brought_as = -1
                 sequence = self._brought_as if self._brought else self._next()
                 request = self._requests["join"] = Request("join", sequence, body)
                 self._joined_as = max(self._joined_as, sequence)
@@ -245,7 +253,8 @@ class SpoolLink:
         if message is None:
             return Wait(self._why or "the hub's answer, by way of the spool").to_json()
         with self._lock:
-            self._brought, self._brought_as = {}, -1
+            self._brought = {}
+            self._brought_as = -1
             answer = self._consume("join", message)
             self._stranger = ""
             if answer["status"] == "take":
@@ -273,7 +282,8 @@ class SpoolLink:
 
     def _beat(self, body: dict[str, Any]) -> Answer:
         with self._lock:
-            went_back, self._beat_body = body["step"] < self._beat_body["step"], body
+            went_back = body["step"] < self._beat_body["step"]
+            self._beat_body = body
             self._look()
             if went_back or time.monotonic() - self._noted_at >= self._notes_s:
                 self._note()
@@ -341,7 +351,8 @@ class SpoolLink:
         """Retain this message as the source of the state until the next one arrives."""
         if self._offer is not None and self._offer is not message:
             self._done(self._offer)
-        self._offer, self._fresh = message, True
+        self._offer = message
+        self._fresh = True
 
     # ---- following the hub -----------------------------------------------------------------------------------------
 
@@ -420,7 +431,8 @@ class SpoolLink:
             return answer
 
     def _withdraw(self, slot: int) -> Answer:
-        kind, withdrawal = f"slot-{slot}", f"withdraw-{slot}"
+        kind = f"slot-{slot}"
+        withdrawal = f"withdraw-{slot}"
         with self._lock:
             contribution = self._requests.get(kind)
             if contribution is None or not contribution.sent:
@@ -516,7 +528,8 @@ class SpoolLink:
         if time.monotonic() - self._looked_at < LOOK_S:
             return
         for message in self._inbox.scan():
-            name, self.heard = message.name, time.monotonic()
+            name = message.name
+            self.heard = time.monotonic()
             if name.member != self._member:
                 if message.started < self._started or self._member.incarnation.startswith(
                     f"{name.member.incarnation}+"
@@ -538,7 +551,8 @@ class SpoolLink:
             self._note()
 
     def _take_note(self, note: HubNote) -> None:
-        read, refused = set(note.read), {n for n in note.refused if not self._outbox.intact(n)}
+        read = set(note.read)
+        refused = {n for n in note.refused if not self._outbox.intact(n)}
         self._outbox.collect(self._member.island, read)
         for name in map(Name.parse, refused):
             for request in self._requests.values():

@@ -39,7 +39,9 @@ class StateTransfer:
     """
 
     def __init__(self, connection: Connection, session: Session, merge: Merge, passes: int) -> None:
-        self._connection, self._session, self._passes = connection, session, passes
+        self._connection = connection
+        self._session = session
+        self._passes = passes
         self._downloader = StateDownloader()
         self._offered: StateOffer | None = None  # the snapshot of an interrupted download
         self.log = LogReader(merge, connection.get)
@@ -51,7 +53,8 @@ class StateTransfer:
     def join(self, hello: Hello, state: OuterState) -> Joined:
         """Catch up with the run, and have the island admitted."""
         self._clock, self._is_elastic = hello.clock, hello.settings.get(SETTING) == ELASTIC
-        retry, deadline = self._session.retry, self._connection.deadline()
+        retry = self._session.retry
+        deadline = self._connection.deadline()
         download = lambda: self._download(state, joining=True)
         admit = lambda: self._session.admit(state.slot, warming=True)
         passes: list[DownloadedState] = []
@@ -99,7 +102,8 @@ class StateTransfer:
         self._connection.show(Waiting(f"the hub at {self._connection.url}", time.time(), "its state"))
         is_resumed = self._offered is not None
         offered = self._offered or StateOffer.from_json(self._connection.ask("GET", "/state"))
-        self._offered, self.amendable = None, offered.amendable
+        self._offered = None
+        self.amendable = offered.amendable
         if self._is_elastic and not offered.leases:
             raise UserError(
                 f'{SETTING} = "{ELASTIC}": the hub at {self._connection.url} runs a version without elastic data; '
@@ -146,7 +150,8 @@ class StateTransfer:
             self.replayed.append(replayed)
             self._replayed_bytes += replayed.outcome.bytes_received
             self._publish(state)
-        received, self._replayed_bytes = self._replayed_bytes, 0
+        received = self._replayed_bytes
+        self._replayed_bytes = 0
         return received
 
     def progress(self) -> str:

@@ -64,7 +64,8 @@ class HubTransport(DecoupledTransport):
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
     ) -> None:
-        self._config, self._island = transport, island.id
+        self._config = transport
+        self._island = island.id
         self._require_address()
         if island.offline_timeout_s is not None:
             self.offline_timeout_s = island.offline_timeout_s

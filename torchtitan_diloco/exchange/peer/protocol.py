@@ -64,7 +64,8 @@ class SlotProtocol:
         """Handle a membership change."""
         if self.epoch is not None and epoch.id == self.epoch.id:
             return []
-        before, self.epoch = self.epoch, epoch
+        before = self.epoch
+        self.epoch = epoch
         effects: list[Effect] = []
         for offer in list(self.offers.values()):
             if before is None or epoch.members != before.members:
@@ -104,7 +105,8 @@ class SlotProtocol:
             offer.weights = tuple(weights)  # from the headers, so members without slices know them too
             return [second_transfer(offer, part)]
         else:
-            merged, weights = self.merge.decode(fragment, offer.division.join(payloads)), [*offer.weights]
+            merged = self.merge.decode(fragment, offer.division.join(payloads))
+            weights = [*offer.weights]
         advance = offer.outer_step(merged.weighted(weights))
         if not advance.finite:  # the same bytes everywhere, so everybody sees it
             return self._fail(offer, "the outer step is not finite")
@@ -204,7 +206,8 @@ class SlotProtocol:
     # ---- messages --------------------------------------------------------------------------------------------------
 
     def _on_announce(self, sender: Member, message: Announce) -> list[Effect]:
-        slot, key = message.slot, (message.slot, message.epoch)
+        slot = message.slot
+        key = (message.slot, message.epoch)
         passed = self._passed_by(sender, message)
         if slot in self.committed or slot in self.failed:
             return [*passed, Send(sender, self._answer(slot, message.epoch))]
@@ -235,7 +238,8 @@ class SlotProtocol:
         return effects
 
     def _on_confirm(self, sender: Member, message: Confirm) -> list[Effect]:
-        slot, attempt = message.slot, (message.slot, message.epoch)
+        slot = message.slot
+        attempt = (message.slot, message.epoch)
         offer = self._open(attempt)
         if message.digest is None and slot in self.offers:
             self._broke(attempt)  # also where the epoch that followed from it came first
@@ -332,7 +336,8 @@ class SlotProtocol:
             return []
         if (offer.slot, epoch.id) in self.void:
             return self._renew() if asks else []
-        offer.epoch, offer.waits = epoch, 0
+        offer.epoch = epoch
+        offer.waits = 0
         self.serial += 1
         offer.serial = self.serial
         announcement = self._announcement(offer)
@@ -406,7 +411,8 @@ class SlotProtocol:
         """Abort the current attempt, then retry under another epoch or fail the slot."""
         if offer.phase is not Phase.HEADERS and offer.attempt is not None:
             self._broke(offer.attempt)
-        gone, lowest = self._end(offer), self._coordinates(offer)
+        gone = self._end(offer)
+        lowest = self._coordinates(offer)
         if len(offer.broken) >= MAX_TRIES:
             return [*gone, *self._fail(offer, f"{reason} ({len(offer.broken)} tries)")]
         return [*gone, *self._announce(offer, asks=lowest)]

@@ -14,14 +14,18 @@ from torchtitan_diloco.outer.merge.tensor_merger import TensorMerger
 def first_transfer(offer: Offer, island: int, merge: Merge) -> Transfer:
     """Plan the first transfer after participants are selected. All members compute the same plan."""
     assert offer.participants is not None
-    members, contributors = offer.participants.members, offer.participants.contributors
+    members = offer.participants.members
+    contributors = offer.participants.contributors
     sizes, result_sizes = _slice_sizes(merge, offer.header.fragment, offer.slot, len(members))
     stage: Stage = "whole"
-    size, sends = offer.payload.nbytes, [offer.payload] * len(members)
+    size = offer.payload.nbytes
+    sends = [offer.payload] * len(members)
     if sizes:
         division = Division(owners(members, len(sizes)), sizes)
-        stage, offer.division = "slices", Division(division.owners, result_sizes)
-        size, sends = division.nbytes(island), [division.part(offer.payload, i) for i in members]
+        stage = "slices"
+        offer.division = Division(division.owners, result_sizes)
+        size = division.nbytes(island)
+        sends = [division.part(offer.payload, i) for i in members]
     # A non-contributing member receives the result and owns slices, but sends no delta.
     if island not in contributors:
         sends = [offer.payload[:0]] * len(members)

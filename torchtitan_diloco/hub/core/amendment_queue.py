@@ -30,7 +30,9 @@ class AmendmentQueue:
 
     def __init__(self, store: Store) -> None:
         """Raises UserError if the stored requests are damaged."""
-        self._store, self._entries, self.notice = store, store.load_requests(), ""
+        self._store = store
+        self._entries = store.load_requests()
+        self.notice = ""
 
     def __bool__(self) -> bool:
         return bool(self._entries)

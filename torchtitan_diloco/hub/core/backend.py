@@ -44,8 +44,10 @@ class MergeBackend:
 
     def replay(self, log: ResultLog, entry: LogEntry, merger: Merger, state: OuterState) -> OuterStepResult:
         """Repeat the outer step of a logged result. Raises RequestError, OSError or ValueError if it is unreadable."""
-        record, fragment = entry.record, entry.record.slot % len(state.states)
-        payload, step = log.payload(entry.parent), state.outer_step(fragment, record.slot)
+        record = entry.record
+        fragment = entry.record.slot % len(state.states)
+        payload = log.payload(entry.parent)
+        step = state.outer_step(fragment, record.slot)
         return replay_result(merger, fragment, payload, step, record.weights, record.discounts)
 
     async def sync(self) -> bool:

@@ -24,7 +24,8 @@ class BarrierRounds(RoundPolicy):
         self._withdrawn: set[tuple[int, Member]] = set()
 
     def announce(self, member: Member, header: Header) -> dict[str, Any]:
-        entry, is_current = self._membership[member], header.slot >= self._state.slot
+        entry = self._membership[member]
+        is_current = header.slot >= self._state.slot
         self._withdrawn.discard((header.slot, member))
         if is_current or not entry.warming:  # otherwise it catches up first
             entry.warming = entry.straggling = False
@@ -46,7 +47,8 @@ class BarrierRounds(RoundPolicy):
         return slot.uploads[member]
 
     def outcome(self, member: Member, number: int) -> dict[str, Any]:
-        record, slot = self._run.records.get(number), self._run.open.get(number)
+        record = self._run.records.get(number)
+        slot = self._run.open.get(number)
         if record is not None:
             if member.island in record.takers:
                 return record.to_json()
@@ -78,7 +80,8 @@ class BarrierRounds(RoundPolicy):
         self._run.close_empty_slots()
 
     def advance(self) -> SlotFailure | None:
-        run, membership = self._run, self._membership
+        run = self._run
+        membership = self._membership
         slot = run.open.get(min(run.open, default=-1))
         if slot is None or slot.participants is not None:
             return None

@@ -49,7 +49,8 @@ class Hub:
         backend: MergeBackend | None = None, log: ResultLog | None = None, script: Script | None = None,
         disk: DiskPolicy | None = None,
     ) -> None:  # fmt: skip
-        self.now, self._script = now, script
+        self.now = now
+        self._script = script
         self.run = HubRun(
             store or NoStore(), backend or MergeBackend(), log or ResultLog(), disk or DiskPolicy(), now
         )
@@ -106,7 +107,9 @@ class Hub:
         return reply.to_json() | (self.offer_state(hello.member) if isinstance(reply, TakeState) else {})
 
     def _check_settings(self, hello: Hello) -> None:
-        run, spec, alone = self.run, hello.spec, self.membership.only(hello.member)
+        run = self.run
+        spec = hello.spec
+        alone = self.membership.only(hello.member)
         if run.spec is None or (run.state is None and alone):
             # Before bootstrap, a sole island may restart with different settings.
             if spec != run.spec:

@@ -26,8 +26,11 @@ class Handshake:
     """Takes islands from their first request to membership. With ``gathering``, a stored run waits for all of them."""
 
     def __init__(self, hub: HubContext, gathering: bool) -> None:
-        self._hub, self._run, self._membership = hub, hub.run, hub.membership
-        self.snapshots, self.uploads = PinnedSnapshots(hub.now), StateUploads(hub.run.backend)
+        self._hub = hub
+        self._run = hub.run
+        self._membership = hub.membership
+        self.snapshots = PinnedSnapshots(hub.now)
+        self.uploads = StateUploads(hub.run.backend)
         self.records = RecordUploads(hub.run.store)
         self._gathering = gathering
         self._start_step = 0  # run progress at which the initial members begin
@@ -38,13 +41,16 @@ class Handshake:
             return self._offer_state(entry)
         mine = self._run.state.describe() if self._run.state else None
         ran_ahead = mine is not None and later(mine, hello.state) and hello.step > policy.last_valid_step()
-        entry.state, entry.step, entry.offered = hello.state, hello.step, False
+        entry.state = hello.state
+        entry.step = hello.step
+        entry.offered = False
         if generation_of(hello.state) < self._generation:
             if not hello.follows_rollbacks:
                 raise RequestError("unseated", UPGRADE)
             if hello.rejoins:
                 self.require_generation(generation_of(hello.state))
-            entry.step, ran_ahead = 0, True
+            entry.step = 0
+            ran_ahead = True
         entry.limit, entry.overdue = 0 if ran_ahead else None, entry.overdue or hello.overdue
         if not policy.release(hello.member):
             return Wait("the merge of a delta that this island sent before it restarted")
@@ -95,7 +101,8 @@ class Handshake:
             if entry is source or self._membership.holder(entry.member.island) is None:
                 continue
             if entry.offered or generation_of(entry.state) < state.generation:
-                entry.step, entry.limit = 0, 0
+                entry.step = 0
+                entry.limit = 0
             if entry.offered:
                 self._membership.give_up(entry.member.island, "the run was rolled back")
 
@@ -148,7 +155,8 @@ class Handshake:
         assert self._run.state is not None
         entries = self._membership.of(Phase.JOINING)
         for entry in entries:
-            entry.initial, entry.first = True, self._run.state.slot
+            entry.initial = True
+            entry.first = self._run.state.slot
         current = [entry.step for entry in entries if entry.state["slot"] == self._run.state.slot]
         self._start_step = max(current, default=0) or self.step
         self._gathering = False
@@ -192,7 +200,8 @@ class Handshake:
         """Adopt the island's state where its history is longer, requesting any missing tensors."""
         run = self._run
         assert run.spec is not None
-        bootstrap, state = run.state is None, (run.state or run.spec.blank()).copy()
+        bootstrap = run.state is None
+        state = (run.state or run.spec.blank()).copy()
         if missing := self.uploads.adopt(entry.member, state, entry.state, bootstrap):
             return SendState(missing)
         self._adopt_state(state, entry)

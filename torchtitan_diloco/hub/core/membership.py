@@ -96,7 +96,8 @@ class MemberEntry:
         made = now - self.idle_s
         if self.stepped is not None and made > self.stepped:
             self.pace_s = (made - self.stepped) / (step - self.step)
-        self.step, self.stepped = step, made
+        self.step = step
+        self.stepped = made
 
     def reached(self, slot: int) -> None:
         """Record that the island needs no result before ``slot``."""
@@ -119,7 +120,9 @@ class Membership:
         now: Callable[[], float],
         incarnations: IncarnationLog | None = None,
     ) -> None:
-        self._lease_s, self._hang_s, self._now = lease_s, hang_s, now
+        self._lease_s = lease_s
+        self._hang_s = hang_s
+        self._now = now
         self.incarnations = incarnations or IncarnationLog()
         self._entries: dict[int, MemberEntry] = {}  # in the order of the ids
         self._rivals: dict[
@@ -153,7 +156,8 @@ class Membership:
 
         Raises RequestError if the incarnation was replaced, or another live incarnation holds the entry.
         """
-        entry, now = self._entries.get(member.island), self._now()
+        entry = self._entries.get(member.island)
+        now = self._now()
         if entry is not None and entry.member == member:
             self._require_not_evicted(entry)
         if self.incarnations.is_over(member):
@@ -177,7 +181,8 @@ class Membership:
     def heartbeat(self, member: Member, idle_s: float) -> MemberEntry:
         """Record a heartbeat. Raises RequestError."""
         entry = self[member]
-        entry.heard, entry.idle_s = self._now(), idle_s
+        entry.heard = self._now()
+        entry.idle_s = idle_s
         return entry
 
     def use_spool(self, member: Member, lease_s: float) -> None:
@@ -221,13 +226,15 @@ class Membership:
     def give_up(self, island: int, why: str) -> MemberEntry:
         """Mark a known island as lost. It may rejoin."""
         entry = self._entries[island]
-        entry.phase, entry.why = Phase.LOST, why
+        entry.phase = Phase.LOST
+        entry.why = why
         return entry
 
     def leave(self, member: Member, reason: str) -> MemberEntry:
         """Record that a member left or failed. Raises RequestError."""
         entry = self[member]
-        entry.phase, entry.why = (Phase.LOST if reason == "failure" else Phase.LEFT), reason
+        entry.phase = Phase.LOST if reason == "failure" else Phase.LEFT
+        entry.why = reason
         return entry
 
     def evict(self, island: int) -> MemberEntry:
@@ -235,7 +242,8 @@ class Membership:
         entry = self._entries.get(island)
         if entry is None or entry.phase not in PRESENT:
             raise RequestError("gone", f"island {island} is not in the run")
-        entry.phase, entry.why = Phase.EVICTED, f"an operator has evicted island {island}"
+        entry.phase = Phase.EVICTED
+        entry.why = f"an operator has evicted island {island}"
         return entry
 
     def needs_result(self, slot: int) -> bool:

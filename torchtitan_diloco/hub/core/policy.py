@@ -42,7 +42,9 @@ class RoundPolicy(ABC):
     """Whether the hub opens the slots. Islands then keep training while it is away, and read results from its log."""
 
     def __init__(self, hub: HubContext) -> None:
-        self._hub, self._run, self._membership = hub, hub.run, hub.membership
+        self._hub = hub
+        self._run = hub.run
+        self._membership = hub.membership
 
     @property
     def _state(self) -> OuterState:

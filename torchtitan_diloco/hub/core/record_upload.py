@@ -24,7 +24,8 @@ class RecordUploads:
 
     def missing(self, hello: Hello) -> dict[str, list[tuple[int, int]]]:
         """Return the ranges that the island must upload, and store its record once there are none."""
-        member, island = hello.member, hello.member.island
+        member = hello.member
+        island = hello.member.island
         is_offered = 0 < hello.record_bytes <= MAX_PACKED_BYTES and self._received.get(island) != member
         if not (is_offered and self._store.needs_record(identity_in(hello.spec.settings))):
             self._coming.pop(island, None)

@@ -26,7 +26,8 @@ class Recovery:
     def __init__(self, now: Callable[[], float], wait_s: float, return_s: float) -> None:
         """Allow ``wait_s`` for islands that may hold newer state, and ``return_s`` for the others to reconnect."""
         self._now = now
-        self._state_until, self._back_until = now() + wait_s, now() + return_s
+        self._state_until = now() + wait_s
+        self._back_until = now() + return_s
         self._lacking: dict[int, str] = {}  # fragment -> digest of the version that was committed last
         self._awaited: set[int] = set()
         self._returning: set[int] = set()
@@ -82,7 +83,8 @@ class Recovery:
 
 def replay_log(stored: StoredState, log: ResultLog, backend: MergeBackend, merger: Merger) -> None:
     """Advance the stored state through the logged results that the journal confirms, up to the first damaged one."""
-    state, journal = stored.state, {record.slot: record for record in stored.records}
+    state = stored.state
+    journal = {record.slot: record for record in stored.records}
     while entry := log.after(state_key(state.describe())):
         record = entry.record
         if record.slot < state.slot or journal.get(record.slot) != record:

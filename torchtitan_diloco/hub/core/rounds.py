@@ -61,7 +61,8 @@ class QuorumRounds(RoundPolicy):
         if bool(options.replay) != (script is not None):
             raise ValueError("semi_sync.decoupled.replay must be set for the hub and the islands alike")
         self.announced: list[Round] = []
-        self._inbox, self._screening = Submissions(), Screening()
+        self._inbox = Submissions()
+        self._screening = Screening()
         self._started = hub.now()
         self._scheduled = 0  # the run's progress at the last ``advance``
         self._progressed = hub.now()  # when that last changed
@@ -233,7 +234,9 @@ class QuorumRounds(RoundPolicy):
 
     def _waits(self, round_: Round, quorum_at: float) -> Iterator[float]:
         """Yield the times until which a slot waits for the islands that are missing."""
-        hub, options, slot = self._hub, self._options, round_.slot
+        hub = self._hub
+        options = self._options
+        slot = round_.slot
         if not (missing := self._missing(slot)):
             return
         times = [entry.step_s for entry in self._membership.alive() if entry.step_s]
@@ -259,7 +262,8 @@ class QuorumRounds(RoundPolicy):
 
     def _is_expiring(self, submission: Submission) -> bool:
         """Whether another merge would make this delta too stale, or the one that accumulates during its upload."""
-        most, header = self._options.max_staleness, submission.header
+        most = self._options.max_staleness
+        header = submission.header
         missed = self._state.states[header.fragment].version - submission.version
         return self._staleness(header) >= most or 2 * (missed + 1) >= most
 
@@ -271,7 +275,9 @@ class QuorumRounds(RoundPolicy):
         return slot >= self._run.clock.slots - len(self._state.states)
 
     def _announce_due(self) -> None:
-        state, clock, progress = self._state, self._run.clock, self._progress
+        state = self._state
+        clock = self._run.clock
+        progress = self._progress
         if progress != self._scheduled:
             self._progressed = self._hub.now()
         self._scheduled = progress
@@ -286,7 +292,8 @@ class QuorumRounds(RoundPolicy):
         while len(busy := [*self._run.open, *(each.slot for each in self.announced)]) < clock.fragments:
             slot = busy[-1] + 1 if busy else state.slot
             if self._script is not None:
-                slot, due = min((s for s in self._script if s >= slot), default=clock.slots), clock.slots
+                slot = min((s for s in self._script if s >= slot), default=clock.slots)
+                due = clock.slots
             elif slot < due:  # skip the sync intervals that an outage or a slow link has missed
                 latest = slot + (due - 1 - slot) // clock.fragments * clock.fragments
                 slot = max(slot, min(latest, clock.slots - 2 * clock.fragments))
@@ -328,7 +335,8 @@ class QuorumRounds(RoundPolicy):
 
     def _missing(self, slot: int) -> list[MemberEntry]:
         """List the live members without a complete submission. A joiner counts once it has a step time, or near the end."""
-        complete, final = self._complete(slot), self._is_final(slot + len(self._state.states))
+        complete = self._complete(slot)
+        final = self._is_final(slot + len(self._state.states))
         members = self._membership.alive()
         return [entry for entry in members if (entry.step_s or final) and entry.member not in complete]
 

@@ -46,22 +46,29 @@ class HubRun:
     def __init__(
         self, store: Store, backend: MergeBackend, log: ResultLog, disk: DiskPolicy, now: Callable[[], float]
     ) -> None:
-        self.store, self.backend, self.log = store, backend, log
+        self.store = store
+        self.backend = backend
+        self.log = log
         self.spec: RunSpec | None = None
         self.state: OuterState | None = None
         self.open: dict[int, OpenSlot] = {}
         self.records: dict[int, SlotRecord] = {}
-        self.receipts, self.requests = ReceiptLog(), AmendmentQueue(store)
+        self.receipts = ReceiptLog()
+        self.requests = AmendmentQueue(store)
         self.payloads: dict[int, torch.Tensor] = {}
-        self._disk, self._offloader, self._now = disk, Offloader(store.offload), now
-        self._saved_key, self._saved_at = "", now()
+        self._disk = disk
+        self._offloader = Offloader(store.offload)
+        self._now = now
+        self._saved_key = ""
+        self._saved_at = now()
         self._paused_until = float("-inf")
 
     @property
     def clock(self) -> SlotClock:
         """The run's clock. A higher token budget that no slot has adopted yet applies only after the last slot."""
         assert self.spec is not None
-        clock, amendments = self.spec.clock(), self.amendments
+        clock = self.spec.clock()
+        amendments = self.amendments
         if clock.budget and self.state:
             # The island that asked for more may be gone, and the others must still be able to finish.
             agreed = clock.with_budget(replace(clock.budget, tokens=0)).amended(amendments)
@@ -101,12 +108,14 @@ class HubRun:
             self._merger.restore(dict(stored.residuals))
             self._saved_key = state_key(stored.state.describe())
             replay_log(stored, self.log, self.backend, self._merger)
-            self.state, self.records = stored.state, {record.slot: record for record in stored.records}
+            self.state = stored.state
+            self.records = {record.slot: record for record in stored.records}
         return stored
 
     def configure(self, spec: RunSpec) -> None:
         """Raises ValueError, TypeError or ArithmeticError for invalid merge settings."""
-        self._merger, self.spec = self.backend.merger(spec), spec
+        self._merger = self.backend.merger(spec)
+        self.spec = spec
 
     def amend(self, spec: RunSpec, state: OuterState) -> None:
         """Continue a stopped run under another spec."""

@@ -45,7 +45,8 @@ class Screening:
         found = Screened({}, set())
         reports = {m: h.guard for m, h in ready.items() if h.guard and not h.guard.is_exempt}
         for member in sorted(reports, key=lambda m: (-reports[m].norm, m)):
-            header, delta = ready[member], reports[member]
+            header = ready[member]
+            delta = reports[member]
             others = dict(self._latest[header.fragment].values()) | {
                 m: h for m, h in ready.items() if m not in found.outliers
             }

@@ -108,7 +108,8 @@ class OpenSlot:
         if self.participants is None and header is None:
             return Unknown().to_json()
         if self.participants is None:
-            phase, islands = "headers", awaited
+            phase = "headers"
+            islands = awaited
         else:
             phase, islands = ("merge", []) if self.merging else ("payloads", self.uploading())
         missing: list[tuple[int, int]] = []
@@ -124,8 +125,10 @@ class OpenSlot:
         of = {member.island: member for member in self.headers}
         found = []
         for member in (of[island] for island in self.participants.contributors):
-            header, payload = self.headers[member], self.uploads[member].data
-            counts, factor = (header.steps, header.tokens), self.factors.get(member.island, 1.0)
+            header = self.headers[member]
+            payload = self.uploads[member].data
+            counts = (header.steps, header.tokens)
+            factor = self.factors.get(member.island, 1.0)
             moments = {name: name in due for name in header.moments}
             found.append(
                 Contribution(member.island, *counts, payload, spare=True, factor=factor, moments=moments)
@@ -189,7 +192,8 @@ class MergeJob:
     def run(self) -> None:
         slices = range(len(self.merger.sizes(self.fragment)))
         self.payload, weights = self.merger.own(self.fragment, self.slot, slices, self.contributions)
-        discounts, self.contributions = [c.factor for c in self.contributions], []
+        discounts = [c.factor for c in self.contributions]
+        self.contributions = []
         # Use the encoded result that islands receive, so that their outer step is identical.
         merged = self.merger.decode(self.fragment, self.payload, lazily=True)
         self.advance = self.outer_step(merged.weighted(weights, discounts))

@@ -125,7 +125,8 @@ class StateUploads:
         if member.island not in self._owing:
             return {}
         largest = max(range(len(sizes)), key=sizes.__getitem__)
-        name, coming = f"anchor.{largest}", self._coming.setdefault(member, {})
+        name = f"anchor.{largest}"
+        coming = self._coming.setdefault(member, {})
         if name not in coming:
             coming[name] = self._backend.upload("anchor", largest, min(SAMPLE, 4 * sizes[largest]), member)
         if missing := coming[name].missing():

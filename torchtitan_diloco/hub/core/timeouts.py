@@ -41,7 +41,9 @@ class ActiveClock:
     """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
-        self._now, self._last, self._away = now, now(), 0.0
+        self._now = now
+        self._last = now()
+        self._away = 0.0
 
     def __call__(self) -> float:
         now = self._now()

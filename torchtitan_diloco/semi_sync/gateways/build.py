@@ -34,7 +34,8 @@ def build_gateways(
     setup: Setup, fragments: Sequence[Fragment], make_wire: Callable[[], Compressor]
 ) -> tuple[DataPath, StateStorage, Compressor]:
     """Call on all ranks. ``make_wire`` builds the compressor of a single gateway. Raises UserError."""
-    config, group = setup.config, setup.group
+    config = setup.config
+    group = setup.group
     node = os.environ.get("GROUP_RANK") or socket.gethostname()
     gateways = [0] if setup.gateways == 1 else gateway_ranks(setup.gateways, group.all_gather(node))
     if len(gateways) == 1:

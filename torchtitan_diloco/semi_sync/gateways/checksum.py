@@ -43,7 +43,8 @@ class ShardedChecksum:
     """Gives the results of ``outer.digest.Checksum`` for sharded float tensors."""
 
     def __init__(self) -> None:
-        self._state, self._hash = bytes(STATE_BYTES), b""
+        self._state = bytes(STATE_BYTES)
+        self._hash = b""
 
     def add(self, tensor: torch.Tensor) -> "ShardedChecksum":
         assert isinstance(tensor, ShardedTensor)

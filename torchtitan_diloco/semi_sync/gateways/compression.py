@@ -26,7 +26,9 @@ class ShardedCompressor(Compressor):
     """A ``Compressor`` of sharded tensors. All ranks construct it, and rank 0 uses it."""
 
     def __init__(self, setup: Setup, fragments: Sequence[Fragment], storage: ShardedStorage) -> None:
-        self._setup, self._fragments, self._storage = setup, fragments, storage
+        self._setup = setup
+        self._fragments = fragments
+        self._storage = storage
         self._shared = storage.pool.share(self)
         self.merge = cast(
             Merger, ShardedMerger(storage, merge_weight(setup.config.merge, setup.config.outer))
@@ -40,7 +42,8 @@ class ShardedCompressor(Compressor):
     def encode(self, fragment: int, slot: int, delta: Values, **moments: torch.Tensor) -> torch.Tensor:
         assert delta.spare is not None
         anchor = delta.anchor if isinstance(delta, PseudoGradient) else None
-        payload, residual = self._new_payload(fragment, slot, moments), self._residual(fragment)
+        payload = self._new_payload(fragment, slot, moments)
+        residual = self._residual(fragment)
         call = (self._shared, fragment, slot, {DELTA: delta.spare, **moments}, anchor, residual, payload)
         parts = self._storage.parts[fragment]
         squares = self._storage.pool.run({p.rank: (ShardedCompressor._encode_part, *call, p) for p in parts})
@@ -114,7 +117,8 @@ class ShardedMerger:
     """Wraps the island's ``Merger``, so that merged deltas are sharded. Slices that the island owns stay on rank 0."""
 
     def __init__(self, storage: ShardedStorage, weight: Weight) -> None:
-        self._storage, self._merger = storage, storage.merger
+        self._storage = storage
+        self._merger = storage.merger
         self._weight: Weight = weight
         self._shared = storage.pool.share(storage.merger)
 

@@ -17,7 +17,8 @@ from torchtitan_diloco.outer.sharded import Extent
 def divide(merger: Merger, fragment: int, gateways: Sequence[int]) -> tuple[Extent, ...]:
     """Return nearly equal ranges of a fragment's values. A fragment of few blocks leaves some gateways without one."""
     segments = [segment for segment in merger.segments(fragment, 0) if segment.channel == DELTA]
-    numel, cuts = segments[-1].stop, []
+    numel = segments[-1].stop
+    cuts = []
     for number in range(len(gateways)):
         ideal = numel * number // len(gateways)
         start = max(segment.start for segment in segments if segment.start <= ideal)
@@ -35,7 +36,9 @@ def at_tensor_edges(parts: Sequence[Extent], edges: Sequence[int]) -> tuple[Exte
 
 def encoded_extents(segments: Sequence[Segment], parts: Sequence[Extent], nbytes: int) -> list[Extent]:
     """Assign the bytes of an encoding to the gateways. Headers between the segments go to the end of the first part."""
-    extents, headers, end = [], [], 0
+    extents = []
+    headers = []
+    end = 0
     for segment in segments:
         sections = segment.codec.sections
         *bases, stop = accumulate(sections(segment.stop - segment.start), initial=segment.offset)
@@ -43,7 +46,8 @@ def encoded_extents(segments: Sequence[Segment], parts: Sequence[Extent], nbytes
         end = stop
         for part in parts:
             if common := _common(segment, part):
-                lows, highs = sections(common.start - segment.start), sections(common.stop - segment.start)
+                lows = sections(common.start - segment.start)
+                highs = sections(common.stop - segment.start)
                 extents += [
                     Extent(part.rank, b + lo, b + hi) for b, lo, hi in zip(bases, lows, highs, strict=True)
                 ]
@@ -91,10 +95,8 @@ def _plans(segments: Sequence[Segment], part: Extent) -> Iterator[tuple[str, Pla
     at = 0
     for segment in segments:
         if common := _common(segment, part):
-            plan, here = (
-                segment.codec.prepare(len(common)),
-                slice(common.start - part.start, common.stop - part.start),
-            )
+            plan = segment.codec.prepare(len(common))
+            here = slice(common.start - part.start, common.stop - part.start)
             yield segment.channel, plan, here, slice(at, at + plan.nbytes)
             at += plan.nbytes
 

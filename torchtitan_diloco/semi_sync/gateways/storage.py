@@ -27,7 +27,9 @@ class ShardedStorage(StateStorage):
         self, scratch: Path | None, pool: RankPool, parts: Sequence[tuple[Extent, ...]], merger: Merger
     ) -> None:
         super().__init__(scratch)
-        self.pool, self.parts, self.merger = pool, parts, merger
+        self.pool = pool
+        self.parts = parts
+        self.merger = merger
 
     def new_values(self, fragment: int) -> ShardedTensor:
         return ShardedTensor.floats(self.pool, self.parts[fragment])
@@ -64,10 +66,8 @@ class ShardedStorage(StateStorage):
             {rank: (_step_part, *arguments, start // delta.dtype.itemsize) for rank, start, _ in parts}
         )
         del arguments, old
-        delta, new = (
-            self._moved(delta, extents),
-            {name: self._moved(each, extents) for name, each in new.items()},
-        )
+        delta = self._moved(delta, extents)
+        new = {name: self._moved(each, extents) for name, each in new.items()}
         finite = all(part_finite for part_finite, _ in results)
         norms = StepNorms(sum(n.delta_sq for _, n in results), sum(n.update_sq for _, n in results))
         momentum = new.pop(MOMENTUM_BUFFER, None)
@@ -85,7 +85,8 @@ class ShardedStorage(StateStorage):
         if list(tensor.extents) == list(extents):
             return tensor
         target = ShardedTensor.empty(self.pool, extents, tensor.dtype)
-        source, tag = tensor.view(torch.uint8), self.pool.new_tag()
+        source = tensor.view(torch.uint8)
+        tag = self.pool.new_tag()
         call = (
             _move_part,
             self.pool.itself,
@@ -123,15 +124,15 @@ def _move_part(
     after: Sequence[Extent],
 ) -> None:
     """Send this rank's bytes of ``source`` to their new ranks, and receive its bytes of ``target``."""
-    channel, transfers = pool.channel(tag), []
+    channel = pool.channel(tag)
+    transfers = []
     for old, new in product(before, after):
-        start, stop = max(old.start, new.start), min(old.stop, new.stop)
+        start = max(old.start, new.start)
+        stop = min(old.stop, new.stop)
         if start >= stop:
             continue
-        sent, received = (
-            slice(start - old.start, stop - old.start),
-            slice(start - new.start, stop - new.start),
-        )
+        sent = slice(start - old.start, stop - old.start)
+        received = slice(start - new.start, stop - new.start)
         if old.rank == new.rank == pool.rank:
             target[received] = source[sent]
         elif old.rank == pool.rank:

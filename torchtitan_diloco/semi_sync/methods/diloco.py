@@ -57,7 +57,8 @@ class DiLoCo(StreamingLoop):
             at_once = at_once or step >= self.clock.last_step  # a result may have spent the token budget
             if not (at_once or self.is_due(self.flights[0], step)):
                 break
-            began, flight = time.monotonic(), self.flights[0]
+            began = time.monotonic()
+            flight = self.flights[0]
             outcome = self.await_result(flight, at_once)
             if outcome.status == "open":
                 self.snapshot_overdue(step, REMIND_S)

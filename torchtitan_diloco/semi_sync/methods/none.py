@@ -24,7 +24,9 @@ class NoSync(SemiSync):
     """
 
     def __init__(self, setup: Setup) -> None:
-        self._island, self._feed, self._ledger = setup.island, setup.feed, setup.ledger
+        self._island = setup.island
+        self._feed = setup.feed
+        self._ledger = setup.ledger
         self._group = setup.group
         self._step = self._tokens = 0
         self._settled: dict[str, int] = {}  # positions at the last checkpoint

@@ -119,7 +119,9 @@ class Gateway:
 
     def __init__(self, loop: OuterLoop, transport: DecoupledTransport, step: int) -> None:
         assert loop.session is not None
-        self.loop, self.session, self.transport = loop, loop.session, transport
+        self.loop = loop
+        self.session = loop.session
+        self.transport = transport
         self.options = loop.setup.config.decoupled
         self.tape = TapeWriter(loop.setup.trace.folder)
         is_fused = not self.options.replay or has_fused_rda(self.options.replay)
@@ -252,7 +254,9 @@ class Gateway:
         The hub finalizes those slots without more steps, unless one of them still needs a delta from this island.
         An island that withholds its progress must train on, since only further steps release it.
         """
-        loop, clock, slot = self.loop, self.loop.clock, self.outer.slot
+        loop = self.loop
+        clock = self.loop.clock
+        slot = self.outer.slot
         if not loop.has_trained_enough() or self._withholds() or slot >= clock.reached(step):
             return False
         return {clock.fragment_of(each) for each in view.open if each >= slot} <= {*self._sent, *send}
@@ -301,7 +305,8 @@ class Gateway:
 
     def number(self, index: int) -> int:
         """Return the first slot that could merge a fragment's unsent progress."""
-        count, sent = len(self.loop.fragments), self._sent.get(index)
+        count = len(self.loop.fragments)
+        sent = self._sent.get(index)
         return max(
             self.outer.slot + (index - self.outer.slot) % count, sent.header.slot + count if sent else 0
         )
@@ -315,7 +320,8 @@ class Gateway:
         return self.outer.states[index].version - self._bases[index]
 
     def _report_wait(self, blocked: bool) -> None:
-        was_cut_off, self._cut_off = self._cut_off, self.transport.is_cut_off
+        was_cut_off = self._cut_off
+        self._cut_off = self.transport.is_cut_off
         if self._cut_off and not was_cut_off:
             logger.warning(
                 "%s is unavailable; training continues, but nothing is merged", self.transport.address
@@ -344,8 +350,11 @@ class Gateway:
 
         Without a ``delta``, the header has no steps.
         """
-        loop, outer, state = self.loop, self.outer, self.outer.states[index]
-        slot, earlier = self.number(index), self._sent.get(index)
+        loop = self.loop
+        outer = self.outer
+        state = self.outer.states[index]
+        slot = self.number(index)
+        earlier = self._sent.get(index)
         header = self.session.header(
             index,
             slot,
@@ -385,8 +394,10 @@ class Gateway:
 
         Only a stopping island has an ``earlier`` delta of the fragment outstanding, and continues from its error feedback.
         """
-        guard, wire = self.session.guard, self.session.wire
-        index, slot = sent.header.fragment, sent.header.slot
+        guard = self.session.guard
+        wire = self.session.wire
+        index = sent.header.fragment
+        slot = sent.header.slot
         if earlier:
             wire.settle(index, earlier.header.slot, False, not earlier.abandoned)
         values = content.delta()
@@ -428,7 +439,8 @@ class Gateway:
 
     def stop(self, step: int, can_send: bool) -> list[SavedDelta]:
         """Stop following the hub, and list the unmerged deltas. With ``can_send``, number the unsent ones."""
-        loop, self._stopping = self.loop, True
+        loop = self.loop
+        self._stopping = True
         self.transport.report(step, 0.0)  # slots wait only for islands with a step time
         self.follower.pause()
         loop.data_path.flush()
@@ -457,7 +469,8 @@ class Gateway:
 
     def _adopt(self, view: HubView, step: int) -> list[int]:
         """Make the view's state the island's outer state. Return the fragments whose anchor changed."""
-        loop, old = self.loop, self.outer
+        loop = self.loop
+        old = self.outer
         heals = [update for update in view.updates if isinstance(update, Heal)]
         self.session.adopt(view.state)
         for previous, update in zip((None, *view.updates), view.updates, strict=False):
@@ -487,15 +500,18 @@ class Gateway:
 
     def record(self, replayed: Replayed, step: int) -> None:
         """Write a slot to the ledger, the events and the tape. Raises UserError after too many failed slots."""
-        setup, outcome = self.loop.setup, replayed.outcome
+        setup = self.loop.setup
+        outcome = replayed.outcome
         index = self.loop.clock.fragment_of(outcome.slot)
         self._has_peers = any(island != setup.island for island in outcome.participants)
         withheld = self._withholds() and setup.island not in replayed.takers
-        state, own = replayed.after.states[index], None
+        state = replayed.after.states[index]
+        own = None
         if setup.island in replayed.takers and index in self._sent:
             sent = self._settle(index, outcome)
             self._forecast.merged(index, state.version)
-            own, withheld = sent.report, sent.withheld
+            own = sent.report
+            withheld = sent.withheld
             outcome = replace(outcome, bytes_sent=sent.nbytes, exchange_s=time.monotonic() - sent.began)
         self._write_ledger(replayed)
         self._trace(replayed, self.session.guard.with_withheld(outcome) if withheld else outcome, own)
@@ -505,8 +521,10 @@ class Gateway:
         self.loop.failure_limit.record(outcome.status == "failed" and not outcome.empty, outcome.reason)
 
     def _trace(self, replayed: Replayed, outcome: Outcome, own: DeltaReport | None = None) -> None:
-        setup, index = self.loop.setup, self.loop.clock.fragment_of(outcome.slot)
-        state, flush_s = replayed.after.states[index], self._uplink.upload_s * len(self.loop.fragments)
+        setup = self.loop.setup
+        index = self.loop.clock.fragment_of(outcome.slot)
+        state = replayed.after.states[index]
+        flush_s = self._uplink.upload_s * len(self.loop.fragments)
         trace_round(
             setup.trace,
             setup.config.method,
@@ -527,11 +545,13 @@ class Gateway:
             )
 
     def _settle(self, index: int, outcome: Outcome) -> Sent:
-        sent, counted = self._sent.pop(index), self.loop.setup.island in outcome.participants
+        sent = self._sent.pop(index)
+        counted = self.loop.setup.island in outcome.participants
         sent.submitted.result()
         self.transport.forget(sent.header.slot)
         self.session.wire.settle(index, outcome.slot, counted, counted)
-        header, state = sent.header, self.outer.states[index]
+        header = sent.header
+        state = self.outer.states[index]
         self.loop.token_account.settle(index, header.slot, counted, state.version, state.lineage)
         self.session.guard.settle(index, outcome, sent.report, sent.resets)
         if counted and state.version - header.version <= ON_TIME:

@@ -200,7 +200,9 @@ class Decoupled(OuterLoop):
         """Follow a rollback. Every outstanding delta belongs to the discarded history."""
         if self.gateway:
             self.gateway.tape.close()
-        self.gateway, self._in_flight, self._hub_keeps_deltas = None, {}, False
+        self.gateway = None
+        self._in_flight = {}
+        self._hub_keeps_deltas = False
 
         def enter(step: int) -> Joined:
             assert self.session is not None
@@ -273,7 +275,8 @@ class Decoupled(OuterLoop):
         positions = self.data.positions()
         self.data.redistribute()
         self.moments.keep_own(self.outer)
-        rollbacks, step = self.rollbacks, super()._resume(step)
+        rollbacks = self.rollbacks
+        step = super()._resume(step)
         if self.rollbacks != rollbacks:
             residuals = {}
         outcomes = self._ask(lambda _: self._saved.fates)
@@ -295,7 +298,8 @@ class Decoupled(OuterLoop):
         return Progress(self.fetch_anchor(delta.fragment), self.parameters.stage(fragment)).delta()
 
     def _restore_delta(self, delta: SavedDelta, fate: Fate, values: Shards, feedback: bool) -> None:
-        index, fragment = delta.fragment, self.fragments[delta.fragment]
+        index = delta.fragment
+        fragment = self.fragments[delta.fragment]
         if fate == "kept":
             self.parameters.load(fragment, Progress(self.parameters.stage(fragment), values).delta())
             self.counters.add(index, delta.steps, delta.tokens)
@@ -315,7 +319,8 @@ class Decoupled(OuterLoop):
 
     def _enter(self, step: int, finished: bool = False) -> Joined:
         assert self.session is not None
-        outer, options = self.session.state, self.setup.config.decoupled
+        outer = self.session.state
+        options = self.setup.config.decoupled
         before = outer.describe()
         if self._saved.deltas is None and self.begun is None and not finished:
             step = min(step, self.clock.due(outer.slot - 1))  # the later steps are lost
@@ -343,7 +348,8 @@ class Decoupled(OuterLoop):
 
     def pause(self) -> None:
         """Prepare a checkpoint of the unmerged deltas, in which the weights are the anchors plus the unsent progress."""
-        step, gateway = self.setup.trace.step, self.gateway
+        step = self.setup.trace.step
+        gateway = self.gateway
         if not self._ask(lambda _: gateway is not None and self._saved.deltas is None):
             return
         verdict = self.check_loss(step, self.next_slot, may_exit=False)

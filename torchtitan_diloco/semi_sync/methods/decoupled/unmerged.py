@@ -92,11 +92,13 @@ class SavedProgress:
     """
 
     def __init__(self, folder: Path | None) -> None:
-        self._path, self._record = folder and folder / FILE, _Restored(0, 0, [])
+        self._path = folder and folder / FILE
+        self._record = _Restored(0, 0, [])
         self.deltas: list[SavedDelta] | None = None
         self.tensors: dict[str, torch.Tensor] = {}
         self.fates: list[Fate] = []
-        self._saved_by, self.is_first_resume = 0, False
+        self._saved_by = 0
+        self.is_first_resume = False
 
     def stop(self, deltas: list[SavedDelta]) -> None:
         self.deltas = deltas

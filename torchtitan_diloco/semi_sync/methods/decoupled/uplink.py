@@ -14,9 +14,11 @@ class Uplink:
     """Sampled once per inner step. ``address`` names the hub or the spool."""
 
     def __init__(self, trace: Trace, address: str) -> None:
-        self._trace, self._address = trace, address
+        self._trace = trace
+        self._address = address
         self._elapsed_s: dict[int, float] = {}  # of each upload under way
-        self._busy_s, self._alerted = 0.0, False
+        self._busy_s = 0.0
+        self._alerted = False
         self._owed = 0  # merges until the alert about a dropped delta ends
         self.upload_s = 0.0
         """The time that the link needs per fragment."""

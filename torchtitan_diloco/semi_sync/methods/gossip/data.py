@@ -21,7 +21,9 @@ class FixedShards:
 
     def __init__(self, setup: Setup) -> None:
         """Raises UserError if the island has no shard."""
-        self._setup, self._feed, self._ledger = setup, setup.feed, setup.ledger
+        self._setup = setup
+        self._feed = setup.feed
+        self._ledger = setup.ledger
         self.lineage = ""
         self.positions: dict[str, int] = {}
         if self._feed is None:
@@ -63,9 +65,12 @@ class FixedShards:
         """Record the round's samples as consumed, or as skipped if its delta was discarded."""
         if self._feed is None:
             return
-        island, parent, positions = self._setup.island, self.lineage, self._feed.positions()
+        island = self._setup.island
+        parent = self.lineage
+        positions = self._feed.positions()
         read = {island: ranges(self.positions, positions)}
-        self.lineage, self.positions = _hash([parent, round_, finite, positions]), positions
+        self.lineage = _hash([parent, round_, finite, positions])
+        self.positions = positions
         if self._ledger is not None:
             self._ledger.commit(
                 slot=round_,
@@ -79,10 +84,13 @@ class FixedShards:
 
     def _recorded(self, before: float = math.inf) -> tuple[str, dict[str, int]]:
         """Return the lineage and the positions that the ledger last recorded before the given round."""
-        lineage, positions, folder = self.lineage, dict(self.positions), self._setup.trace.folder
+        lineage = self.lineage
+        positions = dict(self.positions)
+        folder = self._setup.trace.folder
         for entry in read_ledger(folder / LEDGER)[0] if self._ledger and folder else ():
             if entry["kind"] == "head" and entry["slot"] <= before:
-                lineage, positions = entry["lineage"], entry["positions"]
+                lineage = entry["lineage"]
+                positions = entry["positions"]
             elif entry["kind"] == "commit" and entry["slot"] < before:
                 lineage = entry["lineage"]
                 for streams in (*entry["consumed"].values(), *entry["skipped"].values()):

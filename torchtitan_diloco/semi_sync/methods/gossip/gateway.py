@@ -58,7 +58,8 @@ class Gateway:
 
         A drain request stops the mailbox, which ends the work early.
         """
-        setup, since = self._setup, time.time()
+        setup = self._setup
+        since = time.time()
         futures = [in_background(work)] if setup.group.is_gateway else []
 
         def waiting() -> Waiting:

@@ -53,9 +53,11 @@ class GossipGuard:
     """
 
     def __init__(self, setup: Setup, state: GossipState) -> None:
-        self._state, self._guard = state, DeltaGuard(setup.config.guard, setup.trace, 1, setup.judges_loss)
+        self._state = state
+        self._guard = DeltaGuard(setup.config.guard, setup.trace, 1, setup.judges_loss)
         self._blank = DeltaReport(setup.config.guard.mode, setup.config.guard.threshold, 0.0, 0, 0.0)
-        self.in_anchor, self.error = self._blank, self._guard.error
+        self.in_anchor = self._blank
+        self.error = self._guard.error
 
     def risen(self, verdict: Verdict) -> None:
         self._guard.risen(0, self._state.round, verdict)
@@ -67,7 +69,8 @@ class GossipGuard:
 
         ``withheld`` and ``vouched`` come from the ``Verdict`` of the ``LossGuard``.
         """
-        state, found = self._state, None
+        state = self._state
+        found = None
         if not (withheld or (of_anchor and of_anchor.rejected)):
             norm = self._guard.norm_of(deltas.values())
             report = self._guard.report(0, norm, state.counts[0], state.round, state.anchor.values(), vouched)
@@ -81,7 +84,9 @@ class GossipGuard:
 
     def settle(self, report: DeltaReport | None, of_anchor: Finding | None, of_delta: Finding | None) -> bool:
         """Record a finished round and the ``report`` of its delta. Return whether the island's work was rejected."""
-        guard, round_, resets = self._guard, self._state.round, self._guard.resets
+        guard = self._guard
+        round_ = self._state.round
+        resets = self._guard.resets
         if of_anchor:
             guard.outlier(0, round_ - 1, *of_anchor, resets)
         elif self.in_anchor.norm:

@@ -58,13 +58,17 @@ class Guidance:
     """Call the methods on all ranks, after a round's inner steps."""
 
     def __init__(self, setup: Setup, state: GossipState, gateway: Gateway) -> None:
-        self._setup, self._config, self._state, self._gateway = setup, setup.config.gossip, state, gateway
+        self._setup = setup
+        self._config = setup.config.gossip
+        self._state = state
+        self._gateway = gateway
         if self._config.js_probe_every and setup.probe is None:
             raise UserError("semi_sync.gossip.js_probe_every: this trainer has no probe; set it to 0")
 
     def probe(self, deltas: Blocks) -> Distance | None:
         """If a probe is due, report the distances and switch an adaptive Mix2 on or off."""
-        config, state = self._config, self._state
+        config = self._config
+        state = self._state
         if not config.js_probe_every or state.round % config.js_probe_every:
             return None
         found = self._measure(PROBE, deltas)
@@ -83,7 +87,9 @@ class Guidance:
 
     def rank_blocks(self, before: Distance, mixed_deltas: Blocks) -> None:
         """Apply the mixed delta of one block at a time, and select those that lower the JS distance most."""
-        state, parameters, gains = self._state, self._setup.parameters, {}
+        state = self._state
+        parameters = self._setup.parameters
+        gains = {}
         for name, block in state.blocks.items():
             local = parameters.snapshot(block)
             parameters.scatter(block, None if local is None else state.anchor[name] - mixed_deltas[name])

@@ -28,14 +28,13 @@ class GossipMembership:
     """``final_round`` is the round of the final average."""
 
     def __init__(self, setup: Setup, state: GossipState, mailbox: Mailbox, final_round: int) -> None:
-        self._config, self._state, self._mailbox, self._final_round = (
-            setup.config,
-            state,
-            mailbox,
-            final_round,
-        )
+        self._config = setup.config
+        self._state = state
+        self._mailbox = mailbox
+        self._final_round = final_round
         self._patience_s = mailbox.lighthouse.patience_s
-        self._trace, self._outage = setup.trace, ""
+        self._trace = setup.trace
+        self._outage = ""
         self._last_seen: dict[int, float] = {}
         self.obstacle = ""
         """Why the run cannot start, while the island waits for that."""
@@ -46,7 +45,8 @@ class GossipMembership:
         ``restored``: the island has loaded a checkpoint. ``current``: it completed no round after saving that.
         ``saved_round``: the checkpoint's round, which exceeds the state's if a finished run has been extended.
         """
-        mailbox, state = self._mailbox, self._state
+        mailbox = self._mailbox
+        state = self._state
         if self._config.found != "wait_all":
             mailbox.record_turn(turn_of(state.round))
         source = self._await_source(saved_round)
@@ -66,7 +66,8 @@ class GossipMembership:
     def catch_up(self) -> Heal:
         """Take a peer's state and skip to the next round that no island has started."""
         self._mailbox.update(phase="joining")
-        heal, state = self._heal(), self._state
+        heal = self._heal()
+        state = self._state
         if state.round <= self._final_round:
             state.round = min(max([state.round, *map(round_of, self._members())]) + 1, self._final_round)
         turn = turn_of(state.round)
@@ -114,7 +115,8 @@ class GossipMembership:
 
     def _await_source(self, saved_round: int) -> Status:
         """Return the most advanced member or, at the start of a run, the most advanced of all islands."""
-        mailbox, config = self._mailbox, self._config
+        mailbox = self._mailbox
+        config = self._config
 
         def can_start(overdue: bool = False) -> bool:
             enough = may_bootstrap(config.found, config.num_islands, len(mailbox.peers()) + 1, overdue)
@@ -153,7 +155,9 @@ class GossipMembership:
 
     def _heal(self) -> Heal:
         """Load a member's state, with no weight in the next Mix1."""
-        began, attempt, state = time.monotonic(), 0, self._state
+        began = time.monotonic()
+        attempt = 0
+        state = self._state
         while self._wait(lambda: bool(self._members()), self._patience_s):
             members = sorted(self._members(), key=_precedence, reverse=True)
             if not members:

@@ -51,8 +51,10 @@ class Gossip(SemiSync):
     """
 
     def __init__(self, setup: Setup) -> None:
-        config, outer = setup.config, setup.config.outer
-        self.setup, self.group = setup, setup.group
+        config = setup.config
+        outer = setup.config.outer
+        self.setup = setup
+        self.group = setup.group
         self.clock = SlotClock(config.sync_every, setup.steps, 1, setup.sync_every)
         schedule = Schedule(outer.schedule, outer.min_lr_factor, self.clock)
         self.optimizer = OuterSGD(outer.lr, outer.momentum, outer.nesterov, schedule)
@@ -115,7 +117,9 @@ class Gossip(SemiSync):
                 self._mix1 = in_background(self.gateway.mixer.mix1)
 
     def _finish_round(self, began: float, verdict: Verdict) -> None:
-        outer, gateway, withheld = self.outer, self.gateway, verdict.action != "send"
+        outer = self.outer
+        gateway = self.gateway
+        withheld = verdict.action != "send"
         deltas, finite = self._deltas()
         mixed = self._await_mix1()
         report = alone = None
@@ -129,9 +133,11 @@ class Gossip(SemiSync):
         if distance and ranking:
             self.guidance.rank_blocks(distance, deltas)
         self._stop_if_interrupted()
-        norms, rejected = {}, False
+        norms = {}
+        rejected = False
         if self.group.is_gateway:
-            of_anchor, of_delta = gateway.mixer.of_anchor, alone or gateway.mixer.of_delta
+            of_anchor = gateway.mixer.of_anchor
+            of_delta = alone or gateway.mixer.of_delta
             rejected = self.guard.settle(report, of_anchor, of_delta)
             if of_anchor and of_anchor.rejected:
                 outer.momentum = {}  # it includes the rejected delta
@@ -145,7 +151,8 @@ class Gossip(SemiSync):
             outer.origin = mixed if gateway.mixer.keeps_origin else {}
         rejected = self.group.broadcast(rejected)
         self.data.commit(outer.round, finite and not (rejected or withheld))
-        outer.anchor_counts, outer.counts = outer.counts, (0, 0)
+        outer.anchor_counts = outer.counts
+        outer.counts = (0, 0)
         self._advance(
             began,
             0 if rejected else counts[1],
@@ -214,7 +221,8 @@ class Gossip(SemiSync):
         return mixed
 
     def _finish_run(self) -> None:
-        began, mean = time.monotonic(), Blocks()
+        began = time.monotonic()
+        mean = Blocks()
 
         def average() -> None:
             self.gateway.membership.await_stragglers()
@@ -284,11 +292,14 @@ class Gossip(SemiSync):
 
     def begin(self, progress: int) -> int:
         step = self.clock.own_step(progress)
-        self.outer.round, self._pretrained = self.clock.reached(step), True
+        self.outer.round = self.clock.reached(step)
+        self._pretrained = True
         return step
 
     def join(self, step: int) -> int:
-        outer, gateway, restored = self.outer, self.gateway, self._restored
+        outer = self.outer
+        gateway = self.gateway
+        restored = self._restored
         saved_round = outer.round
         if step < self.clock.last_step:  # a finished run may have been extended
             outer.round = min(outer.round, self.clock.reached(step))

@@ -41,7 +41,9 @@ class Mixer:
     """``sessions`` holds the exchanges of the current round."""
 
     def __init__(self, config: SemiSyncConfig, state: GossipState, mailbox: Mailbox) -> None:
-        self.config, self.state, self.mailbox = config, state, mailbox
+        self.config = config
+        self.state = state
+        self.mailbox = mailbox
         self.sessions: list[Session] = []
         self._codec = make_codec(config.codec.wire, block=config.codec.block, rounding=config.codec.rounding)
         self._weights: dict[int, float] = {}  # of the round's last mix
@@ -59,7 +61,8 @@ class Mixer:
 
     def begin_round(self) -> None:
         self.sessions, self._weights = [], {self.mailbox.status.island: 1.0}
-        self._anchor_contents, self._delta_contents = [], {}
+        self._anchor_contents = []
+        self._delta_contents = {}
         self.of_anchor, self.of_delta, self._rejected = None, None, set()
         self.mailbox.update(turn=turn_of(self.state.round))
         if self.config.found != "wait_all":
@@ -67,7 +70,8 @@ class Mixer:
 
     def session(self, stage: int, pairs: bool = False) -> Session:
         """Open a stage of this round, with one partner or with all live islands."""
-        round_, mix = self.state.round, 1 if stage == MIX1 else 2
+        round_ = self.state.round
+        mix = 1 if stage == MIX1 else 2
         choose = partial(pair_of, self.mailbox.status.island, round_=round_, mix=mix) if pairs else sorted
         self.sessions.append(Session(self.mailbox, turn_of(round_, stage), self.config.gossip.wait_s, choose))
         return self.sessions[-1]
@@ -79,7 +83,8 @@ class Mixer:
 
     def mix1(self) -> Blocks:
         """Return the mixed anchors."""
-        state, kind = self.state, self.config.gossip.mix1
+        state = self.state
+        kind = self.config.gossip.mix1
         if kind == "none" or state.round == 0:  # all islands start with the same anchor
             return dict(state.anchor)
         with self.session(MIX1, pairs=kind == "pair") as session:
@@ -94,7 +99,8 @@ class Mixer:
         self, deltas: Blocks, counts: tuple[int, int], every_block: bool, report: DeltaReport | None = None
     ) -> None:
         """Mix the deltas of the planned blocks in place."""
-        plan, kind = self.state.plan, self.config.gossip.mix2
+        plan = self.state.plan
+        kind = self.config.gossip.mix2
         if kind == "none":
             return
         names = [name for name in deltas if plan.enabled and (every_block or name in plan.blocks)]
@@ -166,7 +172,8 @@ class Mixer:
         }
 
     def _greet_with_anchor(self, session: Session, **fields: Any) -> Headers:
-        state, guard = self.state, _guard_field(self.anchor_report)
+        state = self.state
+        guard = _guard_field(self.anchor_report)
         headers = session.greet(counts=state.anchor_counts, contents=state.contents, **fields, **guard)
         self.of_anchor, self._largest = self._screen(headers), largest_history(headers)
         return headers

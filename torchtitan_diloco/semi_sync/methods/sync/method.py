@@ -36,7 +36,9 @@ class GradientSync(SemiSync):
 
     def __init__(self, setup: Setup) -> None:
         assert setup.replica is not None and setup.make_lockstep is not None
-        self.setup, self.group, self.replica = setup, setup.group, setup.replica
+        self.setup = setup
+        self.group = setup.group
+        self.replica = setup.replica
         self.clock = SlotClock(setup.config.sync_every, setup.steps)
         self.account = ProgressState()  # the same on all ranks
         self.assembly: Quorum | None = None
@@ -107,7 +109,8 @@ class GradientSync(SemiSync):
             {stream(s, k) for h in holds for s, ranges in h.items() for k in expand(ranges)}
         )
         self._assign()
-        ledger, account = self.setup.ledger, self.account
+        ledger = self.setup.ledger
+        account = self.account
         if ledger is not None:
             if healed:
                 ledger.drop(f"island {self.setup.island} took the state of another")
@@ -125,7 +128,8 @@ class GradientSync(SemiSync):
 
     def _assign(self) -> None:
         """Assign this island's streams, starting where the last step ended."""
-        feed, island = self.setup.feed, self.setup.island
+        feed = self.setup.feed
+        island = self.setup.island
         if feed is None:
             return
         share = self._share(island, feed.holds())
@@ -191,7 +195,8 @@ class GradientSync(SemiSync):
     def _elect(self) -> None:
         """Vote on the step. Raises Discarded unless all islands have the averaged gradients and the same parameters."""
         assert self.assembly is not None
-        link, reason = self.assembly.link, ""
+        link = self.assembly.link
+        reason = ""
         if self.group.any(link.errored):
             reason = f"gradients could not be averaged ({self._first_cause()})"
         else:
@@ -224,8 +229,10 @@ class GradientSync(SemiSync):
         return step
 
     def _account_for(self, step: int, tokens: int) -> None:
-        account, ledger = self.account, self.setup.ledger
-        parent, before = account.lineage, dict(account.positions)
+        account = self.account
+        ledger = self.setup.ledger
+        parent = account.lineage
+        before = dict(account.positions)
         account.made(step, self.members.keys(), tokens, self.elected)
         if ledger is not None:
             read = {name: (before.get(name, 0), end) for name, end in self.elected.items()}
@@ -250,10 +257,13 @@ class GradientSync(SemiSync):
     def _close_slot(self) -> None:
         """Summarize the steps since the last slot. All islands do so after the same step."""
         assert self.assembly is not None
-        began, account, cost = time.monotonic(), self.account, self.assembly.link.cost
+        began = time.monotonic()
+        account = self.account
+        cost = self.assembly.link.cost
         digest = combine(self.group.all_gather(self.replica.digest()))
         ranks = self.group.all_gather((cost.sent, cost.seconds))
-        sent, exchange_s = sum(sent for sent, _ in ranks), max(seconds for _, seconds in ranks)
+        sent = sum(sent for sent, _ in ranks)
+        exchange_s = max(seconds for _, seconds in ranks)
         self.setup.trace.event(
             "round",
             round=account.slot,
@@ -271,7 +281,9 @@ class GradientSync(SemiSync):
             committed=True,
             digest=digest,
         )
-        cost.sent, cost.seconds, self.stall_s = 0, 0.0, 0.0
+        cost.sent = 0
+        cost.seconds = 0.0
+        self.stall_s = 0.0
         account.close_slot(self.clock.reached(account.step), digest)
         self._assign()
 

@@ -42,7 +42,10 @@ class ProgressState:
 
     def begin(self, step: int, slot: int, origin: str, positions: Mapping[str, int]) -> None:
         """Start the run at ``step`` from pretrained parameters with this digest. See ``OuterState.begin``."""
-        self.step, self.slot, self.origin, self.tokens_total = step, slot, origin, 1
+        self.step = step
+        self.slot = slot
+        self.origin = origin
+        self.tokens_total = 1
         self.positions = {name: position for name, position in positions.items() if position}
         self.lineage = self._beginning
 
@@ -68,8 +71,10 @@ class ProgressState:
 
     def close_slot(self, following: int, digest: str) -> None:
         """Close the slot with this parameter digest and move to slot ``following``."""
-        self.slot, self.digest = following, digest
-        self.share, self.tokens = {}, 0
+        self.slot = following
+        self.digest = digest
+        self.share = {}
+        self.tokens = 0
 
     def weights(self) -> dict[int, float]:
         """Return each island's share of the current slot's gradients. The shares sum to 1."""

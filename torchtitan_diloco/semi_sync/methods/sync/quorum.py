@@ -49,8 +49,12 @@ class Quorum:
         self.link = link
         self.members: dict[int, Mapping[str, str]] = {}
         """The present islands and their shards."""
-        self._setup, self._group, self._replica = setup, setup.group, replica
-        self._account, self._settings, self._settle = account, settings, settle
+        self._setup = setup
+        self._group = setup.group
+        self._replica = replica
+        self._account = account
+        self._settings = settings
+        self._settle = settle
         self._member = False  # has been a member of a training group
         self._settled = False  # the current group holds identical state
         self._known: set[int] = set()
@@ -60,7 +64,9 @@ class Quorum:
 
         Raises UserError if this island is incompatible, and Resumable on a drain or timeout.
         """
-        began, reported, since = time.monotonic(), time.monotonic(), time.time()
+        began = time.monotonic()
+        reported = time.monotonic()
+        since = time.time()
         while True:
             asked = self.link.ask(self._account.step)
             if not self._group.any(not asked or self.link.is_new or not self._settled):
@@ -106,7 +112,9 @@ class Quorum:
         self._stay(set(range(self._setup.config.num_islands)), self.link.patience_s)
 
     def _stay(self, expected: set[int], limit_s: float) -> None:
-        deadline, reported, since = time.monotonic() + limit_s, time.monotonic(), time.time()
+        deadline = time.monotonic() + limit_s
+        reported = time.monotonic()
+        since = time.time()
         try:
             while self._group.any(bool(lost := expected - self.members.keys())):
                 if self._group.any(self._setup.drain.is_set() or time.monotonic() > deadline):
@@ -192,8 +200,11 @@ class Quorum:
     def _heal(self, verdict: Election, me: int) -> bool:
         """Copy the source's state atomically to the lagging islands. Return False if the transfer failed."""
         source = verdict.records[verdict.source]
-        behind, had_moments = me in verdict.behind, self._replica.has_moments
-        began, taken, broken = time.monotonic(), [], False
+        behind = me in verdict.behind
+        had_moments = self._replica.has_moments
+        began = time.monotonic()
+        taken = []
+        broken = False
         for tensor in self._replica.tensors(moments=source.moments):
             # Receive everything before overwriting anything. Up-to-date islands receive the state too, and drop it.
             buffer = tensor.to("cpu", copy=me != verdict.source).contiguous()
