@@ -2,14 +2,52 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import lru_cache
 
 from torchtitan_diloco.outer.amendments import Changes
 from torchtitan_diloco.outer.leases import Request
 from torchtitan_diloco.outer.outliers import parse_outliers
 
+# These sentences are part of the protocol: released islands and hubs send them, and refuse a record with more fields.
 IDLE = "no island has made a step since it last applied the fragment"
-"""Reason for a harmless uncommitted slot, such as at the end of a run with overlap."""
+NO_FINITE_DELTA = "no delta is finite"
 NOT_FINITE = "the outer step is not finite"
+
+
+class Failure(Enum):
+    """The reasons for a failed slot that an island acts on."""
+
+    IDLE = auto()
+    """There was nothing to merge, as at the end of a run with overlap. This is harmless."""
+    NO_FINITE_DELTA = auto()
+    OUTER_STEP_NOT_FINITE = auto()
+
+
+_FAILURES = {
+    IDLE: Failure.IDLE,
+    NO_FINITE_DELTA: Failure.NO_FINITE_DELTA,
+    NOT_FINITE: Failure.OUTER_STEP_NOT_FINITE,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Reason:
+    """The meaning of a slot's ``reason``.
+
+    Attributes:
+        failure: None if the slot has not failed, or if its sentence is only for people.
+        outliers: The islands whose deltas have an abnormal norm, each with an explanation.
+    """
+
+    failure: Failure | None
+    outliers: Mapping[int, str]
+
+
+@lru_cache(maxsize=64)
+def parse_reason(sentence: str) -> Reason:
+    """Translate the sentence of a peer, a hub or a plug-in's transport. No other code may decide by its words."""
+    return Reason(_FAILURES.get(sentence), parse_outliers(sentence))
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +61,8 @@ class SlotResult:
         members: All recipients of the result, with their shards.
         contested: See ``quorum.ParticipantSet``.
         present: The islands present when the slot ended.
-        reason: Why the slot failed, or which of its deltas are outliers.
+        reason: Why the slot failed, or which of its deltas are outliers, as a sentence for the wire and the log.
+            Code reads ``failure`` and ``outliers`` instead.
         asked: Amendments that the slot adopts if it commits.
         requests: The members' requests for leases, with elastic data.
     """
@@ -43,14 +82,19 @@ class SlotResult:
     requests: Mapping[int, Request] = field(default_factory=dict, kw_only=True)
 
     @property
+    def failure(self) -> Failure | None:
+        """Why the slot failed, if an island acts on that reason."""
+        return parse_reason(self.reason).failure
+
+    @property
     def empty(self) -> bool:
         """Whether there was nothing to merge. The protocol ends such a slot as "failed", but it is not reported as one."""
-        return self.status == "failed" and self.reason == IDLE
+        return self.status == "failed" and self.failure is Failure.IDLE
 
     @property
     def outliers(self) -> dict[int, str]:
         """The islands whose deltas have an abnormal norm, with the reasons."""
-        return parse_outliers(self.reason)
+        return dict(parse_reason(self.reason).outliers)
 
     @property
     def rejected(self) -> list[int]:

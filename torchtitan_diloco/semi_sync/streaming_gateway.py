@@ -16,7 +16,7 @@ from torchtitan_diloco.outer.amendments import Changes
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
-from torchtitan_diloco.outer.outcome import IDLE
+from torchtitan_diloco.outer.outcome import IDLE, Failure
 from torchtitan_diloco.outer.sharded import map_parts
 from torchtitan_diloco.outer.state import OuterStepResult
 from torchtitan_diloco.semi_sync.base import Setup
@@ -137,7 +137,7 @@ class StreamingGateway:
             return Outcome(flight.slot, "open") if cut_off else None
         if outcome.status == "committed" and outer.states[index].version != flight.version:
             outcome = replace(outcome, status="behind", reason="taken from another island meanwhile")
-        if flight.withheld and outcome.reason == "no delta is finite":
+        if flight.withheld and outcome.failure is Failure.NO_FINITE_DELTA:
             outcome = replace(outcome, reason=IDLE)
         committed = outcome.status == "committed"
         counted = committed and self._setup.island in outcome.participants

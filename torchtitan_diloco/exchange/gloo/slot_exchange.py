@@ -30,7 +30,6 @@ from torchtitan_diloco.exchange.peer.messages import Epoch, Message
 from torchtitan_diloco.exchange.peer.protocol import SlotProtocol
 from torchtitan_diloco.exchange.traffic import Traffic
 from torchtitan_diloco.exchange.transport import Hello, Merge, Outcome, Waiting
-from torchtitan_diloco.outer.outcome import IDLE
 from torchtitan_diloco.outer.quorum import Header, Member
 from torchtitan_diloco.outer.sharded import unsharded
 from torchtitan_diloco.outer.state import OuterStep
@@ -256,7 +255,7 @@ class SlotExchange:
 
     def _finish(self, outcome: Outcome) -> None:
         self.waiting = None
-        if outcome.status != "failed" or outcome.reason == IDLE:
+        if outcome.status != "failed" or outcome.empty:
             self.blocked_s = 0.0
         self.data_plane.settled(outcome.slot)
         if outcome.status in ("failed", "withdrawn"):

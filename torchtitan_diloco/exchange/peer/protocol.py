@@ -21,7 +21,7 @@ from torchtitan_diloco.exchange.peer.messages import Announce, Answer, Ask, Conf
 from torchtitan_diloco.exchange.peer.transfer_plan import first_transfer, second_transfer
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
-from torchtitan_diloco.outer.outcome import IDLE
+from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA
 from torchtitan_diloco.outer.outliers import describe_outliers
 from torchtitan_diloco.outer.quorum import Header, Member, select_participants, settled
 from torchtitan_diloco.outer.state import OuterStep
@@ -357,7 +357,7 @@ class SlotProtocol:
             if participants.outliers:
                 return self._fail(offer, describe_outliers(participants.outliers))
             finite = any(heard[m].header.finite for m in offer.epoch.members)
-            return self._fail(offer, IDLE if finite and not participants.skipped else "no delta is finite")
+            return self._fail(offer, IDLE if finite and not participants.skipped else NO_FINITE_DELTA)
         offer.participants = participants
         offer.phase = Phase.BULK
         return [first_transfer(offer, self.me.island, self.merge)]

@@ -11,7 +11,7 @@ from torchtitan_diloco.net.hub_protocol import Pending, Unknown
 from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.outer.merge.merger import Merger
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution, Merged, Weight, weights
-from torchtitan_diloco.outer.outcome import IDLE
+from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA
 from torchtitan_diloco.outer.outliers import describe_outliers
 from torchtitan_diloco.outer.quorum import Header, Member, ParticipantSet, select_participants, settled
 from torchtitan_diloco.outer.state import FragmentState, OuterStepResult
@@ -99,7 +99,7 @@ class OpenSlot:
             ):
                 reason = IDLE
             else:
-                reason = "no delta is finite" if current else "no island holds the run's anchor"
+                reason = NO_FINITE_DELTA if current else "no island holds the run's anchor"
         return tuple(sorted(current)), reason
 
     def standing(self, member: Member, awaited: list[int], nbytes: int) -> dict[str, Any]:

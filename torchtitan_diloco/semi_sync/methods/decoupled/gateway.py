@@ -18,7 +18,7 @@ from torchtitan_diloco.observe.tape import TapeWriter, has_fused_rda, has_guard_
 from torchtitan_diloco.outer.amendments import Amendment, Changes
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.moments import new_averages
-from torchtitan_diloco.outer.outcome import NOT_FINITE
+from torchtitan_diloco.outer.outcome import Failure
 from torchtitan_diloco.outer.outliers import DeltaReport
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.slots import ENDLESS
@@ -566,7 +566,7 @@ class Gateway:
             self.loop.count_lost("duplicate", [index])
         elif header.steps and not counted:
             logger.warning("slot %d dropped this island's delta, which %s", outcome.slot, DROPPED)
-            if header.finite and outcome.reason != NOT_FINITE:
+            if header.finite and outcome.failure is not Failure.OUTER_STEP_NOT_FINITE:
                 self._dropped |= not sent.abandoned
                 self.loop.count_lost("stale", [index])
             else:
