@@ -16,6 +16,16 @@ RECIPES = Path(assets.__file__).parent / "configs"
 """Links to the files in train_configs/. The first line of each is a comment with the command that runs it."""
 
 DEFAULT_RECIPE = "quickstart"
+FIRST_RECIPES = (
+    DEFAULT_RECIPE,
+    "chat",
+    "streaming",
+    "decoupled",
+    "llama3_8b",
+    "14b_three_islands",
+    "14b_decoupled",
+)
+"""The recipes that lead from a laptop to several clusters. Lists begin with these, and the variants follow by name."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -35,7 +45,8 @@ PARSER = Parser[InitOptions]("init", InitOptions)
 
 def recipes() -> dict[str, str]:
     """Return the TOML text of each bundled recipe, by name."""
-    return {path.stem: path.read_text(encoding="utf-8") for path in sorted(RECIPES.glob("*.toml"))}
+    names = dict.fromkeys([*FIRST_RECIPES, *sorted(path.stem for path in RECIPES.glob("*.toml"))])
+    return {name: (RECIPES / f"{name}.toml").read_text(encoding="utf-8") for name in names}
 
 
 def main(argv: list[str]) -> int:

@@ -45,6 +45,7 @@ def test_list_describes_every_recipe_and_writes_nothing(tmp_path, capsys):
     assert dispatch(["init", "--list"]) == 0
     listed = dict(line.split(maxsplit=1) for line in capsys.readouterr().out.splitlines())
     assert listed == {path.stem: load_config(path).config.job.description for path in RECIPES}
+    assert next(iter(listed)) == "quickstart"
     assert not list(tmp_path.iterdir())
 
 
