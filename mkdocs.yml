@@ -15,43 +15,64 @@ validation:
   unrecognized_links: warn
   anchors: warn
 
-# sites/README.md lists these.
+# sites/README.md lists the sites. The unlisted pages at the top only forward the links that releases print.
 not_in_nav: |
   /sites/*.md
+  /*.md
 
 nav:
   - Home: index.md
   - Start:
       - Install and quickstart: repository/README.md
-      - Tutorial: tutorial.md
-      - Concepts: concepts.md
+      - Tutorial: guides/tutorial.md
+      - Concepts: guides/concepts.md
   - Train:
-      - Running: running.md
-      - Methods: methods.md
-      - Decoupled DiLoCo: decoupled.md
-      - Gossip: gossip.md
-      - The outer step: outer-step.md
-      - Data: data.md
-      - Models: models.md
-      - Evaluation: evaluation.md
+      - Running: guides/running.md
+      - Methods: guides/methods.md
+      - Decoupled DiLoCo: guides/decoupled.md
+      - Gossip: guides/gossip.md
+      - The outer step: guides/outer-step.md
+      - Data: guides/data.md
+      - Models: guides/models.md
+      - Evaluation: guides/evaluation.md
   - Deploy:
-      - HSDP with a Lighthouse: lighthouse.md
-      - Hub: hub.md
-      - Spool: spool.md
-      - Slurm: slurm.md
-      - Large models: large-models.md
+      - HSDP with a Lighthouse: guides/lighthouse.md
+      - Hub: guides/hub.md
+      - Spool: guides/spool.md
+      - Slurm: guides/slurm.md
+      - Large models: guides/large-models.md
   - Operate:
-      - Long runs: long-runs.md
-      - Monitoring: monitoring.md
-      - Troubleshooting: troubleshooting.md
-      - Upgrading: upgrading.md
-      - Extending: extending.md
+      - Long runs: guides/long-runs.md
+      - Monitoring: guides/monitoring.md
+      - The guard: guides/guard.md
+      - Rollbacks: guides/rollbacks.md
+      - Troubleshooting: guides/troubleshooting.md
+      - Upgrading: guides/upgrading.md
+      - Extending: guides/extending.md
   - Look up:
-      - Commands: cli.md
-      - Configuration: config.md
-      - Supported combinations: support.md
+      - Commands: reference/cli.md
+      - Configuration: reference/config.md
+      - Supported combinations: reference/support.md
       - Known sites: sites/README.md
-      - Files, fields and checks: reference.md
+      - Runs: reference/running.md
+      - Methods: reference/methods.md
+      - Decoupled DiLoCo: reference/decoupled.md
+      - Gossip: reference/gossip.md
+      - The outer step: reference/outer-step.md
+      - Data: reference/data.md
+      - Models: reference/models.md
+      - Evaluation: reference/evaluation.md
+      - Lighthouse: reference/lighthouse.md
+      - Hub: reference/hub.md
+      - Spool: reference/spool.md
+      - Slurm: reference/slurm.md
+      - Large models: reference/large-models.md
+      - Long runs: reference/long-runs.md
+      - Rollbacks: reference/rollbacks.md
+      - Monitoring: reference/monitoring.md
+      - The guard: reference/guard.md
+      - TorchTitan versions: reference/upgrading.md
+      - Plug-ins: reference/extending.md
   - Design:
       - Architecture: architecture.md
       - Protocol: protocol.md

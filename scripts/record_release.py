@@ -9,7 +9,7 @@ The code of that checkout produces everything, so this script uses the import pa
 api.json maps each module to its public names. A string is a function's parameters (see `interface.parameters`), and an
 object is a class. "(values)" lists constants, fields and properties, "()" is the constructor, and "(abstract)" lists the
 methods that a subclass must define. Up to 0.3.0 it has every public name, and after that only those that the release's
-docs/extending.md lists, with their members. titan_04_names.json has the names in titan/v04, which TorchTitan 0.3
+docs/guides/extending.md lists, with their members. titan_04_names.json has the names in titan/v04, which TorchTitan 0.3
 cannot import.
 """
 
@@ -97,7 +97,7 @@ def describe(owner: Any, scope: ast.AST) -> dict[str, Any]:
 
 
 def supported_api(page: Path) -> dict[str, Any]:
-    """Describe the names in the table "Supported names" of docs/extending.md. Raises KeyError if a module lacks one."""
+    """Describe the table "Supported names" of docs/guides/extending.md. Raises KeyError if a module lacks one."""
     table = page.read_text().partition("## Supported names")[2].partition("\n## ")[0]
     api = {}
     for path, names in re.findall(r"^\| `([\w.]+)` \|([^|]+)\|", table, re.MULTILINE):
@@ -129,7 +129,11 @@ def record_interface(release: Path, output: Path) -> None:
             module = importlib.import_module(name)
             assert module.__file__ == str(file), f"{name} was not imported from the release"
             api[name] = describe(module, ast.parse(file.read_text()))
-    write(output, "api", api if output.name in ALL_NAMES else supported_api(release / "docs/extending.md"))
+    if output.name not in ALL_NAMES:
+        guide = release / "docs/guides/extending.md"
+        # Before 0.6.0, the guides had no folder of their own.
+        api = supported_api(guide if guide.exists() else release / "docs" / guide.name)
+    write(output, "api", api)
     if adapter and output.name in ALL_NAMES:
         write(output, "titan_04_names", adapter)
     write(output, "commands", {command: interface.flags(command) for command in COMMANDS})

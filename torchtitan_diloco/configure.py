@@ -139,7 +139,7 @@ def _open_corpora(config: RunConfig) -> dict[str, Any]:
         for path in added_sources(config, corpora):
             logger.warning(
                 "data.sources: the checkpoint does not know %s, and an island that keeps its shards never reads an "
-                "added source; add it in a branch (docs/data.md#change-the-data-of-a-run)",
+                "added source; add it in a branch (docs/guides/data.md#change-the-data-of-a-run)",
                 path,
             )
     return corpora

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from torchtitan_diloco.hub.setup.certificates import issue, new_authority
 
-DOCS = Path(__file__).parents[2] / "docs" / "hub.md"
+DOCS = Path(__file__).parents[2] / "docs" / "guides" / "hub.md"
 HOST = "hub.example.org"
 
 

@@ -18,7 +18,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 
 def blocks(page):
-    """Return the language and the text of each fenced block of a page, such as "data.md"."""
+    """Return the language and the text of each fenced block of a page, such as "guides/data.md"."""
     return re.findall(r"^```(\w+)\n(.*?)^```$", (DOCS / page).read_text(), flags=re.MULTILINE | re.DOTALL)
 
 

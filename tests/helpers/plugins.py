@@ -16,7 +16,7 @@ from torchtitan_diloco.outer.merge import registry as rules
 from torchtitan_diloco.outer.optim import registry as optimizers
 
 REPO = Path(__file__).parents[2]
-GUIDE = REPO / "docs" / "extending.md"
+GUIDE = REPO / "docs" / "guides" / "extending.md"
 PAGE = GUIDE.read_text(encoding="utf-8")
 
 Install = Callable[[str, str, str], None]

@@ -1,4 +1,4 @@
-"""Every command and every configuration of docs/data.md, as written, in the order of the page."""
+"""Every command and every configuration of docs/guides/data.md, as written, in the order of the page."""
 
 import re
 from pathlib import Path
@@ -26,14 +26,14 @@ def test_the_documented_examples_work(
         documents = [[BOS, *tokenizer.encode(text, add_special_tokens=False).ids, EOS] for text in texts]
         write_tokens(Path(f"data/web/part-{part}"), documents)
 
-    transcript = follow(blocks("data.md"), tmp_path)
+    transcript = follow(blocks("guides/data.md"), tmp_path)
 
     for command in ("data prepare", "data inspect", "data verify", "data audit", "validate"):
         assert "warning" not in transcript.of(command), command
     assert len(list(Path("outputs/mixture").glob("island-*/ledger.jsonl"))) == 2
     assert load_config("islands.toml").config.data.shared is False
 
-    table = (DOCS / "data.md").read_text().partition("| Column | Samples |")[2].partition("\n\n")[0]
+    table = (DOCS / "guides/data.md").read_text().partition("| Column | Samples |")[2].partition("\n\n")[0]
     columns = re.findall(r"^\| ([a-z ]+) \|", table, flags=re.MULTILINE)
     assert len(columns) == 6
     assert all(column in transcript.of("data audit") for column in columns)

@@ -1,4 +1,4 @@
-"""The laptop commands of docs/lighthouse.md, a move to a hub and back, and a run that release 0.5.0 has stopped."""
+"""The laptop commands of docs/guides/lighthouse.md, a move to a hub and back, and a run that release 0.5.0 has stopped."""
 
 import os
 import signal
@@ -19,7 +19,7 @@ from tests.slurm.cluster import free_port
 
 pytestmark = [pytest.mark.titan03, pytest.mark.timeout(1200)]
 
-PAGE = blocks("lighthouse.md")
+PAGE = blocks("guides/lighthouse.md")
 LIGHTHOUSE, SHARDED, SINGLE, TORCHTITAN = [c for kind, text in PAGE if kind == "sh" for c in commands(text)][
     :4
 ]

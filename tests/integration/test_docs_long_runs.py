@@ -1,4 +1,4 @@
-"""The commands of docs/long-runs.md, and then those of docs/monitoring.md on the same runs."""
+"""The commands of docs/guides/long-runs.md, and then those of docs/guides/monitoring.md on the same runs."""
 
 import os
 import re
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.timeout(1800)
 @pytest.fixture(scope="module")
 def long_runs(tmp_path_factory):
     folder = tmp_path_factory.mktemp("long_runs")
-    return folder, follow(blocks("long-runs.md"), folder)
+    return folder, follow(blocks("guides/long-runs.md"), folder)
 
 
 def test_the_run_recovers_from_the_spike_and_the_anneal_learns_the_new_source(long_runs):
@@ -45,7 +45,7 @@ def test_the_run_recovers_from_the_spike_and_the_anneal_learns_the_new_source(lo
 
 def test_the_monitoring_commands_show_the_runs_and_reach_both_receivers(long_runs, tmp_path):
     folder, _ = long_runs
-    page = blocks("monitoring.md")
+    page = blocks("guides/monitoring.md")
     with (folder / "long.toml").open("a") as file:
         file.writelines(block for _, block in page if block.startswith("[alerts]"))
     mail = tmp_path / "mail"
@@ -67,7 +67,7 @@ def test_the_monitoring_commands_show_the_runs_and_reach_both_receivers(long_run
 
 def test_the_dashboard_serves_the_metrics_that_the_page_names(long_runs):
     folder, _ = long_runs
-    (command,) = (commands(block)[0] for _, block in blocks("monitoring.md") if "--serve" in block)
+    (command,) = (commands(block)[0] for _, block in blocks("guides/monitoring.md") if "--serve" in block)
     arguments = [
         sys.executable,
         "-m",

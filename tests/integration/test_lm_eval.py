@@ -31,7 +31,7 @@ def test_an_export_answers_a_local_task_and_ends_its_text(tmp_path: Path, monkey
             run=str(run),
             overrides=["--training.steps=60", "--checkpoint.interval=60", "--validation.freq=60"],
         )
-    page = (REPO / "docs/evaluation.md").read_text()
+    page = (REPO / "docs/guides/evaluation.md").read_text()
     (commands,) = re.findall(r"## Downstream benchmarks.*?```bash\n(.*?)```", page, re.DOTALL)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     offline = os.environ | {"HF_HOME": str(tmp_path / "cache"), "HF_HUB_OFFLINE": "1"}

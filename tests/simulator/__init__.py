@@ -1,1 +1,1 @@
-"""A simulated accelerator: CPU kernels behind CUDA's rules. See docs/reference.md."""
+"""A simulated accelerator: CPU kernels behind CUDA's rules. See docs/reference/large-models.md."""

@@ -1,4 +1,4 @@
-"""The campaign of docs/lighthouse.md: the `llama3_8b` recipe with a tiny model, on two clusters that share no files."""
+"""The campaign of docs/guides/lighthouse.md: `llama3_8b` with a tiny model, on two clusters with separate disks."""
 
 import json
 import os
@@ -28,7 +28,10 @@ BUDGET = 150_000
 def guide(*parts):
     """Return the words of the guide's one command that contains all ``parts``."""
     shown = (
-        line for language, block in blocks("lighthouse.md") if language == "sh" for line in commands(block)
+        line
+        for language, block in blocks("guides/lighthouse.md")
+        if language == "sh"
+        for line in commands(block)
     )
     (command,) = (line for line in shown if all(part in line for part in parts))
     return shlex.split(command, comments=True)

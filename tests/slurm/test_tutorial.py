@@ -1,4 +1,4 @@
-"""The commands of docs/tutorial.md, from a wheel and outside the checkout."""
+"""The commands of docs/guides/tutorial.md, from a wheel and outside the checkout."""
 
 import os
 import re

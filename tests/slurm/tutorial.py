@@ -1,4 +1,4 @@
-"""Steps 3 to 8 of docs/tutorial.md. test_tutorial.py runs this module in namespaces with the hosts' names.
+"""Steps 3 to 8 of docs/guides/tutorial.md. test_tutorial.py runs this module in namespaces with the hosts' names.
 
 The hub and the three sites each have a home folder. Slurm, the S3 server and the webhook are real servers.
 scp is a local copy.
@@ -54,7 +54,9 @@ SMALLER = {
 
 def blocks(step: int, language: str = "bash") -> list[str]:
     """Return the code blocks of a numbered section."""
-    section = (REPO / "docs" / "tutorial.md").read_text().split(f"\n## {step}. ")[1].split("\n## ")[0]
+    section = (
+        (REPO / "docs" / "guides" / "tutorial.md").read_text().split(f"\n## {step}. ")[1].split("\n## ")[0]
+    )
     found = re.findall(rf"^```{language}\n(.*?)^```$", section, flags=re.MULTILINE | re.DOTALL)
     return [re.sub(r"(hub\.example\.org|0\.0\.0\.0):29520", rf"\1:{HUB_PORT}", block) for block in found]
 

@@ -210,3 +210,11 @@ def test_every_page_that_the_source_names_exists(folder: str) -> None:
                 if not page.is_file() or (named[2] and named[2] not in anchors(page)):
                     wrong.append(f"{file.relative_to(REPO)} names {named[0]}, which does not exist")
     assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize("link", (REPO / "tests/unit/compat/printed_links.txt").read_text().split())
+def test_a_link_that_a_release_prints_still_leads_somewhere(link: str) -> None:
+    """`mkdocs build --strict` builds the same pages, and checks the targets of those that only forward."""
+    page, _, anchor = link.partition("#")
+    assert (REPO / page).is_file()
+    assert not anchor or anchor in anchors(REPO / page)

@@ -8,8 +8,15 @@ DOCS, BENCHMARKS = REPO / "docs", REPO / "benchmarks"
 
 
 def test_the_index_lists_every_page():
-    listed = re.findall(r"^\| \[.*?\]\(([\w-]+\.md)\)", (DOCS / "index.md").read_text(), re.M)
-    assert sorted([*listed, "index.md"]) == sorted(page.name for page in DOCS.glob("*.md"))
+    listed = {DOCS / link for link in re.findall(r"\]\(([\w/-]+\.md)\)", (DOCS / "index.md").read_text())}
+    pages = {page for page in DOCS.rglob("*.md") if page.parent.name != "sites"}
+    forwarding = {page for page in pages if page.read_text().startswith("Moved to ")}
+    assert pages - forwarding - listed == {DOCS / "index.md"}
+
+
+def test_every_reference_page_belongs_to_a_guide():
+    alone = {page.stem for page in DOCS.glob("reference/*.md") if not (DOCS / "guides" / page.name).exists()}
+    assert alone == {"cli", "config", "support"}
 
 
 def test_the_index_lists_every_benchmark():

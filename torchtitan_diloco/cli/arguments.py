@@ -103,7 +103,7 @@ def arguments_of(options: type) -> Iterator[Argument]:
 
 @dataclass(frozen=True)
 class Parser(Generic[T]):
-    """The arguments of a command. docs/cli.md is generated from the parsers that the commands' modules define."""
+    """The arguments of a command. docs/reference/cli.md is generated from the parsers that the commands' modules define."""
 
     name: str
     """The words that select this parser, such as "plan goodput"."""

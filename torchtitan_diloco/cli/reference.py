@@ -1,6 +1,6 @@
-"""Write the command reference, docs/cli.md, from the commands' parsers.
+"""Write the command reference, docs/reference/cli.md, from the commands' parsers.
 
-``python -m torchtitan_diloco.cli.reference > docs/cli.md``; a test checks that the committed page is up to date.
+``python -m torchtitan_diloco.cli.reference > docs/reference/cli.md``; a test checks that the committed page is up to date.
 """
 
 import argparse
@@ -19,7 +19,7 @@ from torchtitan_diloco.standalone import build_env, forward, mirror
 _INTRODUCTION = f"""\
 # Commands
 
-<!-- Generated: python -m torchtitan_diloco.cli.reference > docs/cli.md -->
+<!-- Generated: python -m torchtitan_diloco.cli.reference > docs/reference/cli.md -->
 
 Run a command as `{PROGRAM} COMMAND` or as `python -m torchtitan_diloco COMMAND`. Add `--help` to print its options.
 

@@ -178,7 +178,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
         raise UserError("\n".join(refused))
     if kind != config.transport.kind:
         warn(
-            f'transport.kind = "{kind}" for this island: {profile.name} has no outbound network (docs/spool.md)'
+            f'transport.kind = "{kind}" for this island: {profile.name} has no outbound network (docs/guides/spool.md)'
         )
         overrides = [*overrides, "--transport.kind", kind]
     script = script_of(job, options.file, overrides, resolved.expanded, resolved.written_paths)

@@ -1,6 +1,6 @@
-"""Writes the reference page of the configuration, docs/config.md, from the schema.
+"""Writes the reference page of the configuration, docs/reference/config.md, from the schema.
 
-``python -m torchtitan_diloco.config.reference > docs/config.md``; a test checks that the committed page is up to date.
+``python -m torchtitan_diloco.config.reference > docs/reference/config.md``; a test checks that the page is up to date.
 """
 
 import ast
@@ -32,7 +32,7 @@ from torchtitan_diloco.config.validation.ranges import RANGES, TABLE_RANGES, Ran
 _INTRODUCTION = """\
 # Configuration
 
-<!-- Generated: python -m torchtitan_diloco.config.reference > docs/config.md -->
+<!-- Generated: python -m torchtitan_diloco.config.reference > docs/reference/config.md -->
 
 One TOML file describes a run. `torchtitan-diloco init` writes one to start from, and `torchtitan-diloco validate FILE`
 checks it and shows every value with its origin.
@@ -95,7 +95,7 @@ The path settings are """
 _ISLANDS = """\
 ## `[[islands]]`
 
-One table per island; `semi_sync.num_islands` is their number, unless [sites were added](data.md#add-a-site).
+One table per island; `semi_sync.num_islands` is their number, unless [sites were added](../guides/data.md#add-a-site).
 Settings specific to an island are
 written as sub-tables:
 
@@ -300,7 +300,7 @@ def _retired() -> str:
     return (
         "## Keys that TorchTitan 0.3 cannot honour\n\nAn error with the remedy, unless the value matches current "
         "behaviour or nothing uses it: a `[quantize]` table whose name is not in `model.converters`, the overlap of a "
-        "pipeline that is not there. [The reference](reference.md#mapping-from-torchtitans-torchft-experiment) "
+        "pipeline that is not there. [The reference](upgrading.md#mapping-from-torchtitans-torchft-experiment) "
         "lists values that are replaced by an equivalent, and "
         "the limits on file size.\n\n" + markdown_table("Key", "Accepted", "Otherwise", rows=rows())
     )

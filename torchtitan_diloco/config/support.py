@@ -1,4 +1,4 @@
-"""Generate docs/support.md from the traits: ``python -m torchtitan_diloco.config.support > docs/support.md``."""
+"""Generate a page from the traits: ``python -m torchtitan_diloco.config.support > docs/reference/support.md``."""
 
 import sys
 from collections.abc import Callable
@@ -8,9 +8,9 @@ from torchtitan_diloco.config.traits import METHODS, TRANSPORTS, MethodTraits, T
 
 _INTRODUCTION = """# Supported combinations
 
-<!-- Generated: python -m torchtitan_diloco.config.support > docs/support.md -->
+<!-- Generated: python -m torchtitan_diloco.config.support > docs/reference/support.md -->
 
-Each column is a `semi_sync.method`; [methods.md](methods.md) helps to choose one. The method `none` exchanges nothing.
+Each column is a `semi_sync.method`; [methods.md](../guides/methods.md) compares them. The method `none` exchanges nothing.
 
 | Cell | Meaning |
 |---|---|
@@ -46,41 +46,46 @@ class Feature:
 
 
 ROUTES = (
-    Route("[`gloo`](running.md#start-islands-with-torchrun)", "gloo", lambda m: not m.hub_clock),
-    Route("[`hub`](hub.md)", "hub", lambda m: m.outer_loop),
-    Route("`hub` with [workers](hub.md#workers)", "hub", lambda m: m.shared_anchor, "--syncer.workers 2"),
-    Route("[`spool`](spool.md)", "spool", lambda m: m.shared_anchor, "--transport.dir spool"),
+    Route("[`gloo`](../guides/running.md#start-islands-with-torchrun)", "gloo", lambda m: not m.hub_clock),
+    Route("[`hub`](../guides/hub.md)", "hub", lambda m: m.outer_loop),
+    Route(
+        "`hub` with [workers](../guides/hub.md#workers)",
+        "hub",
+        lambda m: m.shared_anchor,
+        "--syncer.workers 2",
+    ),
+    Route("[`spool`](../guides/spool.md)", "spool", lambda m: m.shared_anchor, "--transport.dir spool"),
 )
 
 FEATURES = (
     Feature("Fragments", "--semi_sync.fragments 2", lambda m: m.shared_anchor),
     Feature("Overlap", "--semi_sync.overlap 1", lambda m: m.shared_anchor),
     Feature(
-        "[Token budget](long-runs.md#train-on-a-token-budget)",
+        "[Token budget](../guides/long-runs.md#train-on-a-token-budget)",
         "--training.tokens 1e6",
         lambda m: m.token_budget,
     ),
     Feature(
-        "[Keeping the overlap's steps with `semi_sync.apply`](methods.md#keep-the-steps-of-the-overlap)",
+        "[Keeping the overlap's steps with `semi_sync.apply`](../guides/methods.md#keep-the-steps-of-the-overlap)",
         "--semi_sync.apply rebase",
         lambda m: m.shared_anchor and not m.hub_clock,
     ),
     Feature("Quantized deltas", "--semi_sync.codec.wire int8", lambda m: m.outer_loop),
     Feature(
-        "[The guard on deltas](monitoring.md#the-guard)",
+        "[The guard on deltas](../guides/guard.md)",
         "--semi_sync.guard.threshold 8",
         lambda m: m.outer_loop,
         unused=lambda m: m.per_step,
     ),
     Feature(
-        "[Skipping bad steps](protocol.md#skipping-bad-steps)",
+        "[Skipping bad steps](guard.md#skipping-bad-steps)",
         "--semi_sync.guard.skip_bad_steps true",
         lambda m: not m.per_step,
         unused=lambda m: m.per_step,
     ),
     Feature("Top-k deltas", "--semi_sync.codec.wire topk", lambda m: m.shared_anchor),
     Feature(
-        "[SparseLoCo](outer-step.md#sparseloco)",
+        "[SparseLoCo](../guides/outer-step.md#sparseloco)",
         "--semi_sync.codec.wire topk_2bit --semi_sync.codec.error_feedback true --semi_sync.codec.result exact",
         lambda m: m.shared_anchor,
     ),
@@ -90,65 +95,65 @@ FEATURES = (
         lambda m: m.shared_anchor,
     ),
     Feature(
-        "[RDA, Iso-C, TIES and DARE](outer-step.md#choose-a-merge-rule)",
+        "[RDA, Iso-C, TIES and DARE](../guides/outer-step.md#choose-a-merge-rule)",
         "--semi_sync.merge.method rda",
         lambda m: m.shared_anchor,
     ),
     Feature(
-        "[Fisher merging](outer-step.md#choose-a-merge-rule)",
+        "[Fisher merging](../guides/outer-step.md#choose-a-merge-rule)",
         "--semi_sync.merge.method fisher",
         lambda m: m.sends_moments,
     ),
     Feature(
-        "[Moment averaging](outer-step.md#average-adams-moments)",
+        "[Moment averaging](../guides/outer-step.md#average-adams-moments)",
         "--semi_sync.optimizer_state.exp_avg 3",
         lambda m: m.sends_moments,
     ),
     Feature(
-        "[The adaptive outer step](outer-step.md#the-adaptive-outer-step)",
+        "[The adaptive outer step](../guides/outer-step.md#the-adaptive-outer-step)",
         "--semi_sync.outer.adaptive true",
         lambda m: m.shared_anchor and not m.plain_average,
     ),
     Feature(
-        "[Outer AdamW](outer-step.md#choose-an-outer-optimizer)",
+        "[Outer AdamW](../guides/outer-step.md#choose-an-outer-optimizer)",
         "--semi_sync.outer.name adamw",
         lambda m: m.shared_anchor,
         unused=lambda m: m.per_step or m.plain_average,
     ),
     Feature(
-        "[Consensus of the deltas](reference.md#consensus-events)",
+        "[Consensus of the deltas](monitoring.md#consensus-events)",
         "--semi_sync.merge.consensus true",
         lambda m: m.shared_anchor,
     ),
     Feature(
-        "[Several gateways](large-models.md#gateways)",
+        "[Several gateways](../guides/large-models.md#gateways)",
         "--island.gateways per_node",
         lambda m: m.shared_anchor,
     ),
     Feature(
-        "[A sync interval per island](troubleshooting.md#slow-islands)",
+        "[A sync interval per island](../guides/troubleshooting.md#slow-islands)",
         "--island.own_sync_every 50",
         lambda m: not m.hub_clock,
         unused=lambda m: m.per_step,
     ),
     Feature(
-        "[Different data per island](data.md#different-data-on-different-islands)",
+        "[Different data per island](../guides/data.md#different-data-on-different-islands)",
         "--data.shared false",
         lambda m: not m.gossip,
     ),
     Feature(
-        "[Elastic data](data.md#elastic-data)",
+        "[Elastic data](../guides/data.md#elastic-data)",
         '--data.assignment elastic --data.sources [{"path":"corpus","prepare_from":"bundled:kjv"}]',
         lambda m: m.shared_anchor,
     ),
     Feature("Learning-rate warm-up after a join", "--island.rewarm_steps 10", lambda m: m.shared_anchor),
     Feature(
-        "[NCCL between islands](reference.md#gradient-averaging-on-gpus)",
+        "[NCCL between islands](large-models.md#gradient-averaging-on-gpus)",
         "--transport.all_reduce nccl",
         lambda m: m.per_step,
     ),
     Feature(
-        "[`amend`](long-runs.md#change-settings-during-a-run)",
+        "[`amend`](../guides/long-runs.md#change-settings-during-a-run)",
         "--semi_sync.sync_every 50",
         lambda m: m.shared_anchor,
         live=True,

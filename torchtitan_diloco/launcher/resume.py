@@ -97,7 +97,7 @@ def require_same_data(earlier: PreviousRun, data: DataIdentity) -> None:
         raise UserError(
             f"data.sources: the run in {earlier.config_file.parent} was trained on other sequences (manifest digests "
             f"{_short(earlier.data.manifests)}, now {_short(data.manifests)}); restore that corpus, give --fresh to "
-            "move the run aside, or another --job.name (docs/data.md#change-the-data-of-a-run)"
+            "move the run aside, or another --job.name (docs/guides/data.md#change-the-data-of-a-run)"
         )
 
 

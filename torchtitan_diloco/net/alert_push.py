@@ -36,7 +36,7 @@ AMEND = "amend"
 """The hub's alert of this kind lists lost requests. It is sent again when the list changes, even after the run's end."""
 CLEAN_UP = (
     "now back up the hub once more and stop it. At each site, run `slurm cancel`, remove the run's lines with "
-    "`crontab -e`, and kill any `forward` or `mirror` (docs/hub.md#after-the-run)"
+    "`crontab -e`, and kill any `forward` or `mirror` (docs/guides/hub.md#after-the-run)"
 )
 
 

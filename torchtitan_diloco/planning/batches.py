@@ -101,7 +101,7 @@ def adaptive_step_notes(config: RunConfig, found: Sequence[Share]) -> Iterator[s
     yield (
         f"the islands are unequal, with {min(tokens):.0%} to {max(tokens):.0%} of the tokens, and a small island adds "
         f"little under a fixed outer step; before the run starts, set semi_sync.outer.adaptive = true{staleness}, and "
-        "remove semi_sync.outer.lr and semi_sync.outer.momentum (see docs/methods.md#unequal-islands)"
+        "remove semi_sync.outer.lr and semi_sync.outer.momentum (see docs/guides/methods.md#unequal-islands)"
     )
 
 

@@ -1,4 +1,4 @@
-"""The hub's work in one sync interval. docs/reference.md gives the constants' source."""
+"""The hub's work in one sync interval. docs/reference/large-models.md gives the constants' source."""
 
 from typing import NamedTuple
 

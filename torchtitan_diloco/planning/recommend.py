@@ -247,7 +247,7 @@ def _requirements(scenario: Scenario, changes: Settings) -> Iterator[str]:
     if has_hub(scenario.changed(changes).config) and not has_hub(scenario.config):
         yield (
             "These settings need a hub. `run` starts one; across sites, set one up on a host that all islands reach "
-            "(docs/hub.md), and plan again with its --hub-wan and --merge-threads."
+            "(docs/guides/hub.md), and plan again with its --hub-wan and --merge-threads."
         )
     if changes.get(APPLY) == "overwrite":
         yield f'You can remove {APPLY} instead. "decoupled" has its own key, and keeps the steps of an exchange.'

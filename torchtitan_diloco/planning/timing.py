@@ -1,4 +1,4 @@
-"""Predict the steady state of a run without failures. docs/reference.md gives the formulas and the constants' sources."""
+"""Predict the steady state of a run without failures."""
 
 import math
 import statistics

@@ -10,7 +10,7 @@ DEVICES = Path("/sys/class/cxi")
 """The kernel's list of Slingshot adapters."""
 REMEDY = (
     "load the site's aws-ofi-nccl or aws-ofi-rccl module in slurm.setup, or build slurm.image on the site's image "
-    "(docs/slurm.md#install-on-a-cluster)"
+    "(docs/guides/slurm.md#install-on-a-cluster)"
 )
 
 

@@ -197,7 +197,8 @@ def _driver(supported: str, built_for: str) -> list[Row]:
     if runs:
         return [Row("driver", "here", place, "ok", f"CUDA {supported}, and PyTorch is for {built_for}")]
     remedy = (
-        f"install PyTorch for CUDA {supported.partition('.')[0]} with TORCH_INDEX_URL (docs/slurm.md#install-on-a-cluster), "
+        f"install PyTorch for CUDA {supported.partition('.')[0]} with TORCH_INDEX_URL "
+        "(docs/guides/slurm.md#install-on-a-cluster), "
         "or load the site's module with "
         "CUDA's forward compatibility"
     )

@@ -45,7 +45,7 @@ def _job(job: Job) -> Probe:
                 slurm.row(
                     "fail" if sure else "warn",
                     seen or what,
-                    what if seen else "see [slurm] in docs/config.md",
+                    what if seen else "see [slurm] in docs/reference/config.md",
                 )
                 for seen, _, what, sure in refusals
             ]
@@ -86,7 +86,7 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
         return [transport.row("ok", f"compatible with the outbound network access of {profile.name}")]
 
     kind = kind_at(config, profile)
-    forward = "run `torchtitan-diloco forward HUB:PORT` on one of them, and set HTTPS_PROXY as it prints (docs/hub.md)"
+    forward = "run `torchtitan-diloco forward HUB:PORT` on one of them, and set HTTPS_PROXY as it prints (docs/guides/hub.md)"
     transport = Probe("transport", "out", kind, forward, joins)
     yield transport
     if not needs_hub(config):

@@ -36,7 +36,7 @@ print(json.dumps({
 }))
 """
 """Script that reads PyTorch's build information from version.py, avoiding heavy imports."""
-BUILD = "make the environment with `torchtitan-diloco build-env` (docs/slurm.md#install-on-a-cluster)"
+BUILD = "make the environment with `torchtitan-diloco build-env` (docs/guides/slurm.md#install-on-a-cluster)"
 
 
 def software_probes(config: RunConfig, profile: Profile) -> list[Probe]:
@@ -80,7 +80,7 @@ def _judge(probe: Probe, found: dict[str, Any], config: RunConfig, profile: Prof
         if missing == ["torchft"]:
             remedy = (
                 'use transport.kind = "hub" or "spool", which do not need TorchFT, or build TorchFT there '
-                "(docs/slurm.md#install-on-a-cluster)"
+                "(docs/guides/slurm.md#install-on-a-cluster)"
             )
         elif missing == ["triton"]:
             remedy = INSTALL_TRITON
@@ -132,7 +132,7 @@ def version_rows(found: dict[str, Any], place: str, has_gpus: bool) -> list[Row]
         return []
     if not has_gpus:
         return [Row("versions", "here", place, "ok", note)]
-    remedy = "run `torchtitan-diloco selftest` first, or install the tested pair (docs/upgrading.md#tested-versions)"
+    remedy = "run `torchtitan-diloco selftest` first, or install the tested pair (docs/guides/upgrading.md#tested-versions)"
     return [Row("versions", "here", place, "warn", note, remedy)]
 
 
@@ -150,7 +150,10 @@ def _judge_image(probe: Probe, config: RunConfig, profile: Profile, until: float
 
 def _image(config: RunConfig, profile: Profile) -> Probe:
     image, site = config.slurm.image, profile.site
-    remedy = "make it with `torchtitan-diloco build-env image` (docs/slurm.md#install-on-a-cluster), or correct slurm.image"
+    remedy = (
+        "make it with `torchtitan-diloco build-env image` (docs/guides/slurm.md#install-on-a-cluster), "
+        "or correct slurm.image"
+    )
     if site.base_image:  # the default base lacks the site's network libraries
         remedy = f"make it in a checkout with `{install_command(site)}`, or correct slurm.image"
 

@@ -27,7 +27,8 @@ def spool_probes(config: RunConfig) -> list[Probe]:
     down = folder / "down"
     mirror = Probe(
         "spool: mirror", "in", str(down),
-        "start `torchtitan-diloco mirror` on the hub's host, and for a bucket here too; check its output (docs/spool.md)",
+        "start `torchtitan-diloco mirror` on the hub's host, and for a bucket here too; "
+"check its output (docs/guides/spool.md)",
         lambda until: [_mirror(mirror, down)],
     )  # fmt: skip
     return [writes, mirror]

@@ -66,7 +66,7 @@ def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterato
         yield (
             f"transport.dir is empty, and {_named(files)} reaches no hub, since the site has no outbound network; "
             "set transport.dir to a folder at that site, through which the island exchanges files with the hub "
-            "(docs/spool.md)"
+            "(docs/guides/spool.md)"
         )
 
 

@@ -63,7 +63,7 @@ def page(profile: Profile) -> str:
         "## The profile",
         "",
         "Centres change their configuration without notice. Check these values and override them in your own profile "
-        "([how](../slurm.md#change-a-profile)).",
+        "([how](../guides/slurm.md#change-a-profile)).",
         "",
     ]
     lines += ["| Key | Value | Confidence |", "| --- | --- | --- |", *_table(profile)]
@@ -81,20 +81,20 @@ def _steps(profile: Profile) -> Iterator[str]:
     if site.transfer_hosts:
         yield (
             "1. Copy corpora and tokenizer from a machine that has them: `torchtitan-diloco data push data/my-corpus --site "
-            f"{name} --output FOLDER` ([data.md](../data.md))."
+            f"{name} --output FOLDER` ([data.md](../guides/data.md))."
         )
     else:
-        yield "1. Copy corpora and tokenizer to the site, or prepare them there ([data.md](../data.md))."
+        yield "1. Copy corpora and tokenizer to the site, or prepare them there ([data.md](../guides/data.md))."
     yield f"1. {_network(profile)}"
     account = " (it must set `slurm.account`)" if site.account_required else ""
     yield (
         f"1. On a login node, check the configuration{account}: `torchtitan-diloco preflight run.toml --site {name}` "
-        "([details](../slurm.md#check-before-you-queue))."
+        "([details](../guides/slurm.md#check-before-you-queue))."
     )
-    yield f"1. `torchtitan-diloco slurm submit run.toml --site {name} --chain 10` ([details](../slurm.md#submit))."
+    yield f"1. `torchtitan-diloco slurm submit run.toml --site {name} --chain 10` ([details](../guides/slurm.md#submit))."
     yield ""
     yield (
-        "If you follow the [tutorial](../tutorial.md), only the installation is needed. The site's `commands.txt` "
+        "If you follow the [tutorial](../guides/tutorial.md), only the installation is needed. The site's `commands.txt` "
         "connects to the hub and submits the jobs."
     )
 
@@ -123,24 +123,26 @@ def _install(site: Site) -> list[str]:
             " The command installs PyTorch for CUDA 13, and this site's driver is not recorded. If `nvidia-smi` on a "
             f"compute node shows CUDA 12, first run `export TORCH_INDEX_URL={CUDA_12_INDEX}`."
         )
-    after += " See [Install on a cluster](../slurm.md#install-on-a-cluster)."
+    after += " See [Install on a cluster](../guides/slurm.md#install-on-a-cluster)."
     return [before, "", "```sh", install_command(site), "```", "", after]
 
 
 def _network(profile: Profile) -> str:
     site = profile.site
     return {
-        "mutual": "Nodes allow inbound and outbound connections: islands exchange directly, or over a [hub](../hub.md).",
-        "outbound": "Compute nodes allow outbound connections: islands exchange over a [hub](../hub.md).",
-        "proxy": f"Compute nodes reach the [hub](../hub.md) through {site.proxy}, which the job script sets.",
+        "mutual": "Nodes allow inbound and outbound connections: islands exchange directly, "
+        "or over a [hub](../guides/hub.md).",
+        "outbound": "Compute nodes allow outbound connections: islands exchange over a [hub](../guides/hub.md).",
+        "proxy": f"Compute nodes reach the [hub](../guides/hub.md) through {site.proxy}, which the job script sets.",
         "login": (
-            "Compute nodes reach login nodes only. For the [hub](../hub.md), run `torchtitan-diloco forward HUB:PORT` "
+            "Compute nodes reach login nodes only. For the [hub](../guides/hub.md), run `torchtitan-diloco forward HUB:PORT` "
             f"on one, and write the address that it prints as `proxy` into a `{profile.name}.toml` of your own."
         ),
         "closed": (
             "There is no outbound network: the island exchanges files with the hub, whose host mirrors them with "
-            '`torchtitan-diloco mirror` ([spool.md](../spool.md)). For a large model, set `island.gateways = "per_node"` '
-            "([details](../large-models.md#gateways))."
+            "`torchtitan-diloco mirror` ([spool.md](../guides/spool.md)). "
+            'For a large model, set `island.gateways = "per_node"` '
+            "([details](../guides/large-models.md#gateways))."
         ),
     }[site.network]
 
@@ -163,7 +165,7 @@ def index(profiles: Sequence[Profile]) -> str:
         "",
         "<!-- Generated: python -m torchtitan_diloco.sites.pages -->",
         "",
-        "To use profiles or add a cluster, see [Site profiles](../slurm.md#site-profiles).",
+        "To use profiles or add a cluster, see [Site profiles](../guides/slurm.md#site-profiles).",
         "",
         "| `--site` | Cluster | GPUs per node | Jobs reach |",
         "| --- | --- | --- | --- |",

@@ -154,9 +154,9 @@ def _spool(run: Resolved, config: RunConfig, remote: str, folder: SiteFolder) ->
     if not config.syncer.spools:
         folder.warnings.append(
             f"island {config.island.id} uses a spool that the hub does not serve; add a [[hub.mirrors]] table with "
-            f"island = {config.island.id} (docs/spool.md)"
+            f"island = {config.island.id} (docs/guides/spool.md)"
         )
-    return [_comment(f"The folder {spool} (transport.dir) needs a mirror to the hub (docs/spool.md).")]
+    return [_comment(f"The folder {spool} (transport.dir) needs a mirror to the hub (docs/guides/spool.md).")]
 
 
 def _forward(config: RunConfig, folder: SiteFolder) -> tuple[list[str], str]:

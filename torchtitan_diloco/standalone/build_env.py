@@ -2,7 +2,8 @@
 
 The variable PYTHON selects the interpreter (default: the one that runs this command). For `wheels`, its version must match
 the cluster's. Wheels need glibc 2.28 or newer. PyTorch's default build is for CUDA 13; for ROCm or CUDA 12 set, for example,
-TORCH_INDEX_URL=https://download.pytorch.org/whl/rocm7.2 (see https://pytorch.org and docs/slurm.md#install-on-a-cluster).
+TORCH_INDEX_URL=https://download.pytorch.org/whl/rocm7.2 (see https://pytorch.org and
+docs/guides/slurm.md#install-on-a-cluster).
 
 It installs the tested versions of PyTorch and TorchTitan. Without TORCH_INDEX_URL, `here` and `image` keep a newer PyTorch
 that is already installed. For `wheels`, a PACKAGE such as "torch==2.16.*" selects another version.

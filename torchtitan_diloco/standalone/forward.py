@@ -7,7 +7,7 @@ not inspect traffic. It is stateless: after a restart, here or on another login 
 Use --detach or tmux. Forwarding 100 GB takes under a minute of CPU time, and the proxy is restarted if the site's CPU
 limit kills it. Ask the centre first: jobs can reach login node ports on Leonardo, JUWELS and JUPITER, but many centres
 object to long-running programs there, and we know of no rule that allows this one. To avoid such a program, exchange
-through files: docs/spool.md.
+through files: docs/guides/spool.md.
 """
 
 import argparse

@@ -9,7 +9,7 @@ Through a bucket, or any other remote that `rclone config` has set up, run one m
     torchtitan-diloco mirror --at hub rclone:NAME:bucket/mn5 /srv/spool/mn5
     torchtitan-diloco mirror --at site rclone:NAME:bucket/mn5 /shared/fs/spool
 
-A hub runs its own mirrors if they are listed in [[hub.mirrors]] (docs/spool.md).
+A hub runs its own mirrors if they are listed in [[hub.mirrors]] (docs/guides/spool.md).
 
 Long outages are tolerated, and logged once at their start and end. A second mirror of the same folder exits with code 3.
 Parts are copied before their manifests, temporary files (.*) are skipped, and deletions are propagated.

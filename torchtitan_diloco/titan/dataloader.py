@@ -208,7 +208,7 @@ class CorpusDataLoader(BaseDataLoader):
             raise UserError(
                 f"data.sources.path: the checkpoint was made with another corpus (digest {unknown[0].split('/')[0]}; "
                 f"here {', '.join(source.name for source in self.sources)}); use the checkpoint's corpus, with the "
-                "same data.held_out and data.held_out_from, or start a branch (docs/data.md#change-the-data-of-a-run)"
+                "same data.held_out and data.held_out_from, or start a branch (docs/guides/data.md#change-the-data-of-a-run)"
             )
         self.walk.assign(positions)
         self.placed = True

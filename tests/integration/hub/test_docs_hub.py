@@ -1,4 +1,4 @@
-"""The commands and configurations of docs/hub.md that run on one machine, as written and in the order of the page."""
+"""The commands and configurations of docs/guides/hub.md that run on one machine, as written and in the order of the page."""
 
 import os
 import re
@@ -16,7 +16,7 @@ from tests.helpers.timeouts import port_of
 from torchtitan_diloco.config.load import load_config
 
 BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```$", DOCS.read_text(), flags=re.MULTILINE | re.DOTALL)
-REPO = DOCS.parents[1]
+REPO = DOCS.parents[2]
 
 
 TORCHRUN = f"{shlex.quote(sys.executable)} -m torch.distributed.run --nproc_per_node 1"

@@ -1,4 +1,4 @@
-"""The backup of docs/hub.md replaces the hub's host, with its milestones."""
+"""The backup of docs/guides/hub.md replaces the hub's host, with its milestones."""
 
 import os
 import shutil
@@ -66,7 +66,7 @@ def test_a_hub_is_restored_as_the_docs_say_and_then_rolls_back(tmp_path, monkeyp
 
     def follow(part, cwd):
         """Run the page's block that has ``part``, with a folder in place of the other machine."""
-        (block,) = (text for _, text in blocks("hub.md") if part in text)
+        (block,) = (text for _, text in blocks("guides/hub.md") if part in text)
         script = block.replace("spare.example.org:", f"{spare}/")
         subprocess.run(["bash", "-euc", script], cwd=cwd, check=True, timeout=HANG_S)
 

@@ -14,7 +14,11 @@ from torchtitan_diloco.planning import epochs
 FILES = {
     **init.recipes(),
     "selftest": (Path(assets.__file__).parent / "selftest.toml").read_text(),
-    **{Path(text.split()[1]).stem: text for language, text in blocks("tutorial.md") if language == "toml"},
+    **{
+        Path(text.split()[1]).stem: text
+        for language, text in blocks("guides/tutorial.md")
+        if language == "toml"
+    },
 }
 USER_SUPPLIED = re.compile(r'folder "(assets/hf/|\S*data/corpus-)\S+" does not exist')
 """The tokenizer and the corpus of the large recipes."""

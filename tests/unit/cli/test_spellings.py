@@ -163,8 +163,8 @@ def test_help_lists_the_commands_by_purpose(capsys: pytest.CaptureFixture[str]) 
 
 
 def test_the_command_reference_is_up_to_date() -> None:
-    """If this fails: python -m torchtitan_diloco.cli.reference > docs/cli.md"""
-    assert (REPO / "docs" / "cli.md").read_text(encoding="utf-8") == page()
+    """If this fails: python -m torchtitan_diloco.cli.reference > docs/reference/cli.md"""
+    assert (REPO / "docs" / "reference" / "cli.md").read_text(encoding="utf-8") == page()
 
 
 @pytest.mark.parametrize("command", COMMANDS)

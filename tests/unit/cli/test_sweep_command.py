@@ -184,7 +184,7 @@ def test_a_second_sweep_cannot_touch_the_runs_of_the_first(launcher):
 
 
 def test_the_documented_commands_list_their_points_and_write_nothing(launcher, capsys):
-    page = [block for _, block in blocks("evaluation.md")]
+    page = [block for _, block in blocks("guides/evaluation.md")]
     Path("arms.toml").write_text(next(block for block in page if block.startswith("# arms.toml")))
     lines = "\n".join(command for block in page for command in commands(block))
     for arguments in re.findall("torchtitan-diloco sweep quickstart.toml (.*)", lines):

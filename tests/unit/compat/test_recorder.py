@@ -1,4 +1,4 @@
-"""The record of a release after 0.3.0 pins only the Python names that docs/extending.md lists."""
+"""The record of a release after 0.3.0 pins only the Python names that docs/guides/extending.md lists."""
 
 import importlib
 import runpy
@@ -12,7 +12,9 @@ ROOT = Path(__file__).parents[3]
 
 def test_later_records_have_the_supported_names_and_no_others() -> None:
     import_trainer()
-    api = runpy.run_path(str(ROOT / "scripts/record_release.py"))["supported_api"](ROOT / "docs/extending.md")
+    api = runpy.run_path(str(ROOT / "scripts/record_release.py"))["supported_api"](
+        ROOT / "docs/guides/extending.md"
+    )
     assert api["torchtitan_diloco.errors"].keys() == {"UserError", "Resumable"}
     assert "join" in api["torchtitan_diloco.exchange.transport"]["Transport"]
     assert "torchtitan_diloco.net.hub_messages" not in api

@@ -14,11 +14,11 @@ from torchtitan_diloco.config.schema.legacy import (
 )
 from torchtitan_diloco.config.schema.run import DataSource, IslandTable
 
-PAGE = Path(__file__).parents[3] / "docs" / "config.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "config.md"
 
 
 def test_the_committed_page_is_up_to_date() -> None:
-    """If this fails: python -m torchtitan_diloco.config.reference > docs/config.md"""
+    """If this fails: python -m torchtitan_diloco.config.reference > docs/reference/config.md"""
     assert PAGE.read_text() == page()
 
 

@@ -11,7 +11,7 @@ from torchtitan_diloco.config.support import COLUMNS, FEATURES, ROUTES, cell, pa
 from torchtitan_diloco.config.traits import TRANSPORTS
 from torchtitan_diloco.errors import UserError
 
-PAGE = Path(__file__).parents[3] / "docs" / "support.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "support.md"
 RUN = '[model]\nname = "llama3"\nflavor = "debugmodel"\n\n[semi_sync]\nnum_islands = 2\n'
 
 
@@ -31,7 +31,7 @@ def accepts(command, *arguments):
 
 
 def test_the_committed_page_is_up_to_date():
-    """If this fails: python -m torchtitan_diloco.config.support > docs/support.md"""
+    """If this fails: python -m torchtitan_diloco.config.support > docs/reference/support.md"""
     assert PAGE.read_text() == page()
 
 

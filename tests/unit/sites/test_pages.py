@@ -23,7 +23,7 @@ def test_there_is_a_page_of_each_site_as_its_profile_is_now() -> None:
 
 def test_profiles_in_the_docs_can_be_loaded(tmp_path: Path) -> None:
     blocks = re.findall(
-        r"^```toml\n# (sites/\w+\.toml)\n(.*?)^```$", (DOCS / "slurm.md").read_text(), re.M | re.S
+        r"^```toml\n# (sites/\w+\.toml)\n(.*?)^```$", (DOCS / "guides/slurm.md").read_text(), re.M | re.S
     )
     (tmp_path / "sites").mkdir()
     for file, text in blocks:

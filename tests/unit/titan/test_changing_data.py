@@ -1,4 +1,4 @@
-"""The ways in docs/data.md to add files, to repair or drop one, and to retire a source, with the real trainer."""
+"""The ways in docs/guides/data.md to add files, to repair or drop one, and to retire a source, with the real trainer."""
 
 import json
 import shutil

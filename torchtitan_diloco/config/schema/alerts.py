@@ -7,7 +7,7 @@ QUEUE_S, STARTUP_S = 86400.0, 3600.0
 
 @dataclass(kw_only=True, slots=True)
 class AlertsConfig:
-    """[alerts]: where the hub or `run` sends alerts (docs/monitoring.md#get-alerts); islands do not use this section"""
+    """[alerts]: where the hub or `run` sends alerts (docs/guides/monitoring.md#get-alerts); islands do not use it"""
 
     webhook_file: str = ""
     """File that holds the URL of a webhook, such as Slack's or Mattermost's. Only its owner may read it."""

@@ -17,7 +17,7 @@ class DataSource:
 
     path: str
     """Folder of a prepared corpus (`torchtitan-diloco data prepare`), or Megatron, datatrove or OLMo token files: one file,
-    a folder or a glob pattern (docs/data.md#use-tokenized-files)."""
+    a folder or a glob pattern (docs/guides/data.md#use-tokenized-files)."""
     weight: float = 1.0
     """Share of the samples, relative to the other sources, whatever their sizes; 0 disables the source."""
     prepare_from: str = ""
@@ -37,7 +37,7 @@ class DataConfig:
     """Number of shards per source, divided among the islands; at least the number of islands."""
     assignment: Literal["shards", "elastic"] = "shards"
     """With "shards", islands read equal numbers of shards. With "elastic", they lease samples as fast as they train, and
-    sites can be added and retired while the run trains (docs/data.md#elastic-data)."""
+    sites can be added and retired while the run trains (docs/guides/data.md#elastic-data)."""
     shared: bool = True
     """Whether all islands must hold the same corpora, which is checked when they join; false = each may have its own.
 
@@ -71,7 +71,7 @@ class IslandConfig:
     steps; absent = `semi_sync.sync_every`."""
     gateways: Literal["per_node"] | int = 1
     """Number of ranks that divide the outer loop's memory, encoding, transfers and checkpoint files among them; "per_node" =
-    one on each node (docs/large-models.md#gateways)."""
+    one on each node (docs/guides/large-models.md#gateways)."""
     rewarm_steps: int | None = None
     """Steps of linear learning-rate warm-up when the island continues a run without optimizer state, as after joining
     without a checkpoint; 0 = none; absent = 20 with a hub, after a rollback or from a milestone, otherwise 0."""
@@ -170,7 +170,7 @@ class TransportConfig:
 
 @dataclass(kw_only=True, slots=True)
 class MirrorConfig:
-    """One [[hub.mirrors]] table: a site's spool that the hub mirrors and serves (docs/spool.md)."""
+    """One [[hub.mirrors]] table: a site's spool that the hub mirrors and serves (docs/guides/spool.md)."""
 
     remote: str
     """The site's `transport.dir` as "HOST:FOLDER" for rsync, or the site's bucket as "rclone:NAME:BUCKET/FOLDER"."""

@@ -12,7 +12,7 @@ class GuardConfig:
     """Leave an outlier out of the merge and reset the island from the anchor; only raise an alert; or measure nothing."""
     threshold: float = 5.0
     """A delta is an outlier above this multiple of the other islands' norms and of the recent ones
-    (docs/monitoring.md#the-guard)."""
+    (docs/guides/guard.md)."""
     max_rejections: int = 5
     """Rejections after which the island exits, unless it has contributed for a sync interval in between; 0 = no limit.
     A large delta with a healthy loss does not count."""

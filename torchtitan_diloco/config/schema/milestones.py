@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(kw_only=True, slots=True)
 class MilestonesConfig:
-    """[milestones]: snapshots of the global state that outlive the checkpoints (docs/long-runs.md#milestones)"""
+    """[milestones]: snapshots of the global state that outlive the checkpoints (docs/guides/long-runs.md#milestones)"""
 
     interval: int = 0
     """Steps of the run between two milestones; 0 = none. The hub keeps its first state at or after each multiple of the

@@ -133,7 +133,7 @@ class TrainingConfig:
     """Keep FSDP's parameters, gradients and optimizer state in host memory."""
     disable_cuda_graphs: bool = True
     """Do not capture the step as a CUDA graph, which TorchTitan 0.3 does by default. Must be true with pipeline
-    parallelism. Most choices of job.base set it to false; see docs/large-models.md#cuda-graphs."""
+    parallelism. Most choices of job.base set it to false; see docs/guides/large-models.md#cuda-graphs."""
     dtype: Literal["bfloat16", "float32"] = "float32"
     """dtype of parameters and optimizer state."""
     mixed_precision_param: Literal["bfloat16", "float32"] = "bfloat16"
@@ -307,7 +307,7 @@ class CheckpointConfig:
     """Complete checkpoints kept; 0 = all; 1 is refused because the newest may be incomplete."""
     load_step: int = -1
     """Step to return to, once: restarts with the same value resume from the newest checkpoint. -1 = the newest. If the
-    island has a later checkpoint, the whole run is rolled back (docs/long-runs.md#roll-back); with methods "sync" and
+    island has a later checkpoint, the whole run is rolled back (docs/guides/rollbacks.md); with methods "sync" and
     "gossip", set it on all islands."""
     exclude_from_loading: list[str] = field(default_factory=list)
     """States that are not loaded, for instance "optimizer". Like `load_step`, this applies once, and not to later

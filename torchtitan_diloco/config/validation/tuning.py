@@ -24,13 +24,13 @@ def tuning_notes(config: SemiSyncConfig) -> list[str]:
     if outer.adaptive and config.merge.method == "rda":
         return [
             'semi_sync.merge.method = "rda" raised a small model\'s held-out loss under semi_sync.outer.adaptive; use '
-            '"mean" (see docs/methods.md#unequal-islands)'
+            '"mean" (see docs/guides/methods.md#unequal-islands)'
         ]
     if outer.adaptive and outer.momentum > ADAPTIVE_MOMENTUM:
         return [
             f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.outer.adaptive, which raises it "
             "further for several islands; remove it and semi_sync.outer.lr to get the adaptive outer step's defaults "
-            "(see docs/methods.md#unequal-islands)"
+            "(see docs/guides/methods.md#unequal-islands)"
         ]
     if not traits.outer_loop or traits.plain_average or config.num_islands == 1:
         return []
@@ -42,11 +42,11 @@ def tuning_notes(config: SemiSyncConfig) -> list[str]:
         return [
             f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.sync_every = {config.sync_every}: "
             "such settings raised a small model's held-out loss; try 0.5 with semi_sync.outer.lr = 0.7, "
-            "or sync less often (see docs/methods.md#settings-to-start-with)"
+            "or sync less often (see docs/guides/methods.md#settings-to-start-with)"
         ]
     if studied and traits.gossip and config.gossip.mix2 == "none" and outer.momentum >= GOSSIP_MOMENTUM:
         return [
             f'semi_sync.outer.lr = {outer.lr:g} is high for semi_sync.gossip.mix2 = "none": '
-            "such settings raised a small model's held-out loss; try 0.5 (see docs/methods.md#settings-to-start-with)"
+            "such settings raised a small model's held-out loss; try 0.5 (see docs/guides/methods.md#settings-to-start-with)"
         ]
     return []

@@ -29,7 +29,7 @@ __all__ = ["JSONL_SUFFIXES", "DocumentReader"]
 
 
 class DocumentReader:
-    """The non-empty documents of one file, in file order; a context manager. docs/reference.md has the formats.
+    """The non-empty documents of one file, in file order; a context manager. docs/reference/data.md has the formats.
 
     Args:
         text_key: JSON key or table column that holds the text.

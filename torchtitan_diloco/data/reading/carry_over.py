@@ -87,7 +87,7 @@ def carry_over(
                 warnings.append(
                     f"{start} its files or its held-out blocks have changed, so it is reshuffled: about "
                     f"{min(epochs, 1):.0%} of the text that it still has, held-out samples included, has been trained "
-                    "on (docs/data.md#change-the-data-of-a-run)"
+                    "on (docs/guides/data.md#change-the-data-of-a-run)"
                 )
         elif name not in former and gone & old.sources.keys():
             paths = ", ".join(sorted(old.sources[each]["path"] for each in gone & old.sources.keys()))

@@ -48,7 +48,7 @@ def _retirement_hint(config: RunConfig, source: DataSource) -> str:
             "remove its table"
         )
     if len(config.data.sources) > 1 and not is_new(config):
-        return "\nTo continue without this source, set weight = 0 in its table (docs/data.md#retire-a-source)"
+        return "\nTo continue without this source, set weight = 0 in its table (docs/guides/data.md#retire-a-source)"
     return ""
 
 

@@ -121,5 +121,5 @@ class FileList:
         return (
             f"{self._setting}: {self._path} {verb} {shown}{more}, compared with {self._stored()}; {remedy}. If the "
             f"change is intended, run {self._update}, but a run cannot resume on a corpus whose tokens have changed "
-            "(docs/data.md#change-the-data-of-a-run)"
+            "(docs/guides/data.md#change-the-data-of-a-run)"
         )

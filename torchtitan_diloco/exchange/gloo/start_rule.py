@@ -15,7 +15,7 @@ from torchtitan_diloco.outer.state import OuterState
 
 logger = logging.getLogger(__name__)
 
-GUIDE = "docs/lighthouse.md#go-on-without-a-site"
+GUIDE = "docs/guides/lighthouse.md#go-on-without-a-site"
 
 
 class StartRule:

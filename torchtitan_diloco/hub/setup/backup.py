@@ -32,7 +32,7 @@ SPOOL = ("up", "down", "refused", ".incoming", ".mirror.*")
 SCRIPT = """\
 #!/bin/bash
 # Written by `torchtitan-diloco hub init`, which replaces it. Copies what a new host needs to replace the hub's, also while
-# the hub runs (docs/hub.md#back-up-the-hub). Files from other folders go to TARGET/{outside}, under their full paths.
+# the hub runs (docs/guides/hub.md#back-up-the-hub). Files from other folders go to TARGET/{outside}, under their full paths.
 if [[ $# != 1 || -z $1 || $1 == -* || $1 == *: ]]; then
     echo "usage: bash $0 [HOST:]TARGET, where TARGET is a folder for this copy alone" >&2
     exit 2
