@@ -18,6 +18,7 @@ import numpy as np
 
 from torchtitan_diloco.outer.outliers import MIN_HISTORY
 from torchtitan_diloco.semi_sync.base import Losses, Setup
+from torchtitan_diloco.semi_sync.rewarm import DEFAULT_STEPS
 
 logger = logging.getLogger(__name__)
 
@@ -39,6 +40,11 @@ PROBATION_SHARE = 0.5
 """The share of ``loss_rise`` that a rejected island may add to its usual rise, unless ``miss_slot`` excuses it."""
 RELAPSE = 2.0
 """A probation that ends at this multiple of ``loss_rise`` shows a lasting fault, which no gap to the anchors explains."""
+BLOW_UP = 5.0
+"""A training loss that rises by this multiple of ``loss_rise`` fails the probation of a suspect learning rate.
+
+Ruined weights can relearn the loss of young anchors before the probation ends, and their delta would still ruin those anchors.
+"""
 PROOF_SHARE = 0.25
 """The share of ``loss_rise`` that an island must stay within to show that its larger deltas are useful."""
 
@@ -159,7 +165,10 @@ class LossLevel:
 
 
 class LossGuard:
-    """Exists on every rank, with the same state. ``check``, ``restart`` and ``begin_probation`` are collectives.
+    """Decides whether the island's progress may be sent.
+
+    It runs on the training thread of every rank. The losses are broadcast, so all ranks have the same state and reach the
+    same verdict. ``check``, ``restart`` and ``begin_probation`` are collectives.
 
     It does nothing unless the setup has ``losses`` and the guard's ``loss_rise`` is positive.
     """
@@ -180,6 +189,8 @@ class LossGuard:
         self._usual_rise = 0.0  # of the latest comparison that passed, since a replica may trail the anchors
         self._trails = False  # see ``miss_slot``
         self._has_relapsed = False  # since the latest comparison that passed
+        self._suspects_rate = False  # the probations follow a rejection at an untested learning rate
+        self._has_blown_up = False  # in this probation; see ``BLOW_UP``
         self._is_outdated = False  # see ``outdate``
         self._fresh_steps = 0  # trained since the losses were last outdated
         self._reported = Stage.HEALTHY
@@ -244,7 +255,7 @@ class LossGuard:
             self._left = Countdown(1)
             verdict = self.verdict
         else:
-            verdict = self._judge(interval, can_wait)
+            verdict = self._judge(interval, can_wait=can_wait)
         if verdict.action == "send":
             self._unsent.clear()
         if not verdict.is_rejected:  # else a probation begins
@@ -262,9 +273,11 @@ class LossGuard:
         self._fresh_steps = 0 if self._is_outdated else self._fresh_steps + len(steps)
         self._is_outdated = False
         is_warming_up = step <= MIN_HISTORY * interval
+        tests_rate = self._stage is Stage.PROBATION and self._suspects_rate
         for loss, rate in steps:
             self._unsent.append(loss)
             self._level.add(loss)
+            self._has_blown_up |= tests_rate and self._level.has_risen(BLOW_UP * self._margin)
             self._rates.append(rate)
             self._tested_rate = rate if is_warming_up else min(self._tested_rate, rate)
         # A small model can fit the batches of a ruinous step, so only later batches show the damage.
@@ -274,6 +287,7 @@ class LossGuard:
             self._left = Countdown(1)
 
     def _is_faster(self) -> bool:
+        """Return whether the learning rate has more than doubled since a comparison tested it, or none has."""
         return self._rates[-1] > 2 * self._tested_rate
 
     def _is_due(self) -> bool:
@@ -294,7 +308,11 @@ class LossGuard:
         # A rise at a higher learning rate is no passing spike. Weights that it ruins can relearn the loss of
         # young anchors within the wait, and their delta would still ruin those anchors.
         can_wait &= not self._is_faster()
-        stage = transition(self._stage, self._left.steps, rise, self._allowed_rise(), can_wait)
+        stage = transition(self._stage, self._left.steps, rise, self._allowed_rise(), can_wait=can_wait)
+        if self._stage is not Stage.PROBATION:
+            # After a short warm-up, the new optimizer state alone can blow up a healthy island's loss.
+            warms_up = self._setup.rollback_rewarm_steps >= DEFAULT_STEPS
+            self._suspects_rate = stage is Stage.REJECTED and self._is_faster() and warms_up
         self._record(anchors + rise, anchors, stage, time.monotonic() - began)
         self._vouch(rise, interval)
         if stage is Stage.REJECTED:
@@ -303,6 +321,7 @@ class LossGuard:
         if stage is Stage.HEALTHY:
             self._left = Countdown()
             self._has_relapsed = False
+            self._suspects_rate = False
             self._usual_rise = max(0.0, rise)
         elif stage is not self._stage:
             logger.info("the loss is %.3g above the global model's; nothing is sent until it recovers", rise)
@@ -338,6 +357,8 @@ class LossGuard:
         return rise, level
 
     def _allowed_rise(self) -> float:
+        if self._has_blown_up:
+            return -math.inf
         if self._stage is Stage.PROBATION and (self._has_relapsed or not self._trails):
             return min(self._margin, self._usual_rise + PROBATION_SHARE * self._margin)
         return self._margin
@@ -355,6 +376,9 @@ class LossGuard:
         self._stage = Stage.HEALTHY  # until the caller begins a probation
         self._left = Countdown()
         why = f"its loss on the latest batches is {rise:.3g} above the global model's {anchors:.3f}"
+        if self._has_blown_up:
+            why = "its loss has blown up again at this learning rate"
+            self._has_blown_up = False
         if rise == math.inf:
             if was_sending and not self._has_finite_weights():
                 return Verdict("send")  # the sync resets such weights, but it does not look at withheld ones
@@ -388,6 +412,7 @@ class LossGuard:
         self._left = Countdown()
         self._skipped = 0
         self._vouched_steps = 0
+        self._has_blown_up = False
         self.is_postponed = False
 
     def begin_probation(self, interval: int) -> None:
@@ -418,10 +443,12 @@ class LossGuard:
             "raised": self._stage is Stage.WAITING,
             "proven": self._vouched_steps,
             "usual_rise": self._usual_rise,
+            "suspects_rate": self._suspects_rate,
+            "blown_up": self._has_blown_up,
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Load the result of ``state``. Checkpoints of 0.4.0 have neither "raised" nor "usual_rise"."""
+        """Load the result of ``state``. Checkpoints of earlier releases lack the fields that have a default."""
         if not (self.is_active and "lr" in state):
             return
         steps = int(state["withheld"])
@@ -432,6 +459,8 @@ class LossGuard:
         self._tested_rate = self._rates[-1]
         if steps and state.get("rejected", True):
             self._put_on_probation(steps)
+            self._suspects_rate = bool(state.get("suspects_rate"))
+            self._has_blown_up = bool(state.get("blown_up"))
         elif state.get("raised"):
             self._stage = Stage.WAITING
         self._report_stage()

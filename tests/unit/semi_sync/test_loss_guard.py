@@ -172,6 +172,17 @@ def test_a_rise_at_a_higher_rate_gets_no_time_to_relearn_the_anchors_loss(rate, 
     assert Scripted().resumed().train([8.0, 18.0, 16.0], rate=rate).action == action
 
 
+@pytest.mark.parametrize("resumes", [False, True])
+@pytest.mark.parametrize("rate, rewarm, action", [(10.0, 20, "reject"), (1.0, 20, "send"), (10.0, 0, "send")])
+def test_a_probation_gives_a_higher_rate_no_time_to_relearn_the_anchors_loss(rate, rewarm, action, resumes):
+    island = Scripted(rewarm=rewarm)
+    assert island.train([8.0] * 3, rate=rate, can_wait=False).is_rejected
+    assert island.train([12.0, 16.0, 18.0, 12.0], rate=rate) == WITHHOLD
+    island = island.resumed() if resumes else island
+    assert island.train([2.8] * H, rate=rate).action == action
+    assert island.train([2.8] * H, rate=rate).action == "send", "one calm probation clears the rate"
+
+
 def test_a_new_job_is_judged_by_its_latest_update_too():
     assert Scripted().resumed().train([3.0], present=9.0) == DEFER
 
