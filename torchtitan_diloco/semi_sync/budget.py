@@ -36,7 +36,11 @@ class MergedTokens(NamedTuple):
 
 
 class BudgetTracker:
-    """Follows the results that the island has applied. Equal on all ranks, except for ``is_covered``."""
+    """Tracks the run's budget and merged tokens, as of the results that the island has applied.
+
+    It runs on the training thread of every rank. All ranks get the same arguments, and so compute the same learning rate.
+    Only the gateway calls ``is_covered``.
+    """
 
     def __init__(self, setup: Setup, configured: int) -> None:
         self._setup = setup
@@ -55,7 +59,8 @@ class BudgetTracker:
         self.merged = merged or self.merged
         # The operator's `amend` replaces the configured budget on purpose, so the files need no edit.
         is_amended = any(TOKENS in each.changes and not is_automatic(each) for each in amendments)
-        if self.tokens not in (before, self._configured) and not is_amended and self._setup.group.is_gateway:
+        is_unexpected = self.tokens not in (before, self._configured) and not is_amended
+        if is_unexpected and self._setup.group.is_gateway:
             logger.warning("%s", other_budget(self._configured, self.tokens))
         if self._last_step != clock.steps:
             self._last_step = clock.steps
@@ -83,7 +88,9 @@ class BudgetTracker:
             samples.append((own, merged))
         if len(samples) > 2 * fragments + 1:
             samples.popleft()
-        (own_before, before), (own_after, after) = samples[0], samples[-1]
+        own_before, before = samples[0]
+        own_after, after = samples[-1]
+        # Less than a sync interval of samples says too little about the other islands.
         scale = (after - before) / (own_after - own_before) if len(samples) > fragments else 1.0
         return merged + unmerged * max(1.0, scale) >= self.tokens
 
@@ -94,9 +101,12 @@ class BudgetTracker:
         least by the island's ``own`` new tokens in each fragment. Before the first merge, all islands are assumed alike.
         """
         tokens, slot = self.merged
+        # The sum, over the fragments, of the step at which each was last sent.
         sent_at = sum(clock.due(each) for each in range(max(0, slot - clock.fragments), slot))
         if sent_at and tokens > 1:  # pretrained weights count as one token
-            tokens = max(tokens + sum(own) // len(own), tokens * step * clock.fragments // sent_at)
+            with_own_work = tokens + sum(own) // len(own)
+            extrapolated = tokens * step * clock.fragments // sent_at
+            tokens = max(with_own_work, extrapolated)
         else:
             tokens += max(own) * self._setup.config.num_islands
         if start := self._setup.cooldown_start:

@@ -30,7 +30,8 @@ class Compressor:
     """The gateway's encoder. The data path encodes, the training thread finalizes, and the exchange thread uses ``merge``.
 
     Error feedback keeps one float32 residual per fragment, plus one for the slices that the island owns (see
-    ``outer.merge.slices``). An encoded delta lives until its slot ends.
+    ``outer.merge.slices``). An encoded delta lives until its slot ends. Encoding only proposes a new residual, and
+    ``settle`` adopts it, so a delta that is not merged leaves the residual as it was.
     """
 
     def __init__(
@@ -53,7 +54,7 @@ class Compressor:
         try:
             self._codec = build_codec(config)
             self.merge = build_merger(
-                config, merge, moments, fragments, run_id, island, islands, hub_clock, outer=outer
+                config, merge, moments, fragments, run_id, island, islands, hub_clock=hub_clock, outer=outer
             )
         except ValueError as error:
             raise UserError(str(error)) from error
@@ -78,6 +79,7 @@ class Compressor:
         if self._codec.is_plain and not self._feedback:
             return whole(delta).view(torch.uint8)  # lossless, so no encoding is needed
         buffer = buffer_pool.empty(self._encoders[fragment].nbytes, torch.uint8)
+        # The noise depends only on the slot and the sender, so a resumed or replayed run rounds alike.
         seed = noise_seed(self._run_id, slot, fragment, self._island) if self._codec.stochastic else None
         if self._feedback:
             self._feedback[fragment].propose(whole(delta), buffer, seed)
@@ -91,7 +93,7 @@ class Compressor:
 
     def settle(self, fragment: int, slot: int, committed: bool, counted: bool) -> None:
         """Finalize a slot. The residual is updated only if this island's payload ``counted`` in the merge."""
-        self.merge.settle(fragment, slot, committed)
+        self.merge.settle(fragment, slot, committed=committed)
         if self._feedback and self._feedback[fragment].is_open:
             if counted:
                 self._feedback[fragment].commit()

@@ -6,7 +6,10 @@ from torchtitan_diloco.errors import UserError
 
 
 class WorkCounters:
-    """Inner steps and tokens since each fragment was last applied. They determine the merge weights."""
+    """Inner steps and tokens since each fragment was last applied. They determine the merge weights.
+
+    Every rank counts the whole island's work, on its training thread.
+    """
 
     def __init__(self, fragments: int) -> None:
         self.steps = [0] * fragments
@@ -21,10 +24,12 @@ class WorkCounters:
         self.tokens[index] += tokens
 
     def restore(self, steps: Iterable[int], tokens: Iterable[int]) -> None:
-        self.steps, self.tokens = list(map(int, steps)), list(map(int, tokens))
+        self.steps = list(map(int, steps))
+        self.tokens = list(map(int, tokens))
 
     def reset(self, index: int) -> None:
-        self.steps[index] = self.tokens[index] = 0
+        self.steps[index] = 0
+        self.tokens[index] = 0
 
 
 class FailureLimit:

@@ -46,7 +46,10 @@ class Stored(msgspec.Struct):
 
 
 class DeltaGuard:
-    """Lives on the gateway. ``report`` may run on the data path, and the other methods run on the training thread.
+    """Describes each delta for the norm check, and counts the island's rejections.
+
+    It lives on the gateway. ``report`` may run on the data path, and the other methods run on the training thread.
+    A delta that was found to be an outlier never enters the history, which can only raise the island's limit.
 
     Args:
         judges_loss: Whether a ``LossGuard`` has passed every delta that is sent.
@@ -90,7 +93,8 @@ class DeltaGuard:
         # The weights change slowly, so they are read only when the version has doubled.
         measured, weights = self._weights.get(index, (0, 0.0))
         if not measured <= version < 2 * measured:
-            self._weights[index] = _, weights = version, _rounded(self.norm_of(anchor))
+            weights = _rounded(self.norm_of(anchor))
+            self._weights[index] = version, weights
         history = tuple(self._stored.history[index])
         mode = "off" if vouched and norm <= weights else mode
         if self._judges_loss and len(history) < MIN_HISTORY:
@@ -101,7 +105,7 @@ class DeltaGuard:
         """Record the outcome of the slot that consumed a delta, which was sent when ``resets`` had this value."""
         island = self._trace.island
         if delta is not None and (why := outcome.outliers.get(island)):
-            self.outlier(index, outcome.slot, delta, why, island in outcome.rejected, resets)
+            self.outlier(index, outcome.slot, delta, why, rejected=island in outcome.rejected, resets=resets)
         elif delta is not None and island in outcome.participants:
             self.merged(index, outcome.slot, delta)
 
@@ -130,15 +134,16 @@ class DeltaGuard:
     ) -> None:
         """Record an outlier. If ``rejected``, the caller resets the island."""
         if rejected and resets == self.resets:
+            # A large delta with a healthy loss is no reason to end the island.
             self._count_rejection(why, is_harmful=not self._judges_loss)
-        self._announce(index, slot, why, rejected, norm=delta.norm)
+        self._announce(index, slot, why, rejected=rejected, norm=delta.norm)
 
     def risen(self, index: int, slot: int, verdict: Verdict) -> None:
         """Record a loss that rose before the delta for ``slot`` was sent. If it is rejected, the caller resets the island."""
         if verdict.is_rejected:
             self._count_rejection(verdict.outlier, is_harmful=True)
             self._unreported = verdict.outlier
-        self._announce(index, slot, verdict.outlier, verdict.is_rejected)
+        self._announce(index, slot, verdict.outlier, rejected=verdict.is_rejected)
 
     def with_withheld(self, outcome: Result) -> Result:
         """Add a risen loss to the outcome of the first slot that lacks the island's progress, for its ``round`` event."""
@@ -150,7 +155,7 @@ class DeltaGuard:
     def _count_rejection(self, why: str, is_harmful: bool) -> None:
         self.resets += 1
         if is_harmful:
-            self._stored.rejections = self._stored.rejections + 1
+            self._stored.rejections += 1
             self._latest = why
 
     def _announce(self, index: int, slot: int, why: str, rejected: bool, **fields: float) -> None:

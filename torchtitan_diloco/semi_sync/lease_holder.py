@@ -17,7 +17,11 @@ Positions = Mapping[str, int]
 
 
 class LeaseHolder:
-    """Turns the run's table and the island's read positions into the spans to read next. Makes no collective calls.
+    """Turns the run's table and the island's read positions into the spans to read next.
+
+    Only the gateway chooses spans, on its training thread, and ``LeasedData`` broadcasts them. No method is a collective.
+    The spans cover only samples that the gateway's table leases to this island or leaves free. Each source ends with an
+    endless claim, so the loader never waits for a slot. ``outer.leases`` defines leases, grants, claims and terms.
 
     Args:
         founders: The number of initial members.
@@ -56,7 +60,9 @@ class LeaseHolder:
         pending = self._pending(outer, read)
         if not all(parse_name(name).source in self._layouts for name in pending):
             return False
-        reads = {self._island: (self.request(outer, {}, dict.fromkeys(self._layouts, 0.0)), pending)}
+        # Apply the hub's own test, with a request that only describes the sources.
+        empty_request = self.request(outer, {}, dict.fromkeys(self._layouts, 0.0))
+        reads = {self._island: (empty_request, pending)}
         return not (outer.leases or Leases()).contested(reads, outer.positions)
 
     def is_secure(self, outer: OuterState, read: Positions) -> bool:
@@ -71,16 +77,15 @@ class LeaseHolder:
     def request(self, outer: OuterState, spans: Spans, per_term: Mapping[str, float]) -> Request:
         """Ask for ``per_term`` samples of each source, and keep the leases that have samples left and are wanted."""
         table = outer.leases or Leases()
+        keep = []
+        for name, (position, stop) in spans.items():
+            is_unread_claim = not position and name not in table.positions
+            if position < stop and not is_unread_claim and per_term[parse_name(name).source]:
+                keep.append(name)
         return Request(
             term=self._term,
             turn=table.turn,
-            keep=[
-                name
-                for name, (position, stop) in spans.items()
-                if position < stop
-                and (position or name in table.positions)
-                and per_term[parse_name(name).source]
-            ],
+            keep=keep,
             sources={name: [*self._layouts[name], math.ceil(count)] for name, count in per_term.items()},
         )
 
@@ -94,7 +99,8 @@ class LeaseHolder:
         turn = (outer.leases or Leases()).turn
         leases = self._own(outer)
         in_flight = self._pending(outer, in_flight)
-        self._restarts += 1
+        self._restarts += 1  # gives new claims other names than the discarded ones
+        # A rollback or a fork may have moved the turn back.
         self._given_up = {name: min(turn, since) for name, since in self._given_up.items()}
         # A lease that is about to expire might do so before the island's first header arrives.
         expiring = [name for name, lease in leases.items() if lease.expires - turn < self._term // 2]
@@ -138,31 +144,40 @@ class LeaseHolder:
         for name, position in avoid.items():
             if parse_name(name).source == source:
                 free -= pool.unleased(name, position)
-        for name, about in sorted(names.items(), key=lambda n: (n[1].claim is not None, n[1].begin, n[0])):
+        grants_first = sorted(names.items(), key=lambda n: (n[1].claim is not None, n[1].begin, n[0]))
+        for name, about in grants_first:
             lease = pool.leases.get(name)
-            position = stop = max(read.get(name, 0), lease.done if lease else 0)
-            if about.mask & ~self._masks[source] or (has_grant and about.claim is not None):
+            position = max(read.get(name, 0), lease.done if lease else 0)
+            stop = position  # a lease that is given up keeps an empty span, which records its position
+            lacks_shards = about.mask & ~self._masks[source]
+            is_needless_claim = has_grant and about.claim is not None
+            if lacks_shards or is_needless_claim:
                 self._given_up.setdefault(name, turn)
             if name not in self._given_up and lease:
                 stop = max(position, lease.size)
                 has_grant |= about.claim is None and position < stop
             elif name not in self._given_up:
-                stop = max(position, _length(pool.layout, free.prefix(Block(about.mask, about.begin))))
+                # The table does not list these samples, so they can be read only as far as they are free.
+                still_free = free.prefix(Block(about.mask, about.begin))
+                stop = max(position, _length(pool.layout, still_free))
             spans[name] = position, stop
             free -= Block(about.mask, about.begin) if stop == END else pool.unleased(name, stop)
         if not any(stop == END for _, stop in spans.values()):
             for block in self._claims(pool, free, self._masks[source]):
                 claim = LeaseName(source, block.mask, block.begin, self._island, turn, self._restarts)
                 spans[str(claim)] = 0, _length(pool.layout, block)
+        # The loader reads the spans in order, so it would never get past an endless one.
         return dict(sorted(spans.items(), key=lambda item: item[1][1] == END))
 
     def _claims(self, pool: Pool, free: Region, held: int) -> Iterator[Block]:
         """Yield free samples beyond those that the next term's grants will take. The last block is endless."""
         wanted = pool.wanted()
         lane = self._lane(pool.layout, held, sorted(wanted))
-        begin = max((block.end for block in free.first(pool.layout, held, sum(wanted.values()))), default=0)
+        next_grants = free.first(pool.layout, held, sum(wanted.values()))
+        begin = max((block.end for block in next_grants), default=0)
         for taken in free.missing(Block(lane, begin)):
-            if pool.layout.size(block := Block(lane, begin, taken.begin)):
+            block = Block(lane, begin, taken.begin)
+            if pool.layout.size(block):
                 yield block
             begin = taken.end
         yield Block(lane, begin)
@@ -171,7 +186,7 @@ class LeaseHolder:
         """Return shards that other islands do not claim at the same time.
 
         Islands with leases claim during an outage, and divide all shards. Islands without may not know of each other, so
-        they round the number of islands up.
+        they round the number of islands up to a power of two.
         """
         if self._island in holders:
             index = holders.index(self._island)
@@ -181,8 +196,13 @@ class LeaseHolder:
             index = known.index(self._island)
             count = 1 << (max(len(known), NEWCOMER_LANES) - 1).bit_length()
         count = min(count, layout.shards)
+        # Masks have one bit per shard. The lane takes one shard in every ``count``.
+        lane = held & periodic(1 << (index % count), count, layout.shards)
+        if lane:
+            return lane
+        # None of the lane's shards is present at this site, so the island risks sharing one that is.
         shards = shards_of(held)
-        return held & periodic(1 << index % count, count, layout.shards) or 1 << shards[index % len(shards)]
+        return 1 << shards[index % len(shards)]
 
     def meet(self, islands: Iterable[int]) -> None:
         """Record islands that may be claiming samples too."""
@@ -192,7 +212,8 @@ class LeaseHolder:
         return {"committed": self.committed, "given_up": self._given_up, "restarts": self._restarts}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        self.committed, self._given_up = dict(state["committed"]), dict(state["given_up"])
+        self.committed = dict(state["committed"])
+        self._given_up = dict(state["given_up"])
         self._restarts = int(state["restarts"])
 
 

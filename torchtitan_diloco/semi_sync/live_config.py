@@ -18,7 +18,11 @@ logger = logging.getLogger(__name__)
 
 
 class LiveConfig:
-    """Settings that can change during a run. ``agreed`` holds the adopted amendments, on every rank."""
+    """Settings that can change during a run.
+
+    It runs on the training thread of every rank, and ``agreed`` holds the same adopted amendments on each. A request changes
+    nothing until a slot has adopted it, so all islands switch at the same slot.
+    """
 
     def __init__(self, config: SemiSyncConfig, trace: Trace, steps: int = ENDLESS) -> None:
         """``steps`` limits the sync interval while a token budget leaves the run's length open."""
@@ -47,9 +51,15 @@ class LiveConfig:
                     if where := lacking(key):
                         raise ValueError(needs_upgrade(key, where))
                 found[name] = changes_of(
-                    changes, slot, clock, self.agreed,
-                    configured=self._configured, sources=sources, overlap=self._config.overlap, steps=self._steps,
-                )  # fmt: skip
+                    changes,
+                    slot,
+                    clock,
+                    self.agreed,
+                    configured=self._configured,
+                    sources=sources,
+                    overlap=self._config.overlap,
+                    steps=self._steps,
+                )
             except ValueError as error:
                 self._refused.add(name)
                 with contextlib.suppress(OSError):  # at worst it is rejected again after a restart
@@ -68,10 +78,10 @@ class LiveConfig:
         for i, amendment in enumerate(agreed):
             if amendment.id not in known and not is_automatic(amendment):
                 # The requester may have been unaware of another pending amendment.
-                changes = {
-                    key: [history(agreed[:i], key, before)[-1][1], after]
-                    for key, (before, after) in amendment.changes.items()
-                }
+                changes = {}
+                for key, (assumed, after) in amendment.changes.items():
+                    _, before = history(agreed[:i], key, assumed)[-1]
+                    changes[key] = [before, after]
                 self._trace.event("amend", **amendment.to_json() | {"changes": changes})
                 for key, (before, after) in changes.items():
                     logger.info("from slot %d on %s = %s (was %s)", amendment.slot, key, after, before)
@@ -79,9 +89,9 @@ class LiveConfig:
 
     def roll_back(self, agreed: tuple[Amendment, ...]) -> None:
         """Withdraw the requests that only the discarded history has adopted. They would otherwise be adopted again."""
-        for name in sorted(
-            {each.id for each in self.agreed if not is_automatic(each)} - {each.id for each in agreed}
-        ):
+        requested = {each.id for each in self.agreed if not is_automatic(each)}
+        surviving = {each.id for each in agreed}
+        for name in sorted(requested - surviving):
             self._refused.add(name)
             if self._trace.folder is not None:
                 logger.warning("the rollback undoes amendment %s", name)

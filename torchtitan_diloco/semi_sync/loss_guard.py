@@ -43,7 +43,7 @@ RELAPSE = 2.0
 BLOW_UP = 5.0
 """A training loss that rises by this multiple of ``loss_rise`` fails the probation of a suspect learning rate.
 
-Ruined weights can relearn the loss of young anchors before the probation ends, and their delta would still ruin those anchors.
+Ruined weights can relearn the loss of young anchors before the probation ends, and their delta would still do harm.
 """
 PROOF_SHARE = 0.25
 """The share of ``loss_rise`` that an island must stay within to show that its larger deltas are useful."""

@@ -12,7 +12,11 @@ from torchtitan_diloco.semi_sync.base import Setup
 
 
 class MomentSync:
-    """Serves Fisher merging and ``[semi_sync.optimizer_state]``. Without them it does nothing."""
+    """Serves Fisher merging and ``[semi_sync.optimizer_state]``. Without them it does nothing.
+
+    It runs on the training thread of every rank. Only the gateway passes an ``outer`` state, so the gateway decides which
+    moments all ranks load.
+    """
 
     def __init__(self, setup: Setup, fragments: Sequence[Fragment], path: DataPath) -> None:
         """Raises UserError if moments are needed and the inner optimizer has none."""
@@ -66,6 +70,7 @@ class MomentSync:
         held, version = (outer.states[index].extra, outer.states[index].version) if outer else ({}, 0)
         names = [name for name in wanted if name in held]
         if joining and (own := self._own.get(index)) is not None:
+            # The optimizer's own moments are newer than the run's, unless the run has averaged them since.
             names = [
                 name
                 for name in names
@@ -75,7 +80,8 @@ class MomentSync:
         if names:
             # A joiner that must estimate the second moment itself needs the full bias correction.
             warm = joining and EXP_AVG_SQ in names
-            prepare_state(self._optimizers, version * self._setup.config.sync_every if warm else 1)
+            adam_step = version * self._setup.config.sync_every if warm else 1
+            prepare_state(self._optimizers, adam_step)
         for name in names:
             self._path.load(self._fragments[index], held.get(name), tensors=self._moment(name))
 

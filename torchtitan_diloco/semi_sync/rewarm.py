@@ -9,11 +9,16 @@ DEFAULT_STEPS = 20  # with a hub
 
 
 class Rewarm:
-    """Without moments, Adam's first updates have full size in every coordinate and damage a trained model."""
+    """Raises the learning rate linearly, on the training thread of every rank.
+
+    Without moments, Adam's first updates have full size in every coordinate and damage a trained model.
+    """
 
     def __init__(self, optimizers: Sequence[Optimizer], steps: int) -> None:
         self._optimizers = optimizers
-        self._usual = self._steps = self._done = steps
+        self._usual = steps
+        self._steps = steps
+        self._done = steps  # no warm-up is under way
 
     def start(self, steps: int = 0) -> None:
         """Begin a warm-up of the usual length, or of ``steps``, unless a longer one has just begun."""

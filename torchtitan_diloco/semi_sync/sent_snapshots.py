@@ -16,7 +16,9 @@ KEY = "sent"
 
 
 class SentSnapshots:
-    """Maintains ``PendingSync.sent``, of which each rank holds its own shards. All ranks make each call together.
+    """Maintains ``PendingSync.sent``, of which each rank holds its own shards.
+
+    All ranks make each call together, on their training threads.
 
     Only a stop gathers snapshots for the checkpoint. A periodic checkpoint needs none for an open slot: after a crash, the
     fragment either is sent again with all of its progress, or restarts from the anchor that the slot has committed.
@@ -51,6 +53,7 @@ class SentSnapshots:
                     self._store(flight)
 
     def withdraw(self, flight: PendingSync) -> None:
+        """Keep the snapshot of a sync whose outcome the next job will learn."""
         if flight.sent:
             flight.withdrawn = True
             self.withdrawn.append(flight)
@@ -69,6 +72,7 @@ class SentSnapshots:
     def _store(self, flight: PendingSync) -> None:
         if flight.sent:
             gather = self._path.gather(self._fragments[flight.fragment], flight.sent.values.copy)
+            # The other ranks store an empty tensor, so that all ranks agree on which snapshots have been gathered.
             flight.stored = gathered(gather) if self._path.parameters.group.is_gateway else torch.empty(0)
 
     def state(
@@ -82,7 +86,8 @@ class SentSnapshots:
                 counts = flight.sent.steps, flight.sent.tokens
                 entries.append((flight.slot, flight.fragment, flight.version, *counts))
                 tensors[f"{KEY}.{flight.fragment}"] = flight.stored
-        return {KEY: {"joins": joins, "slots": entries}} if entries else {}, tensors
+        description = {KEY: {"joins": joins, "slots": entries}} if entries else {}
+        return description, tensors
 
     def restore(
         self, own: Mapping[str, Any], tensors: Mapping[str, torch.Tensor], landed: Iterable[PendingSync]
@@ -97,10 +102,8 @@ class SentSnapshots:
             flight.version = version
             flight.sent = OverdueSnapshot({}, steps, tokens)
             flight.stored = tensors.get(f"{KEY}.{index}", torch.empty(0))
-            if (
-                self._path.parameters.group.is_gateway
-                and flight.stored.numel() != self._fragments[index].numel
-            ):
+            is_whole = flight.stored.numel() == self._fragments[index].numel
+            if self._path.parameters.group.is_gateway and not is_whole:
                 raise ValueError(f"its tensor {KEY}.{index} is missing or has the wrong size")
             if not flight.landed:
                 self.withdraw(flight)

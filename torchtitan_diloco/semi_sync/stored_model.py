@@ -94,7 +94,7 @@ def _partitions(
     ]
     for whole, candidate, tensors in product((False, True), candidates, (specs, trained)):
         with suppress(UserError):
-            yield partition(candidate, list(tensors.values()), whole)
+            yield partition(candidate, list(tensors.values()), whole_tensors=whole)
 
 
 def _read(stored: Stored, layout: Layout, block: Fragment) -> torch.Tensor:
@@ -106,6 +106,7 @@ def _read(stored: Stored, layout: Layout, block: Fragment) -> torch.Tensor:
         paths = {first: stored.folder / file for first, file in files[name].items()}
         for piece in fragment.pieces:
             if piece.numel and (target := targets.get(piece.spec.name)):
-                start = target.offset + piece.start * (piece.spec.numel // piece.spec.rows)
+                row_length = piece.spec.numel // piece.spec.rows
+                start = target.offset + piece.start * row_length
                 read_range(paths, piece.offset, flat[start : start + piece.numel])
     return flat

@@ -45,6 +45,8 @@ class MergeTotal(Struct, array_like=True):
 
 
 class FragmentAccount(Struct):
+    """One fragment's tokens. ``history`` lets the account undo the merges that a fork or a rollback abandons."""
+
     merged: int = 0
     lost: dict[str, int] = {}  # the latest cause is last
     sent: dict[int, Delta] = {}  # by number
@@ -52,6 +54,8 @@ class FragmentAccount(Struct):
 
 
 class Stored(Struct):
+    """The content of ``FILE``."""
+
     run_id: str
     fragments: list[FragmentAccount]
     joins: int = 0
@@ -64,6 +68,9 @@ class Stored(Struct):
 
 class TokenAccount:
     """One island's account, over all its incarnations. Only the rank whose ``trace`` has a folder stores and reports it.
+
+    It runs on the training thread. Pending tokens are derived and never stored, so the three counts always add up. A delta
+    is recorded before it leaves, so after a crash the next job knows which outcomes to look up.
 
     Args:
         sizes: The number of parameters in each fragment.
@@ -125,7 +132,8 @@ class TokenAccount:
         # The merge of another fragment's delta from the same or a later step would commit the position as well.
         for delta in (delta for fragment in self.fragments for delta in fragment.sent.values()):
             delta.reach = delta.reach if reach is None else None
-        self.fragments[index].sent[number] = Delta(tokens, None if reach == self._reach else reach)
+        repeats_position = reach == self._reach
+        self.fragments[index].sent[number] = Delta(tokens, None if repeats_position else reach)
         self._reach = reach or self._reach
         self._changed = True
         self._write()
@@ -133,7 +141,8 @@ class TokenAccount:
     def settle(self, index: int, number: int, merged: bool, version: int, lineage: str = "") -> None:
         """Record a delta's outcome, given the fragment's state since. Tokens that were not merged stay pending."""
         fragment = self.fragments[index]
-        if (delta := fragment.sent.pop(number, None)) is not None and merged:
+        delta = fragment.sent.pop(number, None)
+        if delta is not None and merged:
             self._reclaim(index, delta.tokens)
             fragment.merged += delta.tokens
             self._remember(fragment, MergeTotal(version, lineage[:MARK], fragment.merged))
@@ -141,8 +150,10 @@ class TokenAccount:
 
     def retain(self, index: int, tokens: int, cause: Cause) -> None:
         """Count all but ``tokens`` of a fragment's pending tokens as lost."""
-        if (excess := self.pending(index) - tokens) > 0:
+        excess = self.pending(index) - tokens
+        if excess > 0:
             lost = self.fragments[index].lost
+            # Popping moves the cause to the end, where ``_reclaim`` begins.
             lost[cause] = lost.pop(cause, 0) + excess
             self._changed = True
 
@@ -160,10 +171,14 @@ class TokenAccount:
         """Thin out the history, so that the gaps grow with their age."""
         history = fragment.history
         history.append(latest)
+
+        def relative_gap_without(i: int) -> float:
+            age = max(1, latest.version - history[i].version)
+            return (history[i + 1].version - history[i - 1].version) / age
+
         if len(history) > HISTORY:
-            age = lambda i: max(1, latest.version - history[i].version)
-            gap = lambda i: (history[i + 1].version - history[i - 1].version) / age(i)
-            del history[min(range(1, len(history) - 1), key=gap)]
+            inner_entries = range(1, len(history) - 1)
+            del history[min(inner_entries, key=relative_gap_without)]
 
     # ---- joining and healing ---------------------------------------------------------------------------------------
 
@@ -193,7 +208,8 @@ class TokenAccount:
         if later := fragment.history[len(kept) :]:
             before = kept[-1] if kept else MergeTotal(0, "", 0)
             after = later[0]
-            if len(fragment.history) >= HISTORY and before.version < version:
+            may_be_thinned = len(fragment.history) >= HISTORY
+            if may_be_thinned and before.version < version:
                 share = (version - before.version) / (after.version - before.version)
                 before = MergeTotal(
                     version, "", before.merged + round(share * (after.merged - before.merged))
@@ -214,10 +230,12 @@ class TokenAccount:
                 if receipts and (receipt := receipts.find(number)):
                     merged = receipt.merged and receipt.slot < outer.slot
                 else:
+                    # Without a hub's receipt, only the committed data positions can show a merge.
+                    # The default is a position that no run reaches.
                     name, end = delta.reach or ("", 1)
                     merged = number < outer.slot and outer.committed_positions().get(name, 0) >= end
                 if number < before:
-                    self.settle(index, number, merged, state.version, state.lineage)
+                    self.settle(index, number, merged=merged, version=state.version, lineage=state.lineage)
                     if merged:
                         counted.append(number)
         return counted
@@ -229,16 +247,18 @@ class TokenAccount:
             self.retain(index, tokens, "stop" if self._stored.stopped else "crash")
         self._stored.joins += 1
         self._stored.stopped = False
-        self._is_open = self._changed = True
+        self._is_open = True
+        self._changed = True
         self._write(durable=True)
         self.publish()
 
     def close(self, reason: str) -> None:
         """End the incarnation for the reason given to ``SemiSync.leave``. Idempotent."""
         self._stored.stopped = reason != "failure"
-        for index, fragment in enumerate(self.fragments if reason == "done" else ()):
-            fragment.sent.clear()
-            self.retain(index, 0, "run_ended")
+        if reason == "done":  # after any other end, the next job may still merge the pending tokens
+            for index, fragment in enumerate(self.fragments):
+                fragment.sent.clear()
+                self.retain(index, 0, "run_ended")
         self._changed = True
         self.publish()
         if self._file is not None:
@@ -259,12 +279,17 @@ class TokenAccount:
         Without its file, the account continues from the checkpoint. With an older checkpoint, it begins there.
         Raises ValueError.
         """
-        saved = msgspec.convert(state or [[0, "", max(held) - tokens] for tokens in held], list[MergeTotal])
+        if (
+            not state
+        ):  # the checkpoint predates accounts; these totals give all fragments the same trained tokens
+            state = [[0, "", max(held) - tokens] for tokens in held]
+        saved = msgspec.convert(state, list[MergeTotal])
         is_outdated = generation < (self._stored.generation or 0)  # its later merges were rolled back
         if generation and not is_outdated:
             self._stored.generation = generation
         for fragment, total, tokens in zip(self.fragments, saved, held, strict=True):
-            if not self.joins or (total.merged > fragment.merged and not is_outdated):
+            is_file_behind = total.merged > fragment.merged and not is_outdated
+            if not self.joins or is_file_behind:
                 fragment.merged = total.merged
                 fragment.history = [total]
                 fragment.sent = {}
@@ -301,7 +326,8 @@ class TokenAccount:
             self._write()
         due = self._changed or self._stored.steps >= self._reported_steps + REPORT_STEPS
         if due and self._is_open and self._trace.folder is not None:
-            self._changed, self._reported_steps = False, self._stored.steps
+            self._changed = False
+            self._reported_steps = self._stored.steps
             counts = self.counts()
             self._trace.event("account", counts=msgspec.to_builtins(counts))
             for cause, tokens in counts.lost.items():
@@ -317,7 +343,7 @@ class TokenAccount:
         with suppress(OSError):  # the disk may be full; the next step retries
             if self._file is None:
                 self._file = InPlaceFile(self._trace.folder / FILE)
-            self._file.write(data, durable)
+            self._file.write(data, durable=durable)
 
 
 def _survives(entry: Mapping[str, Any], version: int, lineage: str) -> bool:

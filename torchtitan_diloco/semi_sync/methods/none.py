@@ -21,6 +21,8 @@ class NoSync(SemiSync):
     derived from the stream positions, which identify all earlier samples, so checkpoints need no extra state.
 
     Every trained token counts towards a token budget. Checkpoints then hold the count, since the batch size may change.
+
+    It runs on the training thread of every rank, and only the gateway has the ledger.
     """
 
     def __init__(self, setup: Setup) -> None:
@@ -28,26 +30,29 @@ class NoSync(SemiSync):
         self._feed = setup.feed
         self._ledger = setup.ledger
         self._group = setup.group
-        self._step = self._tokens = 0
+        self._step = 0
+        self._tokens = 0
         self._settled: dict[str, int] = {}  # positions at the last checkpoint
         self._setup = setup
         self._spent = 0  # of the budget
 
     def begin(self, progress: int) -> int:
-        self._step, self._spent = (
-            progress,
-            self.inherited_tokens or tokens_before(progress, self._setup.steps, self._setup.tokens or 0),
+        self._step = progress
+        self._spent = self.inherited_tokens or tokens_before(
+            progress, self._setup.steps, self._setup.tokens or 0
         )
         return progress
 
     def join(self, step: int) -> int:
-        self._step, self._spent = step, self._spent or step * self._setup.step_tokens
+        self._step = step
+        self._spent = self._spent or step * self._setup.step_tokens
         self._report_budget()
         if self._feed is None:
             return step
         if self._ledger is not None:
             self._ledger.begin({**self._feed.describe(), "slots": False}, self._feed.holds())
-        if step > 0 and not self._feed.placed:  # nothing is read twice
+        if step > 0 and not self._feed.placed:
+            # The loader's positions were not restored. Continue after all that the ledger lists, to read nothing twice.
             ever = self._group.broadcast(self._ledger.reached() if self._ledger else {})
             self._feed.assign({name: ever.get(name, 0) for name in self._feed.positions()})
         if self._ledger is not None:
@@ -56,7 +61,8 @@ class NoSync(SemiSync):
         return step
 
     def after_inner_step(self, step: int, tokens: int) -> int:
-        self._step, self._tokens = step, self._tokens + tokens
+        self._step = step
+        self._tokens += tokens
         self._spent += tokens
         if step % REPORT_STEPS == 0 or step == self.last_step():
             self._report_budget()
@@ -75,7 +81,9 @@ class NoSync(SemiSync):
     def last_step(self) -> int | None:
         if not self._setup.tokens:
             return None
-        return self._step + max(0, -((self._spent - self._setup.tokens) // self._setup.step_tokens))
+        tokens_left = max(0, self._setup.tokens - self._spent)
+        steps_left = -(-tokens_left // self._setup.step_tokens)  # rounded up
+        return self._step + steps_left
 
     def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
         if self._ledger is not None and self._feed is not None:
@@ -92,11 +100,13 @@ class NoSync(SemiSync):
                 )
                 self._settled = positions
         counts = self._setup.tokens and self._group.is_gateway
-        return {"step": self._step, "tokens": self._spent} if counts else {}, {}
+        description = {"step": self._step, "tokens": self._spent} if counts else {}
+        return description, {}
 
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
         if "tokens" in description:
-            self._step, self._spent = int(description["step"]), int(description["tokens"])
+            self._step = int(description["step"])
+            self._spent = int(description["tokens"])
 
     def leave(self, reason: str) -> None:
         pass
