@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -309,15 +310,21 @@ def test_a_hub_that_dies_during_a_rollback_has_either_history_whole(stopped_run,
     hub, site, port = stopped_run
     copies = []
 
-    def copy_before(call, *arguments, **options):
-        if not copy_before.busy:
-            copy_before.busy = True
-            copies.append(shutil.copytree(hub, tmp_path / f"crash-{len(copies)}"))
-            copy_before.busy = False
-        return call(*arguments, **options)
+    # Several threads of the hub write. A crash stops them all, so none may move or delete a file during a copy.
+    frozen = threading.Lock()
 
-    copy_before.busy = False
+    def copy_before(call, *arguments, **options):
+        with frozen:
+            copies.append(shutil.copytree(hub, tmp_path / f"crash-{len(copies)}"))
+            return call(*arguments, **options)
+
+    def between_copies(call, *arguments, **options):
+        with frozen:
+            return call(*arguments, **options)
+
     with serving(hub, disk=MILESTONES) as server, monkeypatch.context() as patch:
+        for name in ("unlink", "remove", "rmdir"):
+            patch.setattr(os, name, partial(between_copies, getattr(os, name)))
         for name in ("rename", "replace", "link"):
             patch.setattr(os, name, partial(copy_before, getattr(os, name)))
         assert rollback(server.url, "--to", 16) == 0
