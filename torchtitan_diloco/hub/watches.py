@@ -29,6 +29,8 @@ STEP_SLACK_S = 10.0
 """An island is taking steps if its latest logged step is no older than two logging intervals plus this."""
 CATCH_UP_S = 120.0
 """An island that lags is catching up if it has applied a result within this time, or within a sync interval."""
+SLOWEST_SPOOL = 10e6
+"""Bytes per second that a spool is expected to carry, until merges show its rate."""
 
 
 @dataclass(slots=True)
@@ -72,6 +74,11 @@ class Watches:
         self.cycles = dict(stored.cycles) if stored else {}
         self._seen = defaultdict(Seen, {i: Seen(received) for i, received in reports.items()})
         self._records = dict(hub.run.records)
+        # For each island that only an earlier hub has heard: the part of its silence in which no hub was running.
+        self._unwatched_s = {
+            island: max(0.0, wall - reports[island].at - self.current[island].silent_s)
+            for island in reports.keys() & self.current.keys()
+        }
 
     def look(
         self, reports: Mapping[int, Received], retired: Collection[int], waiting: Mapping[Member, int]
@@ -111,6 +118,8 @@ class Watches:
         seen = self._seen[island]
         before = seen.received.report.summary if seen.received else Summary()
         is_heard = self._follow(seen, received, entry)
+        if is_heard:
+            self._unwatched_s.pop(island, None)
         summary = received.report.summary if received else Summary()
         merged = [record for record in commits if island in record.participants]
         self._measure(island, merged)
@@ -124,7 +133,11 @@ class Watches:
             else TRANSPORTS.get(summary.transport, TransportTraits()).hub_files
         )
         interval_s, delay_s = _timing(summary.usual_interval_s(), self.cycles.get(island), is_spool)
-        backlog_s = self._backlog_s(waiting.get(entry.member, 0), interval_s + delay_s) if entry else 0.0
+        backlog_s = 0.0
+        if entry and is_spool:
+            # A mirror carries no heartbeats while it copies tensors, in either direction.
+            nbytes = waiting.get(entry.member, 0) + self._hub.handshake.uploads.requested(entry.member)
+            backlog_s = self._backlog_s(nbytes, interval_s + delay_s)
         facts = Facts("absent", is_heard, is_merged, interval_s, delay_s, backlog_s)
         # A new job may join before its first report arrives, and islands before 0.2.0 send none.
         holder = self._hub.membership.holder(island)
@@ -133,15 +146,16 @@ class Watches:
             facts = replace(facts, activity=_activity_of_member(entry))
         elif received is not None:
             report = received.report
-            left_s = (
-                None if summary.deadline is None else summary.deadline - summary.totals.t - report.quiet_s
-            )
+            unwatched_s = self._unwatched_s.get(island, 0.0)
+            elapsed_s = summary.totals.t + report.quiet_s + unwatched_s
+            left_s = None if summary.deadline is None else summary.deadline - elapsed_s
             facts = replace(
                 facts,
                 activity=_activity(
                     report, is_left_out=self._hub.now() - seen.missed_at < max(LEAST_S, interval_s)
                 ),
                 walltime_left_s=left_s,
+                is_outdated=unwatched_s > LEAST_S,
                 jobs_left=summary.jobs_left,
                 gave_up=summary.state == "stopped" and summary.unmerged_s is not None,
             )
@@ -186,10 +200,10 @@ class Watches:
         """A link that keeps up carries a result of each fragment per cycle. Allow a spool half of that rate."""
         state = self._hub.run.state
         if not nbytes or state is None:
-            return 0.0
+            return nbytes / SLOWEST_SPOOL
         sizes = {r.slot % len(state.states): r.nbytes for r in self._records.values() if r.nbytes}
         if not sizes:
-            return 0.0
+            return nbytes / SLOWEST_SPOOL
         per_cycle = sum(sizes.values()) / len(sizes) * len(state.states)
         return 2 * cycle_s * max(0.0, nbytes / per_cycle - 1)
 

@@ -5,7 +5,8 @@ from copy import deepcopy
 import msgspec
 import pytest
 
-from tests.helpers.hub_requests import Clock, a_hub, a_run, commit
+from tests.helpers.hub_requests import Clock, Talker, a_hub, a_run, commit
+from torchtitan_diloco.hub import watches as hub_watches
 from torchtitan_diloco.hub.reports import _apply_membership
 from torchtitan_diloco.hub.watches import Watches, waiting_bytes
 from torchtitan_diloco.net.spool_files import Outbox, folders
@@ -184,3 +185,37 @@ def test_an_island_that_trains_on_after_the_hub_has_dropped_it_is_not_down(quiet
     member = {"incarnation": "a", "phase": "lost", "why": "no heartbeat", "step": 1, "heard_s": 100.0}
     _apply_membership(report, member)
     assert (state_of(report), report.summary.reason) == (state, reason)
+
+
+def test_a_spool_site_is_alive_for_as_long_as_its_upload_of_the_state_may_take(monkeypatch):
+    clock = Clock()
+    hub = a_hub(clock)
+    source = Talker(hub, 0)
+    Talker(hub, 1).hello()
+    nbytes = sum(stop for ranges in source.hello()["missing"].values() for _, stop in ranges)
+    monkeypatch.setattr(hub_watches, "SLOWEST_SPOOL", nbytes / (3 * HOUR))
+    hub.membership.use_spool(source.member, 24 * HOUR)
+    watches = Watches(hub, HubState(0.0, cycles={0: 200.0}), {}, 0.0)
+    for seconds, is_alive in ((0, True), (3 * HOUR, True), (HOUR, False)):
+        clock.t += seconds
+        watches.look({}, (), {})
+        assert hub.membership.is_alive(hub.membership[source.member]) == is_alive
+        assert ("site_gone" in judge(watches.current[0])) != is_alive
+
+
+def test_a_job_whose_walltime_passed_without_a_hub_counts_as_queued():
+    site = Site(walltime_s=4 * HOUR).settled()
+    for after_s in (5 * HOUR, MINUTE):
+        site.restart_hub(after_s)
+        assert site.silence(HOUR) == set()
+    assert site.silence(24 * HOUR) == {"site_gone"}
+
+
+def test_a_restored_hub_does_not_claim_that_an_unheard_site_has_a_job():
+    site = Site().settled()
+    site.restart_hub(after_s=5 * HOUR)
+    site.silence(HOUR)
+    assert "may have ended while the hub was down" in judge(site.watches.current[0])["site_gone"]
+    site.run(200, merge_s=200)
+    site.silence(HOUR)
+    assert "in the middle of a job" in judge(site.watches.current[0])["site_gone"]

@@ -191,6 +191,10 @@ class StateUploads:
             raise RequestError("gone", f"the hub has not requested {name} of island {member.island}")
         return upload
 
+    def requested(self, member: Member) -> int:
+        """Return the size in bytes of the tensors that the member is to upload."""
+        return sum(upload.nbytes for upload in self._coming.get(member, {}).values())
+
     def complete(self) -> list[Upload]:
         """List the tensors that have arrived and wait for the rest of their state."""
         return [upload for coming in self._coming.values() for upload in coming.values() if upload.complete]

@@ -38,6 +38,7 @@ class Facts(Struct, frozen=True):
         backlog_s: The time that a spool may need for the state that waits in it. Reports queue behind such a transfer.
         walltime_left_s, jobs_left: The rest of its job when it was last heard, and the jobs after it; None if unknown.
         gave_up: Whether it has stopped because its work was not merged.
+        is_outdated: Whether the hub was down for long since then, or restored from a backup, and may have missed a report.
     """
 
     activity: Activity = "absent"
@@ -49,6 +50,7 @@ class Facts(Struct, frozen=True):
     walltime_left_s: float | None = None
     jobs_left: int | None = None
     gave_up: bool = False
+    is_outdated: bool = False
 
 
 class Watch(Struct, frozen=True):
@@ -137,6 +139,11 @@ def _why_gone(watch: Watch, queue_s: float, startup_s: float) -> str:
             )
     elif is_silent and facts.activity == "crashed":
         return f"has crashed or is cut off, and has not been heard for {silence}; check its job, and its forwarder or mirror"
+    elif is_silent and facts.is_outdated:
+        return (
+            f"has not been heard for {silence}, and its job may have ended while the hub was down; unless its next job is "
+            "queued, check its forwarder or mirror"
+        )
     elif is_silent:
         return f"has not been heard for {silence} in the middle of a job; check its forwarder or mirror, its disk and its job"
     elif watch.stalled_s > startup_s + DELAYS * facts.delay_s + watch.backlog_s:
