@@ -83,6 +83,25 @@ def load_config(path: str | Path, overrides: Sequence[str] = (), *, needs_plugin
     return Resolved(config, origins, Path(path), remarks, frozenset(expansion.changed), expansion.written)
 
 
+def load_legible(path: str | Path, overrides: Sequence[str] = ()) -> RunConfig:
+    """Return one island's settings as far as they can be read, so that a job can tell its hub about the others.
+
+    Raises:
+        UserError: The file is unreadable or not TOML, or the island's id is unknown.
+    """
+    loader = _Loader(str(path))
+    loader.read_file()
+    loader.read_command_line(overrides)
+    loader.settle_islands()
+    layers = loader.layers(loader.picked)
+    lacks_id = any(_ID in layer.bad for layer in layers) or (loader.islands and loader.picked is None)
+    if lacks_id or not loader.read:
+        raise UserError(f"{path} does not give the settings of one island")
+    config = loader.config(layers)
+    expand_paths(config)
+    return config
+
+
 class _Loader:
     def __init__(self, file: str) -> None:
         self.file = file

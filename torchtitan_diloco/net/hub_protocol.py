@@ -4,6 +4,7 @@ Readers ignore unknown fields. A field with a default may be absent, as it is in
 """
 
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from typing import Annotated, Any, Self
 
 import msgspec
@@ -20,8 +21,10 @@ Flag = Any
 Unchecked = Any
 """A value that the hub only compares or displays."""
 
+# The parts of ``Wait.why`` from which ``Wait.awaited`` follows. Released hubs send the same words.
 ISLANDS_PRESENT = "islands present"
-"""Part of ``Wait.why`` while the hub waits for the initial members. A spool carries only that field."""
+TO_UPLOAD = "to upload"
+MAY_HOLD_STATE = "may hold later state"
 MODEL_RECORD = "model_record"
 """The name under which `SendState` asks for the island's packed model record."""
 
@@ -108,17 +111,36 @@ class Reply(Body, frozen=True, tag_field="status"):
     """One of several responses to a request, which "status" tells apart."""
 
 
+class Awaited(Enum):
+    """What holds up a join."""
+
+    FOUNDERS = auto()
+    """Too few islands are present to start the run. The island's own timeout ends this wait."""
+    STATE = auto()
+    """Another island has, or may have, the run's state. The hub ends this wait if that island is dead."""
+    OTHER = auto()
+
+
 class Wait(Reply, frozen=True, tag="wait"):
     """Repeat the join request.
 
     Attributes:
         present: Number of islands so far, if the run waits for more.
-        uploaded: Bytes so far, if it waits for another island's state. Growth restarts the island's timeout.
+        uploaded: Bytes so far, if it waits for another island's state. Islands before 0.6.0 time out unless it grows.
     """
 
     why: str
     present: int | None = field(default=None, name="founders")
     uploaded: int | None = None
+
+    @property
+    def awaited(self) -> Awaited:
+        """The kind of wait. It is read from ``why``, because a spool carries only that field."""
+        if ISLANDS_PRESENT in self.why:
+            return Awaited.FOUNDERS
+        if TO_UPLOAD in self.why or MAY_HOLD_STATE in self.why:
+            return Awaited.STATE
+        return Awaited.OTHER
 
 
 class SendState(Reply, frozen=True, tag="upload"):

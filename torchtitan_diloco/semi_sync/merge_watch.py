@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from torchtitan_diloco.durations import UsualDuration
-from torchtitan_diloco.exchange.hub_client.session import ANOTHERS_UPLOAD
+from torchtitan_diloco.exchange.hub_client.session import WaitingForState
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.island.lifecycle.drain import DrainFlag
 from torchtitan_diloco.observe.events import Trace
@@ -135,7 +135,8 @@ class MergeWatch:
     def _book(self, transport: HubTransport, seconds: float, longest_silence_s: float) -> None:
         """Add ``seconds`` to the unmerged time. When the hub responds, the excess of a long silence becomes an outage."""
         waiting = transport.waiting()
-        if waiting and (not isinstance(waiting.target, str) or waiting.why.startswith(ANOTHERS_UPLOAD)):
+        names_islands = waiting is not None and not isinstance(waiting.target, str)
+        if names_islands or isinstance(waiting, WaitingForState):
             seconds = 0.0  # the hub waits for other islands
         transferring_s = max(0.0, transport.transfer_s - self._transfer_s)
         self._transfer_s = transport.transfer_s

@@ -15,7 +15,8 @@ from dataclasses import asdict
 from pathlib import Path
 
 from torchtitan_diloco.config.folders import island_folder
-from torchtitan_diloco.config.load import load_config, take_config_file
+from torchtitan_diloco.config.load import load_config, load_legible, take_config_file
+from torchtitan_diloco.config.parsing.expansion import island_paths, require_expanded
 from torchtitan_diloco.errors import EXIT_USAGE, UserError, may_pass
 from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.slurm.folders import folders_of
@@ -110,7 +111,8 @@ def tell_hub(commands: Sequence[Command], job: str, trainer: Sequence[str]) -> N
     try:
         from torchtitan_diloco.net.report_sender import report_failure  # most calls need no HTTP client
 
-        config = load_config(*take_config_file(list(trainer)), needs_plugins=False).one_island().config
+        config = load_legible(*take_config_file(list(trainer)))
+        require_expanded(config, {"transport.dir"}.intersection(island_paths(config)))
         incarnation = os.environ.get(INCARNATION, job)
         report_failure(config, island_folder(config), incarnation, "failed" if is_final else "down", reason)
     except (UserError, OSError, ImportError):

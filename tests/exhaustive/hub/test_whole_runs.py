@@ -84,6 +84,56 @@ def test_a_spool_site_restores_a_lost_hub_without_the_dead_site(tmp_path, monkey
         run.require_end(3000)
 
 
+@contextmanager
+def restored_from_a_spool_site(folder, link):
+    """Yield a run whose hub has lost its state, and has just asked island 0 for it. Island 1 has the given link."""
+    options = {"links": [(Spool, 35.0), link], "slowdown": 25, **TIMEOUTS}
+    with searching(VirtualDeployment, folder, 3, "decoupled", 2, WholeRun, **options) as run:
+        run.sites[1].step_s = run.sites[0].step_s
+        run.set_budget(6000)
+        run.require_merges(6000, merges=1)
+        heal = run.sites[1].link.begin("outages")  # so that island 0 has the longer history
+        run.clock.run(1000)
+        for site in run.sites:
+            site.method.transport._session._overdue = False  # as if it had never waited for the other
+        run.deployment.lose_state()()
+        run.injected["lost hub state"] += 1
+        heal()
+        uploaders = lambda: run.deployment.hub and run.deployment.hub.handshake.uploads._coming
+        run.clock.run(3000, uploaders)
+        assert [member.island for member in uploaders()] == [0]
+        yield run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("link", "is_new_job"), [((Https, 2.0), True), ((Spool, 35.0), False)], ids=["new job", "spool island"]
+)
+def test_a_site_outlasts_the_wait_for_a_dead_sites_state(tmp_path, monkeypatch, link, is_new_job):
+    monkeypatch.setattr(virtual, "SPOOL_PATIENCE_S", 1800.0)
+    with restored_from_a_spool_site(tmp_path, link) as run:
+        run.lose(run.sites[0], run.clock.now)
+        if is_new_job:
+            run.faults(run.sites[1])["crash"]()()
+        run.require_end(60000)
+
+
+def test_a_spool_sites_upload_restores_the_hub_although_the_other_site_dies_meanwhile(tmp_path):
+    with restored_from_a_spool_site(tmp_path, (Https, 2.0)) as run:
+        run.lose(run.sites[1], run.clock.now)
+        run.schedule("dead link", run.sites[0], run.clock.now, 600.0)
+        run.clock.run(3000, run.deployment.state)
+        assert run.deployment.state() is not None
+
+
+def test_a_first_job_that_has_reached_the_hub_outlasts_an_outage(tmp_path):
+    options = {"links": [(Https, 200.0)], "slowdown": 25, **TIMEOUTS}
+    with searching(VirtualDeployment, tmp_path, 3, "decoupled", 1, WholeRun, **options) as run:
+        run.set_budget(1000)
+        run.schedule("hub crash", run.sites[0], 100.0, 6000.0)  # during its upload of the initial state
+        run.require_end(20000)
+
+
 def take_every_member_for_alive(monkeypatch):
     is_stalled = lambda self, members: not any(e.step_s and e.progress == e.step for e in members)
     monkeypatch.setattr(Membership, "is_alive", lambda self, entry: True)

@@ -1,17 +1,22 @@
 """A pause in a download, a new token and an absent site cost an island neither its progress nor its job."""
 
+from dataclasses import replace
+
 import pytest
 
 from benchmarks.harness.hub_islands import RUN, HubIsland
 from tests.helpers.hub_requests import Clock, Talker, a_hub, a_run
 from torchtitan_diloco.config.schema.diloco import IslandConfig, TransportConfig
+from torchtitan_diloco.errors import Absent
 from torchtitan_diloco.exchange import find_transport
+from torchtitan_diloco.exchange.hub_client.transport import HubTransport
 from torchtitan_diloco.hub.core.state_transfer import UNREAD_S
 from torchtitan_diloco.hub.core.timeouts import Timeouts
 from torchtitan_diloco.hub.http.auth import Access
 from torchtitan_diloco.hub.server import HubServer
 from torchtitan_diloco.net.auth_tokens import TokenFile, digest
 from torchtitan_diloco.net.chunks import CHUNK_S
+from torchtitan_diloco.slurm.decide import tell_hub
 
 
 def test_a_snapshot_is_held_while_its_joiner_lives_and_through_its_retries():
@@ -75,5 +80,54 @@ def test_a_lone_spool_site_starts_the_run_long_before_its_patience_ends(tmp_path
         assert island.join().present == (0,)
     finally:
         island.transport.leave("done")
+        hub.stop()
+        thread.join()
+
+
+class Purged(HubTransport):
+    def join(self, hello, state):
+        return super().join(replace(hello, lost_checkpoints="its checkpoints are gone"), state)
+
+
+def test_a_purged_island_uploads_a_sample_but_never_the_runs_state():
+    hub = HubServer("127.0.0.1", 0, RUN, Timeouts())
+    thread = hub.in_thread()
+
+    def job(name, transport_class):
+        island = HubIsland(0, [hub.url], 1, (10, 20), incarnation=name, transport_class=transport_class)
+        try:
+            return island.join()
+        finally:
+            island.transport.leave("drain")
+
+    try:
+        with pytest.raises(Absent, match="checkpoints are gone"):
+            job("a", Purged)
+        job("b", HubTransport)
+        hub.service.hub.handshake.uploads._owing.add(0)  # as after a payload that did not arrive
+        assert job("c", Purged).present == (0,)
+    finally:
+        hub.stop()
+        thread.join()
+
+
+@pytest.mark.parametrize(
+    "mistake",
+    ["training.stepz = 3", 'model.hf_config = "purged/config.json"', 'job.dump_folder = "$NOT_SET/x"'],
+)
+def test_a_job_whose_file_is_refused_tells_the_hub(tmp_path, monkeypatch, mistake):
+    monkeypatch.chdir(tmp_path)
+    hub = HubServer("127.0.0.1", 0, "run", Timeouts())
+    thread = hub.in_thread()
+    file = tmp_path / "run.toml"
+    file.write_text(
+        f'{mistake}\nsemi_sync.method = "diloco"\ntransport = {{kind = "hub", urls = ["{hub.url}"]}}'
+    )
+    try:
+        tell_hub([("give_up", "2", "a mistake")], "7", [f"--job.config_file={file}", "--island.id=one"])
+        assert not hub.reports.run().islands, "a job without a valid id has reported as island 0"
+        tell_hub([("give_up", "2", "a mistake")], "7", [f"--job.config_file={file}", "--island.id=1"])
+        assert "a mistake" in hub.reports.run().islands[1].summary.reason
+    finally:
         hub.stop()
         thread.join()

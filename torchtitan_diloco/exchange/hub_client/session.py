@@ -23,17 +23,18 @@ from torchtitan_diloco.net.chunks import Unreachable
 from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import UNVERSIONED_REFUSAL, RunSpec
 from torchtitan_diloco.net.hub_protocol import (
-    ISLANDS_PRESENT,
     MODEL_RECORD,
     Admit,
     Admitted,
     Alive,
+    Awaited,
     Heartbeat,
     Join,
     JoinReply,
     Leave,
     SendState,
     TakeState,
+    Wait,
 )
 from torchtitan_diloco.net.tracebacks import drop_tracebacks
 from torchtitan_diloco.observe.summary.model import UNVERSIONED
@@ -51,8 +52,10 @@ RETRY_S = 0.1
 ASK_AGAIN_S = 0.5  # while the hub has nothing new
 SLOWEST_RETRY_S = 1.0  # once the hub is back, the others wait for this island's header
 SILENCE_S = 2.0  # beyond two heartbeats; on a full link that loses packets an answer has taken up to 0.7 s
-ANOTHERS_UPLOAD = "the hub is being restored"
-"""``Waiting.why`` of a member that rejoins while the hub waits for another island's state."""
+
+
+class WaitingForState(Waiting):
+    """A join's wait for the state of another island, which is no fault of this one."""
 
 
 class Session:
@@ -61,6 +64,7 @@ class Session:
     Attributes:
         published: The island's latest outer state.
         admitted: The hub has admitted this island at least once.
+        has_reached_hub: The hub has answered a join request, so its address is right.
         rejoins: Counts the attempts to rejoin. The hub may have forgotten what it reported before the latest.
         is_in_outage: Returns whether the hub is away, and ``island.offline_timeout_s`` limits the wait for it.
         found_after_s: ``island.found_after_s``.
@@ -74,6 +78,7 @@ class Session:
         self._amend = amend
         self._awake = awake
         self.admitted = False
+        self.has_reached_hub = False
         self.rejoins = 0
         self.is_in_outage: Callable[[], bool] = lambda: False
         self.found_after_s = connection.patience_s
@@ -168,7 +173,6 @@ class Session:
     def _enter(self, state: OuterState, deadline: Deadline) -> None:
         """Repeat the join request until the hub's state is ready, uploading this island's state if the run starts from it."""
         began = time.time()
-        uploaded = float("inf")
         has_sent_state = False
         while True:
             request = Join(
@@ -178,41 +182,45 @@ class Session:
             )  # fmt: skip
             reply = self._join(request)
             self._last_join_reply = time.monotonic()  # a rejoin holds up the heartbeats
+            # A spool link makes up a wait until the hub's answer arrives.
+            self.has_reached_hub |= not isinstance(reply, Wait) or reply.awaited is not Awaited.OTHER
             if isinstance(reply, TakeState):
                 return
             if isinstance(reply, SendState):
                 has_sent_state = bool(reply.missing.keys() - {MODEL_RECORD})
-                if has_sent_state and self._hello.lost_checkpoints and not self.admitted:
-                    # The run would start again from its initial weights.
-                    raise Absent(self._hello.lost_checkpoints)
-                tensors = {**state.tensors(), MODEL_RECORD: self._record}
-                for name, ranges in reply.missing.items():
-                    path = reply.at.get(name) or f"/state/{name}"
-                    self._connection.put(path, tensors[name].view(torch.uint8), ranges)
+                self._upload(state, reply)
                 continue
-            why = "reported by the hub"
-            if self.admitted and reply.uploaded is not None:  # the hub ends this wait if that island is dead
-                why = ANOTHERS_UPLOAD
+            if reply.awaited is Awaited.STATE:
                 deadline.restart()
-            self._connection.show(Waiting(reply.why, began, why))
-            if (reply.uploaded or 0) > uploaded:  # by the island that this one waits for
-                self._connection.set_progress(time.monotonic())
-            uploaded = reply.uploaded or 0
+                self._connection.show(WaitingForState(reply.why, began, "reported by the hub"))
+            else:
+                self._connection.show(Waiting(reply.why, began, "reported by the hub"))
             # A changed request would cancel a state that is on its way through a spool, in either direction.
-            lacks_islands = ISLANDS_PRESENT in reply.why and not has_sent_state
-            has_waited = time.time() - began > self.found_after_s
-            if lacks_islands and has_waited and self._can_request_bootstrap(reply.present):
+            lacks_islands = reply.awaited is Awaited.FOUNDERS and not has_sent_state
+            has_waited = lacks_islands and time.time() - began > self.found_after_s
+            has_expired = self._has_expired(deadline)
+            if (has_waited or has_expired) and self._can_request_bootstrap(reply.present):
                 self._overdue = True
                 deadline.restart()
-            if self._has_expired(deadline):
-                if not self._can_request_bootstrap(reply.present):
-                    raise Resumable(
-                        f"waited {self._connection.patience_s:g} s (lighthouse.patience_s) for {reply.why}"
-                    )
-                self._overdue = True
-                deadline.restart()
-                continue
-            self._connection.pause(ASK_AGAIN_S)
+            elif has_expired:
+                raise Resumable(
+                    f"waited {self._connection.patience_s:g} s (lighthouse.patience_s) for {reply.why}"
+                )
+            else:
+                self._connection.pause(ASK_AGAIN_S)
+
+    def _upload(self, state: OuterState, request: SendState) -> None:
+        """Send the requested ranges. Raises Absent rather than restart the run from a purged island's initial weights."""
+        if self._hello.lost_checkpoints and not self.admitted:
+            # The hub may also ask for a sample of one anchor, only to test the link.
+            parts = [ranges for name, ranges in request.missing.items() if name != MODEL_RECORD]
+            nbytes = sum(stop - start for ranges in parts for start, stop in ranges)
+            if nbytes >= torch.float32.itemsize * sum(self._spec.sizes):
+                raise Absent(self._hello.lost_checkpoints)
+        tensors = {**state.tensors(), MODEL_RECORD: self._record}
+        for name, ranges in request.missing.items():
+            path = request.at.get(name) or f"/state/{name}"
+            self._connection.put(path, tensors[name].view(torch.uint8), ranges)
 
     def _join(self, request: Join) -> JoinReply:
         try:

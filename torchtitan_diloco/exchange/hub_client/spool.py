@@ -32,6 +32,7 @@ from torchtitan_diloco.net.hub_protocol import (
     Admit,
     Admitted,
     Alive,
+    Awaited,
     HubNote,
     Pending,
     Problem,
@@ -251,7 +252,7 @@ class SpoolLink:
                 self._send(request, self._brought)
         message = self._await(request, ASK_S)
         if message is None:
-            return Wait(self._why or "the hub's answer, by way of the spool").to_json()
+            return self._join_wait().to_json()
         with self._lock:
             self._brought = {}
             self._brought_as = -1
@@ -260,6 +261,15 @@ class SpoolLink:
             if answer["status"] == "take":
                 self._keep(message)
             return answer
+
+    def _join_wait(self) -> Wait:
+        """Return the wait that the hub's latest note describes."""
+        noted = Wait(self._why)
+        # No timeout of the island ends a wait for another's state, so a dead mirror must not prolong that wait.
+        is_outdated = noted.awaited is Awaited.STATE and time.monotonic() > self._awaited_until
+        if is_outdated or not self._why:
+            return Wait("the hub's answer, by way of the spool")
+        return noted
 
     def _admit(self, body: dict[str, Any]) -> Answer:
         """Answer the admission locally. The hub knows the state it offered and decides at the first slot."""

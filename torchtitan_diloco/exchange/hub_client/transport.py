@@ -79,7 +79,9 @@ class HubTransport(DecoupledTransport):
         self.log, self.replayed = self._states.log, self._states.replayed  # the slots that ``join`` replayed
         self._has_peers = False
         self._has_own_offline_timeout = island.offline_timeout_s is not None
-        self._outlasts_outages = False  # otherwise lighthouse.patience_s limits the wait for the hub
+        self._was_member = False  # in this process
+        self._may_idle = False  # whether a join may hold the job's nodes through an outage
+        self._has_joined_before = False  # in an earlier job
         self._session.is_in_outage = self._is_in_outage
         if island.found_after_s is not None:
             self._session.found_after_s = min(island.found_after_s, lighthouse.patience_s)
@@ -102,15 +104,13 @@ class HubTransport(DecoupledTransport):
         return self.connect(hello)
 
     def join(self, hello: Hello, state: OuterState) -> Joined:
-        # A first job may have a wrong address. A later one holds idle nodes through an outage only if its file says so.
-        is_resuming = (
-            self._has_own_offline_timeout and not hello.finished and _has_joined_before(hello, state)
-        )
-        self._outlasts_outages = is_resuming or hello.incarnation.endswith("+")  # "+" marks a rejoin
+        self._was_member = hello.incarnation.endswith("+")  # "+" marks a rejoin
+        self._may_idle = self._has_own_offline_timeout and not hello.finished
+        self._has_joined_before = self._may_idle and _has_joined_before(hello, state)
         self._connection.open(self._connect(hello))
         self._session.join(hello, state)
         joined = self._states.join(hello, state)
-        self._outlasts_outages = True
+        self._was_member = True
         self._has_peers = hello.num_islands > 1 or len(joined.present) > 1
         if hello.finished:
             logger.info("the hub holds the run's last state; no island needs this one's")
@@ -174,6 +174,15 @@ class HubTransport(DecoupledTransport):
 
     def lacking(self, key: str) -> str:
         return "" if key in self._states.amendable else "the hub"  # which checks the other islands
+
+    @property
+    def _outlasts_outages(self) -> bool:
+        """Whether ``island.offline_timeout_s`` limits the wait for the hub, instead of ``lighthouse.patience_s``.
+
+        A job that has yet to join cannot train. It waits that long only if its file says so and the address has worked.
+        """
+        is_address_proven = self._has_joined_before or self._session.has_reached_hub
+        return self._was_member or (self._may_idle and is_address_proven)
 
     def _is_in_outage(self) -> bool:
         is_silent = self.is_cut_off or self.offline_s > self._connection.patience_s / 2

@@ -9,6 +9,8 @@ from torchtitan_diloco.net.errors import RequestError
 from torchtitan_diloco.net.hub_messages import Hello
 from torchtitan_diloco.net.hub_protocol import (
     ISLANDS_PRESENT,
+    MAY_HOLD_STATE,
+    TO_UPLOAD,
     Admitted,
     JoinReply,
     SendState,
@@ -138,7 +140,10 @@ class Handshake:
         if first is None:
             return self._wait_for_islands()
         if first is not entry:
-            return self._wait_for_upload(f"island {first.member.island} to upload the run's state")
+            return self._wait_for_upload(f"island {first.member.island} {TO_UPLOAD} the run's state")
+        # Enough islands have come. If some die during the upload, its sender could report a timeout through a spool only
+        # by cancelling the upload.
+        entry.overdue = True
         return self._adopt(entry)
 
     def _wait_for_islands(self) -> Wait:
@@ -176,7 +181,7 @@ class Handshake:
         if entry.member.island in holders:
             return self._adopt(entry)
         if holders:
-            return self._wait_for_upload(f"islands {holders} to upload their newer state")
+            return self._wait_for_upload(f"islands {holders} {TO_UPLOAD} their newer state")
         if (
             self._gathering
             and joining
@@ -184,7 +189,7 @@ class Handshake:
         ):
             return self._wait_for_islands()
         if awaited := self._hub.recovery.awaits(self._run.state, entry.member.island):
-            return Wait(f"islands {awaited}, which may hold later state")
+            return Wait(f"islands {awaited}, which {MAY_HOLD_STATE}")
         self._run.forget_lost_slots()
         if self._gathering:
             self._start_together()
