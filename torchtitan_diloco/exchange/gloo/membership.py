@@ -23,7 +23,7 @@ from torchtitan_diloco.exchange.gloo.progress_marks import MARK_EVERY_S, end_mar
 from torchtitan_diloco.exchange.peer.messages import Epoch
 from torchtitan_diloco.outer.quorum import Member
 from torchtitan_diloco.outer.rollback import standing, unpack
-from torchtitan_diloco.outer.saved_membership import SavedMembership
+from torchtitan_diloco.outer.saved_membership import RUNNING, SavedMembership
 
 CONNECT_S = 2.0  # one try to reach the Lighthouse
 
@@ -105,7 +105,7 @@ def newest(peers: list[Peer]) -> list[Peer]:
     best: dict[int, Peer] = {}
     for peer in sorted(peers, key=lambda p: (p.started, p.incarnation)):
         before = best.get(peer.island)
-        replaces = peer.phase in ("founder", "ready") or (before and peer.succeeds == before.incarnation)
+        replaces = peer.phase in RUNNING or (before and peer.succeeds == before.incarnation)
         if before is None or before.phase in GONE or replaces:
             best[peer.island] = peer
     return [best[island] for island in sorted(best)]

@@ -37,6 +37,7 @@ from torchtitan_diloco.outer.amendments import amended, differences, differing_v
 from torchtitan_diloco.outer.bootstrap import absent_leader, may_bootstrap
 from torchtitan_diloco.outer.lineage import several_ends
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING
 from torchtitan_diloco.outer.state import OuterState
 
 logger = logging.getLogger(__name__)
@@ -48,7 +49,7 @@ LOOK_S = 0.05  # short, because peers keep training
 
 def holders(peers: View) -> View:
     """The islands that hold the run's state."""
-    return [p for p in peers if p.phase in ("founder", "ready")]
+    return in_phase(peers, *RUNNING)
 
 
 def in_phase(peers: View, *phases: str) -> View:
@@ -57,7 +58,7 @@ def in_phase(peers: View, *phases: str) -> View:
 
 def founders(peers: View) -> View:
     """The islands that wait for a run to be bootstrapped."""
-    return in_phase(peers, "joining", "due")
+    return in_phase(peers, *WAITING)
 
 
 class Rendezvous:
