@@ -48,7 +48,7 @@ class Connection:
     Attributes:
         membership, primary: Set by ``open``.
         overdue: The islands that have held up this island's slots for too long. The slot exchange sets it.
-        received_at: The ``time.monotonic()`` of the latest downloaded chunk of state. The rendezvous sets it.
+        last_received: Returns ``Rendezvous.last_received``. The state transfer sets it.
         excluded: Why this island has left the running islands and must join again, or "".
         is_overdue: Whether that is because of a slot that was held up for too long.
         known: Islands that have been members.
@@ -75,7 +75,7 @@ class Connection:
         self._gave_up_at: float | None = None
         self.links = PeerLinks(cut_s, lambda: self.membership.describe(), self._on_message)
         self.overdue: tuple[int, ...] = ()
-        self.received_at = float("-inf")
+        self.last_received: Callable[[], float] = lambda: float("-inf")
         self.excluded = ""
         self.is_overdue = False
         self._non_primary_since: float | None = None
@@ -193,7 +193,7 @@ class Connection:
         return replace(
             note,
             is_offline=is_offline,
-            is_downloading=time.monotonic() - self.received_at < DOWNLOAD_S,
+            is_downloading=time.monotonic() - self.last_received() < DOWNLOAD_S,
             silent=self.links.silent(),
             overdue=self.overdue,
         )

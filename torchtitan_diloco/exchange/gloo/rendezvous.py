@@ -80,6 +80,9 @@ class Rendezvous:
             counts from the last chunk sent or received.
         is_rolled_back: See ``Connection``. Waits then raise LineageSuperseded.
         connection: Supplies the saved membership and the routes to peers. Without it, every start is a bootstrap.
+
+    Attributes:
+        last_received: The ``time.monotonic()`` of the latest downloaded chunk of state.
     """
 
     def __init__(
@@ -106,8 +109,8 @@ class Rendezvous:
         self._stop = stop
         self._adopted = adopted
         self._note = note
-        self._last_received = float("-inf")
-        self._deadline = Deadline(patience_s, lambda: max(self._last_received, last_served()))
+        self.last_received = float("-inf")
+        self._deadline = Deadline(patience_s, lambda: max(self.last_received, last_served()))
         self._downloader = StateDownloader()
         self._bootstrapping = False
         self._overdue = False  # bootstrapping with fewer islands than configured
@@ -538,14 +541,14 @@ class Rendezvous:
         if source is None:
             return None
         self._bootstrapping = source.phase == "founder"  # then all begin at its step
-        last_received = self._last_received
+        last_received = self.last_received
         try:
             self._check_settings(source, state)
             return self._copy(state, source, whole)
         except (httpx.HTTPError, Unreachable, ValueError) as error:
             drop_tracebacks(error)
             if isinstance(error, ValueError):  # a corrupt state is discarded, so it is no progress
-                self._last_received = last_received
+                self.last_received = last_received
             logger.warning("the state of island %d could not be downloaded: %s", source.island, error)
             if self._stop.is_set() or self._deadline.expired:
                 raise Resumable(f"cannot download the state from island {source.island}: {error}") from error
@@ -587,9 +590,7 @@ class Rendezvous:
 
     def _received(self, nbytes: int) -> None:
         """Record a downloaded chunk. Raises Resumable after a stop request."""
-        self._last_received = time.monotonic()
-        if self._connection:
-            self._connection.received_at = self._last_received
+        self.last_received = time.monotonic()
         if self._stop.is_set():
             raise Resumable("stopped while downloading the run's state")
 

@@ -63,6 +63,7 @@ class StateTransfer:
             lambda: connection.is_rolled_back and not hello.finished,
             connection,
         )
+        connection.last_received = lambda: self.rendezvous.last_received
         if hello.finished:
             # With elastic data, sites may have been added and retired.
             expected = state.leases.islands if state.leases else range(hello.num_islands)
