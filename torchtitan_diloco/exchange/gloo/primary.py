@@ -25,6 +25,14 @@ def has_final_state(peers: Sequence[Peer]) -> bool:
     return any(p.phase in RUNNING and p.note and p.note.has_finished for p in peers)
 
 
+def _has_lost_file(island: int, own: SavedMembership, known: SavedMembership) -> bool:
+    """Whether ``island`` has been a member, but no longer has its ``own`` record of the members.
+
+    It may have admitted any island, so its peers' knowledge replaces that record only when all islands are present.
+    """
+    return not own.islands and island in known.islands
+
+
 class PrimaryComponent:
     """Keeps one island's saved membership. Thread-safe. A change is on the disk before any peer learns of it.
 
@@ -59,32 +67,40 @@ class PrimaryComponent:
     def on_view(self, peers: Sequence[Peer], may_evict: Callable[[Collection[int]], bool]) -> None:
         """Update the members. ``may_evict`` says whether absent members cannot have continued without this island."""
         with self._lock:
-            saved = self.known(peers)
+            known = self.known(peers)
             me = self._me()
-            if not me.is_running and self._needed_to_recall(me.island, self.saved, peers):
+            unheard = self._unheard(known, peers)
+            if not me.is_running and unheard and _has_lost_file(me.island, self.saved, known):
                 return  # its membership stays empty, which tells its peers and its next job
             shown = next((presence(p) for p in peers if p.member == self._hello.member), None)
             if shown is None or shown.phase != me.phase:  # the next view will show the new phase
-                self._save(saved)
+                self._save(known)
                 return
-            # Peers compare themselves with the view. A running island has no rival, and may have committed more since.
-            me = me if me.is_running else shown
-            caught_up = self._standings.get(me.island, me.standing) if me.is_running else me.standing
-            self._standings |= {p.island: presence(p).standing for p in peers}
-            # An island of a release before 0.6.0 admits nobody, so the islands that train with it admit themselves.
-            follows_older = any(p.note is None and p.phase in RUNNING for p in peers)
-            is_founded = not saved.islands and all(p.phase != "founder" for p in peers)
-            if me.is_running and (is_founded or follows_older):
-                saved = saved.admit(me.island, me.site)
-                caught_up = 0
+
             others = [p for p in peers if p.island != me.island]
-            if not me.is_running:
+            if me.is_running:
+                # It keeps committing, so a newcomer only has to reach what the previous view showed of it.
+                caught_up = self._standings.get(me.island, me.standing)
+            else:
+                # Islands that wait or leave are rivals for the membership, so all must compare the same standings.
+                me = shown
+                caught_up = me.standing
                 others = [
                     p
                     for p in others
-                    if not (p.note and self._needed_to_recall(p.island, p.note.saved, peers))
+                    if not (unheard and p.note and _has_lost_file(p.island, p.note.saved, known))
                 ]
+            self._standings |= {p.island: presence(p).standing for p in peers}
+
+            saved = known
+            # An island of a release before 0.6.0 admits nobody, so the islands that train with it admit themselves.
+            follows_older = any(p.note is None and p.phase in RUNNING for p in peers)
+            is_founded = not known.islands and all(p.phase != "founder" for p in peers)
+            if me.is_running and (is_founded or follows_older):
+                saved = saved.admit(me.island, me.site)
+                caught_up = 0
             saved = saved.after_meeting(me, map(presence, others), caught_up)
+
             absent = saved.members - {p.island for p in peers}
             has_seen_them = absent <= self._standings.keys()
             if absent and (follows_older or (has_seen_them and may_evict(absent))):
@@ -95,7 +111,7 @@ class PrimaryComponent:
         """Remove a peer that says it has left. The Lighthouse may form no further quorum before that peer exits."""
         with self._lock:
             if not (self.saved.islands and peer.note and peer.note.saved.islands):
-                return  # see ``_needed_to_recall``
+                return  # see ``_has_lost_file``
             saved = self.known([peer])
             me = self._me()
             if peer.phase == "left" and me.phase in ("ready", "left"):
@@ -142,15 +158,12 @@ class PrimaryComponent:
     def awaited(self, peers: Sequence[Peer]) -> list[int]:
         """Return the islands without which this island may not restart the run."""
         ahead = [p.island for p in peers if p.phase in WAITING and presence(p).standing > self.standing]
-        unheard = self._needed_to_recall(self._hello.island, self.saved, peers)
-        return self.known(peers).awaited_by([self._me()]) or unheard or ahead
+        known = self.known(peers)
+        has_lost_file = _has_lost_file(self._hello.island, self.saved, known)
+        unheard = self._unheard(known, peers) if has_lost_file else []
+        return known.awaited_by([self._me()]) or unheard or ahead
 
-    def _needed_to_recall(self, island: int, own: SavedMembership, peers: Sequence[Peer]) -> list[int]:
-        """Return all absent islands if ``island`` has been a member, but has lost its file.
-
-        It may have admitted any of them, so a stale peer's knowledge cannot replace its ``own``.
-        """
-        known = self.known(peers).islands
-        if own.islands or island not in known:
-            return []
-        return sorted({*known, *range(self._hello.num_islands)} - {p.island for p in peers})
+    def _unheard(self, known: SavedMembership, peers: Sequence[Peer]) -> list[int]:
+        """Return all absent islands, whether or not they are known as members."""
+        islands = {*known.islands, *range(self._hello.num_islands)}
+        return sorted(islands - {p.island for p in peers})
