@@ -189,6 +189,43 @@ def test_a_full_disk_stops_no_island_and_leaves_no_outdated_permission(run, monk
     assert [resumes_alone(run, site) for site in run.sites] == [False, True]
 
 
+def stall_the_disk(run, monkeypatch, seconds):
+    """Delay island 0's writes in their last fsync, when a later job would already read the new file."""
+    write = membership_file.write_whole
+    until = run.clock.now + seconds
+
+    def stall(path, pieces):
+        write(path, pieces)
+        if path.parent.name == "island-0":
+            run.clock.sleep(max(0.0, until - run.clock.now))
+
+    monkeypatch.setattr(membership_file, "write_whole", stall)
+
+
+@pytest.mark.parametrize("run", [4], indirect=True)
+def test_an_island_trains_on_while_its_disk_stalls_and_announces_only_what_is_written(run, monkeypatch):
+    primary = run.sites[0].method.session.transport._connection.primary
+    stall_the_disk(run, monkeypatch, 200)
+    stop(run, run.sites[3])
+    assert training(run) == run.sites[:3]
+    assert primary.note().saved.members == {0, 1, 2, 3}
+    run.run(70)
+    assert primary.note().saved.members == {0, 1, 2}
+
+
+def test_an_island_whose_removal_a_stalled_disk_hides_does_not_train(run, monkeypatch):
+    last, removed = run.sites
+    stall_the_disk(run, monkeypatch, 200)
+    mend = run.network.cut([(1, LIGHTHOUSE)])
+    run.run(40)
+    mend()
+    assert removed not in training(run)
+    run.kill(last)
+    assert training(run, PATIENCE_S + 60) == []
+    run.start_job(last)
+    assert last in training(run, 150)
+
+
 @pytest.mark.parametrize(
     "run, routes, staying",
     [

@@ -200,7 +200,8 @@ class Connection:
 
     def _on_message(self, peer: Peer) -> None:
         self.primary.on_message(peer)
-        if peer.note and peer.note.is_offline and self.membership.is_offline:
+        cannot_have_evicted = peer.note and peer.note.is_offline and not peer.note.is_saving
+        if cannot_have_evicted and self.membership.is_offline:
             self._also_offline.add(peer.island)
 
     def _may_evict(self, absent: Collection[int]) -> bool:
@@ -219,8 +220,10 @@ class Connection:
         self.links.follow([p for p in peers if p.island != self._me.island])
         self.primary.on_view(peers, self._may_evict)
         if self.primary.saved.members <= {p.island for p in peers}:
-            self._gaps_when_complete = self.membership.view_gaps
             self._also_offline = set()
+            # A peer that is saving may have removed this island during a gap, and not have said so yet.
+            if not any(p.note and p.note.is_saving for p in peers):
+                self._gaps_when_complete = self.membership.view_gaps
         is_primary = self.primary.is_primary(peers)
         if is_primary or self.membership.phase != "ready":
             self._non_primary_since = None
@@ -263,7 +266,9 @@ class Connection:
         self.known |= {p.island for p in peers if p.phase == "ready"}
         gone = {p.island for p in peers if p.phase == "left"}
         self._departed = gone | (self._departed - {p.island for p in peers})
-        if is_primary and (epoch := self.membership.next_epoch(peers)) is not None:
+        # After a crash, a file that lacks a newcomer would let this island restart without the newcomer's work.
+        awaits_disk = self.primary.is_saving and not generations.keys() <= set(self.members())
+        if is_primary and not awaits_disk and (epoch := self.membership.next_epoch(peers)) is not None:
             self._epoch = epoch
             logger.info("membership %s: islands %s", epoch.id, list(epoch.islands()))
             self._listener.enter(epoch)

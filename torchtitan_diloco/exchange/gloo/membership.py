@@ -41,6 +41,7 @@ class Note:
         is_downloading: It is receiving the run's state, so a wait for it is no fault.
         silent: See ``PeerLinks.silent``.
         overdue: The islands that have held up its slots for ``island.unmerged_timeout_s``.
+        is_saving: A newer membership than ``saved`` is on its way to the disk, and may lack any island that was absent.
     """
 
     saved: SavedMembership
@@ -51,6 +52,7 @@ class Note:
     is_downloading: bool = False
     silent: dict[int, float] = field(default_factory=dict)
     overdue: tuple[int, ...] = ()
+    is_saving: bool = False
 
 
 @dataclass(frozen=True, slots=True)

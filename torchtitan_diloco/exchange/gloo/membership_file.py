@@ -31,7 +31,7 @@ class MembershipFile:
         self.override = folder and folder.absolute() / OVERRIDE
         self.is_damaged = False
         self._written = SavedMembership()
-        self._has_warned = False
+        self.has_failed = False
 
     def read(self) -> SavedMembership:
         """Return the saved membership, which is empty if the file is missing or damaged. Raises UserError."""
@@ -58,16 +58,16 @@ class MembershipFile:
         try:
             write_whole(self._path, [msgspec.json.encode({"format": FORMAT, "membership": saved}), b"\n"])
         except OSError as error:
-            if not self._has_warned:
+            if not self.has_failed:
                 logger.warning("%s", unwritable(self._path, error))
-            self._has_warned = True
+            self.has_failed = True
             if saved.members - self._written.members:
                 # The old file would let this island restart without the new members. An empty file needs no space.
                 with suppress(OSError):
                     self._path.write_bytes(b"")
         else:
             self._written = saved
-            self._has_warned = False
+            self.has_failed = False
 
     def is_overridden(self) -> bool:
         return self.override is not None and os.path.exists(self.override)

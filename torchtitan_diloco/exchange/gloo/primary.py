@@ -13,6 +13,8 @@ from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
 from torchtitan_diloco.exchange.transport import Hello
 from torchtitan_diloco.outer.saved_membership import RUNNING, WAITING, Presence, SavedMembership
 
+WRITE_S = 1.0  # how long a change waits for the disk before its write continues in the background
+
 
 def presence(peer: Peer) -> Presence:
     if peer.note is None:
@@ -36,6 +38,10 @@ def _has_lost_file(island: int, own: SavedMembership, known: SavedMembership) ->
 class PrimaryComponent:
     """Keeps one island's saved membership. Thread-safe. A change is on the disk before any peer learns of it.
 
+    The quorum thread, the probes and the thread that joins all make changes. A stalled disk must not hold up the first
+    two, or peers would evict a healthy island. So a slow write continues in the background, and the island announces
+    the previous membership meanwhile, with ``Note.is_saving``.
+
     Args:
         phase: Returns the island's present phase, which may be newer than that in a view.
 
@@ -49,17 +55,31 @@ class PrimaryComponent:
         self.standing = standing
         self.file = MembershipFile(hello.folder)
         self.saved = self.file.read()
+        self._announced = self.saved
+        self._no_write = threading.Event()  # clear while a write runs in the background
+        self._no_write.set()
         self._standings: dict[int, int] = {}  # by island, from the latest view that included it
         self._lock = threading.RLock()
         self._is_closed = False
 
+    @property
+    def is_saving(self) -> bool:
+        """Whether a change has yet to reach the disk."""
+        return self.saved != self._announced
+
     def note(self) -> Note:
+        """Return what the island tells its peers. Only an island that is not ready waits for the disk."""
         with self._lock:
-            return Note(self.saved, self.standing, self._hello.site, self._hello.finished)
+            if self._phase() != "ready":
+                # Peers may remove an island that waits or leaves, so they must first learn whom it has removed.
+                self._flush()
+            hello = self._hello
+            return Note(self._announced, self.standing, hello.site, hello.finished, is_saving=self.is_saving)
 
     def close(self) -> None:
         """Ignore later views, because the island's next connection may own the file by then."""
         with self._lock:
+            self._flush()
             self._is_closed = True
 
     # ---- changes ---------------------------------------------------------------------------------------------------
@@ -130,11 +150,31 @@ class PrimaryComponent:
             # The time ranks this takeover above an earlier one that this island has not heard of.
             term = max(self.saved.term + 1, int(time.time()))
             self._save(SavedMembership(term).admit(self._hello.island, self._hello.site))
+            self._flush()  # the user's override is deleted next
 
     def _save(self, saved: SavedMembership) -> None:
-        if not self._is_closed:
+        """Adopt ``saved`` and write it. If an earlier write is still running, a later view writes it."""
+        if self._is_closed:
+            return
+        self.saved = saved
+        needs_write = self.is_saving or self.file.has_failed
+        if needs_write and self._no_write.is_set():
+            self._no_write.clear()
+            threading.Thread(target=self._write, args=(saved,), daemon=True, name="membership-file").start()
+            self._no_write.wait(WRITE_S)
+
+    def _flush(self) -> None:
+        """Wait until all changes are written."""
+        self._no_write.wait()
+        if self.is_saving:
+            self._write(self.saved)
+
+    def _write(self, saved: SavedMembership) -> None:
+        try:
             self.file.write(saved)
-            self.saved = saved
+            self._announced = saved
+        finally:
+            self._no_write.set()
 
     def _me(self) -> Presence:
         return Presence(self._hello.island, self._phase(), self.standing, self._hello.site)
