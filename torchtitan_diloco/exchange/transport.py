@@ -164,6 +164,7 @@ class Hello:
         site: The name of the island's cluster, for messages.
         together: One launcher starts all of the run's islands, so they wait for each other as in a new run.
         lost_checkpoints: If the island's checkpoints are gone, the error to raise rather than supply the run's state.
+        restored_standing: The ``OuterState.standing`` of the checkpoint that this job has loaded, or 0.
     """
 
     island: int
@@ -182,6 +183,7 @@ class Hello:
     site: str = ""
     together: bool = False
     lost_checkpoints: str = ""
+    restored_standing: int = 0
 
     @property
     def member(self) -> Member:

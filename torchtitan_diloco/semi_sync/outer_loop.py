@@ -606,6 +606,7 @@ class OuterLoop(SemiSync):
                 self._initial_state([torch.empty(0, dtype=torch.float32) for _ in self.fragments])
             )
             self.session.state.restore(description["outer"], tensors)
+            self.session.restored_standing = self.session.state.standing
             self.session.wire.restore(tensors)
             self.session.guard.restore(own.get("guard"))
         self.next_slot = int(description["outer"]["slot"])

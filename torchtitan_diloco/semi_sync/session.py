@@ -64,6 +64,7 @@ class Session:
         self.guard = DeltaGuard(setup.config.guard, setup.trace, len(fragments), setup.judges_loss)
         self.outer: OuterState | None = None
         self.transport: Transport | None = None
+        self.restored_standing = 0  # of the checkpoint that this job has loaded
         self.rejoins = -1
         self.requests = RollbackRequests(setup.trace.folder)
         self._is_rejoining = False
@@ -123,6 +124,7 @@ class Session:
             site=setup.site,
             together=setup.starts_together and not self.rejoins,
             lost_checkpoints="" if self.state.slot else setup.lost_checkpoints(),
+            restored_standing=self.restored_standing,
         )
         began = time.monotonic()
         try:

@@ -133,6 +133,18 @@ def test_the_last_island_saves_once_it_is_alone_and_so_resumes_after_a_kill(run)
     assert resumes_alone(run, run.sites[0])
 
 
+@pytest.mark.parametrize("run", [3], indirect=True)
+def test_a_resumed_island_saves_only_if_a_peer_has_left_with_more_than_its_checkpoint(run):
+    stale, _, last = run.sites
+    for site in run.sites:
+        stop(run, site)
+    for site in (last, stale):
+        saved = site.checkpoint_step
+        run.start_job(site)
+        assert site in training(run)
+        assert (site.checkpoint_step > saved) == (site is stale)
+
+
 def test_a_last_island_that_is_killed_before_that_save_takes_the_newer_checkpoint_of_its_peer(run):
     last, peer = run.sites
     last.method.setup.request_checkpoint = lambda: None

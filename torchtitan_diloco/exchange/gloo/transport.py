@@ -53,7 +53,7 @@ class GlooTransport(Transport):
         self._left = False
         self._budget = self._generation = 0  # of the published state
         self._steps = 0  # of the run
-        self._saved_standing = 0.0  # the island has been asked to save at least this much
+        self._saved_standing = 0.0  # the island has saved, or has been asked to save, at least this much
 
     def join(self, hello: Hello, state: OuterState) -> Joined:
         slots = self._slots
@@ -64,7 +64,7 @@ class GlooTransport(Transport):
         server.on_probe = self._connection.links.answer
         self._steps = hello.clock.steps if hello.clock else 0
         # Islands that start together find the newest checkpoint among them.
-        self._saved_standing = math.inf if hello.together else 0
+        self._saved_standing = math.inf if hello.together else hello.restored_standing
         self._states.serve(server, state, hello.step)
         if hello.finished:
             self._connection.retire()
