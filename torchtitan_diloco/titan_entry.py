@@ -4,7 +4,6 @@ That calls a config function, applies its flags to the result, and calls ``build
 exit, so ``build`` hands the process to the `IslandProcess` that also runs ``torchtitan_diloco.train``.
 """
 
-import json
 import os
 import re
 import sys
@@ -12,7 +11,7 @@ import traceback
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from copy import deepcopy
-from dataclasses import asdict, dataclass, field, fields, is_dataclass
+from dataclasses import dataclass, field, fields
 from operator import attrgetter
 from pathlib import Path
 from typing import Annotated, Any
@@ -54,8 +53,7 @@ class Origin:
 
     def load(self, changes: Mapping[str, Any]) -> Resolved:
         """Load and check the file, with the settings and then ``changes`` on top. Raises UserError."""
-        overrides = [f"--{key}={_as_text(value)}" for key, value in {**self.settings, **changes}.items()]
-        return load_config(self.file, overrides).with_model()
+        return load_config(self.file, {**self.settings, **changes}).with_model()
 
 
 @dataclass(kw_only=True, slots=True)
@@ -188,10 +186,3 @@ def _values(config: Any) -> dict[str, Any]:
             with suppress(AttributeError):
                 values[key] = attrgetter(f"{_SECTIONS.get(section, section)}.{rest}")(config)
     return values
-
-
-def _as_text(value: Any) -> str:
-    """Write a value as on the command line."""
-    if isinstance(value, list | tuple):
-        return json.dumps(value, default=lambda item: asdict(item) if is_dataclass(type(item)) else str(item))
-    return str(value)

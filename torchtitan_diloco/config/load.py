@@ -1,7 +1,7 @@
 """Load a TOML file and command-line overrides into a `RunConfig`, reporting all errors at once."""
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -24,7 +24,7 @@ from torchtitan_diloco.config.parsing.options import (
     default_options,
     suggest_options,
 )
-from torchtitan_diloco.config.parsing.overrides import parse_overrides, take_config_file
+from torchtitan_diloco.config.parsing.overrides import as_arguments, parse_overrides, take_config_file
 from torchtitan_diloco.config.parsing.reader import Reader
 from torchtitan_diloco.config.parsing.toml_lines import Path as KeyPath
 from torchtitan_diloco.config.parsing.toml_lines import key_lines
@@ -50,7 +50,9 @@ _ADDING = ("slurm.directives", "slurm.setup")
 _SOURCES, _SHARED = "data.sources", "data.shared"
 
 
-def load_config(path: str | Path, overrides: Sequence[str] = (), *, needs_plugins: bool = True) -> Resolved:
+def load_config(
+    path: str | Path, overrides: Mapping[str, Any] | Sequence[str] = (), *, needs_plugins: bool = True
+) -> Resolved:
     """Load and check one file, with command-line settings on top.
 
     Of a file with [[islands]], ``--island.id N`` among the overrides picks the settings of island N. Values come from the
@@ -58,9 +60,9 @@ def load_config(path: str | Path, overrides: Sequence[str] = (), *, needs_plugin
     order. All islands of the file are checked.
 
     Args:
-        path: TOML file. In its paths ``~`` and variables are expanded (see `parsing.expansion`); relative paths stay
+        path: TOML file. In its paths ``~`` and variables are expanded; relative paths stay
             relative to the working directory.
-        overrides: Arguments such as ``["--training.steps", "10", "--debug.deterministic"]``; they win over the file.
+        overrides: Settings that win over the file, as ``{"training.steps": 10}`` or ``["--training.steps", "10"]``.
         needs_plugins: False accepts an outer optimizer or a transport that is not installed, without its options.
 
     Raises:
@@ -68,7 +70,7 @@ def load_config(path: str | Path, overrides: Sequence[str] = (), *, needs_plugin
     """
     loader = _Loader(str(path))
     loader.read_file()
-    loader.read_command_line(overrides)
+    loader.read_command_line(as_arguments(overrides))
     loader.settle_islands()
     loader.settle_outer_step()
     loader.settle_options(needs_plugins)

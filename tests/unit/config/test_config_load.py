@@ -330,3 +330,33 @@ def test_each_setting_that_has_no_effect_without_an_exchange_is_named(tmp_path: 
 def test_an_error_keeps_its_problems_in_another_process():
     copy = pickle.loads(pickle.dumps(ConfigError(["first", "second"])))  # noqa: S301
     assert (copy.problems, str(copy)) == (["first", "second"], "first\nsecond")
+
+
+def test_a_dictionary_of_overrides_means_what_the_file_would(tmp_path: Path) -> None:
+    text = "training.steps = 300\noptimizer.lr = 1e-5\ncheckpoint.enable = true\n"
+    text += 'data.sources = [{ path = "a,b" }]\njob.description = "--x=y"'
+    written = load(tmp_path, text).config
+    file = load(tmp_path, "debug.seed = 1").path
+    overrides = {
+        "training.steps": 300,
+        "optimizer": {"lr": 1e-5},
+        "checkpoint.enable": True,
+        "data.sources": [{"path": Path("a,b")}],
+        "job.description": "--x=y",
+        "debug.seed": None,
+    }
+    assert load_config(file, overrides).config == written
+
+
+@pytest.mark.parametrize(
+    "overrides, message",
+    [
+        ({"training.step": 1}, "did you mean"),
+        ({"training.steps": 1.5}, "must be an integer"),
+        ("--training.steps 1", "give a dictionary"),
+        (["--training.steps", 1], "give a dictionary"),
+    ],
+)
+def test_wrong_overrides_from_python_are_explained(tmp_path: Path, overrides, message: str) -> None:
+    with pytest.raises(UserError, match=message):
+        load_config(load(tmp_path, "").path, overrides)

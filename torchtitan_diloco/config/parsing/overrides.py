@@ -1,7 +1,9 @@
 """Command-line settings: ``--section.key value``, ``--section.key=value``, ``--flag``, ``--no-section.flag``."""
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, is_dataclass
+from typing import Any
 
 from torchtitan_diloco.config.parsing.suggestions import unknown_key
 from torchtitan_diloco.config.schema.fields import keys, schema_name, sections
@@ -46,6 +48,33 @@ def take_config_file(argv: Sequence[str]) -> tuple[str, list[str]]:
     if len(files) > 1:
         raise UserError(f"command line: --job.config_file is given {len(files)} times; give it once")
     return files[0], rest
+
+
+def as_arguments(overrides: Mapping[str, Any] | Sequence[str], prefix: str = "") -> list[str]:
+    """Write a dictionary of settings as command-line arguments. Its keys may be dotted, nested or both.
+
+    A list of arguments is returned unchanged. Raises UserError for anything else.
+    """
+    if not isinstance(overrides, Mapping):
+        if (overrides and isinstance(overrides, str)) or not all(isinstance(word, str) for word in overrides):
+            raise UserError(
+                'overrides: give a dictionary such as {"training.steps": 10}, or a list of strings'
+            )
+        return list(overrides)
+    arguments = []
+    for key, value in overrides.items():
+        if isinstance(value, Mapping):
+            arguments += as_arguments(value, f"{prefix}{key}.")
+        else:
+            arguments.append(f"--{prefix}{key}={_as_text(value)}")
+    return arguments
+
+
+def _as_text(value: Any) -> str:
+    """Write a value as on the command line."""
+    if isinstance(value, list | tuple):
+        return json.dumps(value, default=lambda item: asdict(item) if is_dataclass(type(item)) else str(item))
+    return str(value)
 
 
 def parse_overrides(argv: Sequence[str]) -> Iterator[Override]:
