@@ -4,7 +4,7 @@ import json
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import tyro
 
@@ -14,7 +14,10 @@ from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.validation.held_out import overlap_warnings
 from torchtitan_diloco.errors import UserError
-from torchtitan_diloco.observe.scores import combined, describe, scores, source_fields, with_perplexity
+from torchtitan_diloco.observe.scores import Score, combined, describe, scores, source_fields, with_perplexity
+
+if TYPE_CHECKING:
+    from torchtitan_diloco.export.checkpoints import Checkpoint
 
 
 @dataclass(kw_only=True, slots=True)
@@ -50,9 +53,8 @@ class Eval:
 PARSER = Parser[Eval]("eval", Eval)
 
 
-def main(argv: list[str]) -> int:
-    """Returns 0. Raises UserError."""
-    options, _ = PARSER.parse(argv)
+def measure(options: Eval) -> tuple["Checkpoint", dict[str, Score]]:
+    """Select a checkpoint, and return it with its score on each source. Raises UserError."""
     for flag, count in (("--sequences", options.sequences), ("--batch-size", options.batch_size)):
         if count is not None and count < 1:
             raise UserError(f"{flag}: must be at least 1, not {count}")
@@ -74,7 +76,13 @@ def main(argv: list[str]) -> int:
         print(f"warning: {warning}", file=sys.stderr)
     from torchtitan_diloco.export.evaluate import evaluate_sources
 
-    sources = evaluate_sources(chosen, config, data, options.batch_size, options.sequences)
+    return chosen, evaluate_sources(chosen, config, data, options.batch_size, options.sequences)
+
+
+def main(argv: list[str]) -> int:
+    """Returns 0. Raises UserError."""
+    options, _ = PARSER.parse(argv)
+    chosen, sources = measure(options)
     loss, tokens = combined(sources.values())
     if options.json:
         where = {"island": chosen.island, "step": chosen.step, "checkpoint": str(chosen.folder)}

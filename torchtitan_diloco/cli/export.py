@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import tyro
 
+from torchtitan_diloco.checkpoint.commit_marker import SEAL
 from torchtitan_diloco.checkpoint.milestones import FOLDER, is_milestone
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, shown, shown_as_output
 from torchtitan_diloco.cli.sources import is_run_file, run_folders
@@ -39,7 +40,10 @@ class Export:
     """The run's folder or TOML file, the folder of its hub, or the folder of one milestone."""
     to: Annotated[Path, shown_as_output("FOLDER"), Also("--to")]
     """The folder to create. It appears only when the export is complete."""
-    format: Literal["dcp", "hf", "safetensors"]
+    format: Annotated[
+        Literal["dcp", "hf", "safetensors"] | None,
+        shown("{dcp,hf,safetensors}", "hf if that holds the whole model, otherwise safetensors"),
+    ] = None
     """`dcp` writes a TorchTitan checkpoint. `hf` writes a Hugging Face model folder with the tokenizer. `safetensors` is
     like `hf`, but keeps TorchTitan's tensor names.
     """
@@ -76,6 +80,14 @@ def _config_file(run: Path, file: Path | None, required: bool) -> Path:
     return file
 
 
+def _is_export(folder: Path) -> bool:
+    """Return whether a folder holds weights in one of the `FORMATS`, and is not part of a run."""
+    has_weights = any(folder.glob("model*.safetensors")) or (folder / ".metadata").is_file()
+    return has_weights and not (
+        is_milestone(folder) or (folder / SEAL).exists() or any(folder.glob("island-*"))
+    )
+
+
 def select(
     run: Path, file: Path | None, island: int | None, step: int | None, hub: bool
 ) -> tuple["Checkpoint", RunConfig]:
@@ -84,6 +96,11 @@ def select(
         run, given = run_folders(run, island)[0], run
         if file is None and not (run / "config.toml").is_file():  # which also has the overrides
             file = given
+    if _is_export(run):
+        raise UserError(
+            f"RUN: {run} holds an exported model, without the run's settings and held-out data; give the run's TOML "
+            "file or its folder, <job.dump_folder>/<job.name>. `eval` measures the same parameters that `export` writes"
+        )
     has_file = _config_file(run, file, required=file is not None).is_file()
     config = run_config(run, file) if has_file else RunConfig()
     from torchtitan_diloco.export.checkpoints import newest
@@ -113,7 +130,8 @@ def main(argv: list[str]) -> int:
     print(f"reading {chosen.describe()}", flush=True)
     with interruptible():
         done = export(chosen, config, to, options.format, options.dtype)
-    print(f"{to}: {size(done.bytes)}, {options.dtype}; {FORMATS[options.format].format(to.absolute())}")
+    assert done.format is not None
+    print(f"{to}: {size(done.bytes)}, {options.dtype}; {FORMATS[done.format].format(to.absolute())}")
     if done.for_transformers:
         print(f'transformers: AutoModelForCausalLM.from_pretrained("{to.absolute()}")')
     for note in done.notes:

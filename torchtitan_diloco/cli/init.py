@@ -1,19 +1,26 @@
 """``torchtitan-diloco init``: write a starting TOML file from a bundled recipe."""
 
+import os
+import re
 import shlex
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
+import tomli_w
 import tyro
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.cli.arguments import Parser, shown, shown_as_output
+from torchtitan_diloco.config.parsing.expansion import as_written
 from torchtitan_diloco.errors import UserError
 
 RECIPES = Path(assets.__file__).parent / "configs"
 """Links to the files in train_configs/. The first line of each is a comment with the command that runs it."""
+
+BUNDLED_TEXT = 'prepare_from = "bundled:kjv"'
+"""The setting that --text replaces."""
 
 DEFAULT_RECIPE = "quickstart"
 FIRST_RECIPES = (
@@ -36,6 +43,8 @@ class InitOptions:
     """Name of the recipe to copy."""
     output: Annotated[Path | None, shown_as_output("FILE", "RECIPE.toml")] = None
     """The file to create. An existing file is never overwritten."""
+    text: Annotated[str | None, shown("PATH", "the recipe's own data")] = None
+    """Train on this text, JSONL, CSV or Parquet file, or on a folder of them. The first run tokenizes the text."""
     list: tyro.conf.FlagCreatePairsOff[bool] = False
     """List the recipes and exit."""
 
@@ -56,29 +65,69 @@ def main(argv: list[str]) -> int:
         UserError: The recipe is unknown, or the output file exists or cannot be written.
     """
     options, _ = PARSER.parse(argv)
-    known = recipes()
     if options.list:
-        if options.recipe is not None or options.output is not None:
-            raise UserError("--list writes no file; use it without RECIPE and --output")
+        if options.recipe is not None or options.output is not None or options.text is not None:
+            raise UserError("--list writes no file; use it without RECIPE, --output and --text")
+        known = recipes()
         width = max(map(len, known))
         for name, text in known.items():
             print(f"{name:<{width}}  {tomllib.loads(text)['job']['description']}")
         return 0
 
     name = DEFAULT_RECIPE if options.recipe is None else options.recipe.removesuffix(".toml")
-    if name not in known:
-        raise UserError(f'RECIPE: unknown recipe "{name}"; choose one of {", ".join(known)}')
     output = options.output or Path(f"{name}.toml")
-    if not str(output).isprintable():  # The path goes into a TOML comment.
-        raise UserError(f"--output: {str(output)!r} contains an unprintable character; choose another name")
-    text = known[name].replace(f"train_configs/{name}.toml", shlex.quote(str(output)))
-    _create(output, text)
-    command = text.partition("\n")[0].removeprefix("# ")
+    toml = starting_file(name, output, options.text)
+    create(output, toml)
+    command = toml.partition("\n")[0].removeprefix("# ")
     print(f"Wrote {output}. Review its settings, then run:\n\n  {command}")
     return 0
 
 
-def _create(path: Path, text: str) -> None:
+def starting_file(recipe: str, output: Path, text: str | None) -> str:
+    """Return what `init` writes to ``output``. ``text`` is the path of the user's text, if any. Raises UserError."""
+    known = recipes()
+    if recipe not in known:
+        raise UserError(f'RECIPE: unknown recipe "{recipe}"; choose one of {", ".join(known)}')
+    if not str(output).isprintable():  # The path goes into a TOML comment.
+        raise UserError(f"--output: {str(output)!r} contains an unprintable character; choose another name")
+    replacements = {f"train_configs/{recipe}.toml": shlex.quote(str(output))}
+    if text is not None:
+        if BUNDLED_TEXT not in known[recipe]:
+            raise UserError(
+                f'--text: the recipe "{recipe}" does not tokenize text on first use; choose one that does, such as '
+                f"{DEFAULT_RECIPE}, or leave out --text and name your data in the file"
+            )
+        replacements[BUNDLED_TEXT] = _text_setting(text)
+        replacements["the bundled text"] = "your text"
+        # The corpus is named after the run, so that runs on different texts can share a folder.
+        replacements["data/kjv-"] = "data/{}-".format(re.sub(r"[^\w-]", "_", output.stem))
+    # Replace in one pass, so that nothing inside the user's paths is replaced again.
+    return re.sub("|".join(map(re.escape, replacements)), lambda found: replacements[found[0]], known[recipe])
+
+
+def _text_setting(text: str) -> str:
+    """Return the TOML setting that names the user's text. Raises UserError unless its first document can be read."""
+    from torchtitan_diloco.data.preparing.documents import DocumentReader
+    from torchtitan_diloco.data.preparing.sources import named_files
+
+    if not text or not text.isprintable():
+        raise UserError(f"--text: give the path of a file or folder, not {text[:60]!r}")
+    text = os.path.expanduser(text)
+    _, first = next(named_files([text], "--text"))
+    if not first.is_file():
+        raise UserError(f"--text: there is no file or folder {text}")
+    try:
+        with DocumentReader(first, text_key="text", setting="--text") as reader:
+            next(reader.pieces(), None)
+    except UserError as error:
+        raise UserError(
+            f"{error}\nIf the input needs options, make a corpus with `torchtitan-diloco data prepare`, and name "
+            "that corpus in data.sources"
+        ) from error
+    return tomli_w.dumps({"prepare_from": as_written(text)}).strip()
+
+
+def create(path: Path, text: str) -> None:
     """Write a new file, and leave no partial file behind if that fails."""
     try:
         path.touch(exist_ok=False)

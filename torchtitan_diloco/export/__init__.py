@@ -35,12 +35,16 @@ class Exported:
     for_transformers: bool = False
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    format: Format | None = None
 
 
-def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dtype: Dtype) -> Exported:
+def export(
+    checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format | None, dtype: Dtype
+) -> Exported:
     """Write the global parameters in ``checkpoint`` atomically to the new folder ``to``.
 
     The model and the tokenizer are those of the checkpoint's record. Without one, they come from ``config``.
+    Without a ``form``, the format is "hf" if that holds the whole model, and otherwise "safetensors".
 
     Raises:
         UserError: The checkpoint is damaged or does not match ``config``, or the write fails.
@@ -55,6 +59,12 @@ def export(checkpoint: Checkpoint, config: RunConfig, to: Path, form: Format, dt
     trained, kind = TrainedModel.of(checkpoint, config), getattr(torch, dtype)
     done = Exported(0, notes=trained.notes(config))
     model, config, chat = trained.model, trained.config, trained.identity.get("training.chat_encoding")
+    if form is None and not model.fits_hf():
+        form = "safetensors"
+        done.notes.append(
+            "the format is safetensors, because --format hf cannot hold every tensor of this model"
+        )
+    done.format = form = form or "hf"
     if form == "hf" and (
         chat == EARLIER or (not trained.identity and not config.data.sources and chat_file(config.training))
     ):

@@ -131,6 +131,10 @@ class BlankModel:
             )
         return self.spec.state_dict_adapter(self.spec.model, None)
 
+    def fits_hf(self) -> bool:
+        """Return whether Hugging Face's format has a name for every tensor of the model."""
+        return self.spec.state_dict_adapter is not None and not any(self.without_hf_name())
+
     def without_hf_name(self) -> tuple[list[str], list[str]]:
         """Parameters, and buffers, that the adapter leaves out."""
         buffers = {name for name, _ in self._model.named_buffers()}

@@ -83,3 +83,31 @@ def test_version_matches_the_package_metadata(capsys):
     version = pkgutil.resolve_name(source["attr"])
     assert dispatch(["--version"]) == 0
     assert capsys.readouterr().out == f"torchtitan-diloco {version}\n"
+
+
+@pytest.mark.parametrize("recipe", ["quickstart", "streaming"])
+@pytest.mark.parametrize("name", ["notes.txt", '"$HOME" \\1 [é] #.txt', "the bundled text"])
+def test_text_replaces_the_source_and_nothing_else(recipe, name):
+    Path(name).write_text("Some words.")
+    assert dispatch(["init", recipe, "--text", name]) == 0
+    expected = load_config(REPO / "train_configs" / f"{recipe}.toml").config
+    expected.data.sources[0].path = f"outputs/data/{recipe}-bpe2048-128"
+    expected.data.sources[0].prepare_from = name
+    assert load_config(f"{recipe}.toml").config == expected
+
+
+@pytest.mark.parametrize(
+    "arguments, message",
+    [
+        (["--text", "absent.txt"], "no file or folder absent.txt"),
+        (["--text", "two\nlines"], "give the path"),
+        (["--text", "rows.jsonl"], "body"),
+        (["llama3_8b", "--text", "rows.jsonl"], "does not tokenize text"),
+        (["--list", "--text", "rows.jsonl"], "writes no file"),
+    ],
+)
+def test_unusable_text_is_refused_before_a_file_is_written(arguments, message, capsys):
+    Path("rows.jsonl").write_text('{"body": "Some words."}\n')
+    assert dispatch(["init", *arguments]) == 2
+    assert message in capsys.readouterr().err
+    assert not list(Path().glob("*.toml"))

@@ -408,3 +408,23 @@ def test_experts_that_torchtitan_does_not_know_at_hugging_face_are_not_lost_in_s
     monkeypatch.setattr(BlankModel, "without_hf_name", lambda self: lost["qwen3"])
     assert small.export(tmp_path / "out", "--format", "hf") == 0
     assert "note: without layers.0.moe.expert_bias_E and 1 more, which Hugging" in capsys.readouterr().out
+
+
+def test_the_default_format_is_hf_unless_that_would_lose_a_tensor(
+    small: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert small.export(tmp_path / "whole") == 0
+    assert (tmp_path / "whole" / "config.json").is_file()
+    monkeypatch.setattr(BlankModel, "without_hf_name", lambda self: ([], ["expert_bias"]))
+    assert small.export(tmp_path / "other") == 0
+    assert "the format is safetensors" in capsys.readouterr().out
+    assert "tok_embeddings.weight" in (tmp_path / "other" / "model.safetensors.index.json").read_text()
+
+
+@pytest.mark.parametrize("form", ["dcp", "hf", "safetensors"])
+def test_eval_of_an_export_asks_for_the_run(
+    small: Run, form: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert small.export(tmp_path / "model", "--format", form) == 0
+    assert cli.dispatch(["eval", str(tmp_path / "model")]) == 2
+    assert "holds an exported model" in capsys.readouterr().err
