@@ -100,6 +100,7 @@ class TokenAccount:
                     error,
                 )
         self._logged = self.counts().lost
+        self._first_generation = self._stored.generation or 0
 
     @property
     def fragments(self) -> Sequence[FragmentAccount]:
@@ -150,6 +151,8 @@ class TokenAccount:
 
     def retain(self, index: int, tokens: int, cause: Cause) -> None:
         """Count all but ``tokens`` of a fragment's pending tokens as lost."""
+        if cause == "rollback" and not self._is_open and self._stored.generation == self._first_generation:
+            return  # an island without its checkpoint follows an old rollback again; ``open`` has the real cause
         excess = self.pending(index) - tokens
         if excess > 0:
             lost = self.fragments[index].lost
