@@ -104,6 +104,8 @@ OPTIONAL: dict[str, dict[str, Check]] = {
         "weighting": TEXT,
         "deadline": maybe(SECONDS),
         "jobs_left": maybe(WHOLE),
+        "run_steps": maybe(POSITIVE),
+        "last_step": maybe(POSITIVE),
     },
     "alert": {"source": TEXT},
     "outlier": {"norm": SECONDS},

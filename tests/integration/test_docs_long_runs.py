@@ -60,7 +60,7 @@ def test_the_monitoring_commands_show_the_runs_and_reach_both_receivers(long_run
         assert [event for event, _ in hook.events(1)] == ["test"]
 
     assert "arrive here" in (tmp_path / "inbox").read_text()
-    assert "token share" in output["torchtitan-diloco status outputs/long"]
+    assert "long: finished, 100% of" in output["torchtitan-diloco status outputs/long"]
     assert '"rollback"' in output.of("--json") and output.of("--check") == ""
     assert {"long", "anneal"} <= set(re.findall(r"\w+", (folder / "report.csv").read_text()))
 

@@ -18,10 +18,15 @@ from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.comparison import Comparison
 from torchtitan_diloco.observe.views.page import render
 from torchtitan_diloco.observe.views.tables import printable
-from torchtitan_diloco.observe.views.terminal import grids, warning_lines, wide_console
+from torchtitan_diloco.observe.views.terminal import brief_grid, warning_lines, wide_console
 
 POINTS = 4096
 HTML = (".html", ".htm")
+BRIEF = (
+    "run", "held_out_loss", "training_loss", "tokens", "wall_s", "time_to_loss_s", "bytes_sent", "faults", "stall_share",
+    "method",
+)  # fmt: skip
+"""The columns for the terminal, the most important first. The files have all of them."""
 
 
 @dataclass(kw_only=True, slots=True)
@@ -72,12 +77,13 @@ def main(argv: list[str]) -> int:
     if options.csv:
         for suffix, text in comparison.csv_files().items():
             write("--csv", options.csv.with_stem(options.csv.stem + suffix), text)
-    console, table, sources = wide_console(), comparison.decision(), comparison.sources()
+    console = wide_console()
+    table = comparison.decision()
     console.print(
         Group(
-            *grids(table.columns, table.rows, console.width),
+            *brief_grid(table, console.width, BRIEF),
             table.caption,
-            *(grids(sources.columns, sources.rows, console.width) if sources.rows else ()),
+            *brief_grid(comparison.sources(), console.width),
             *warning_lines([*map(printable, skipped), *comparison.warnings()]),
         )
     )

@@ -20,18 +20,21 @@ from torchtitan_diloco.observe.summary.model import Run
 from torchtitan_diloco.observe.views.alerts import KINDS, alert_line
 from torchtitan_diloco.observe.views.status import run_status
 from torchtitan_diloco.observe.views.tables import printable
+from torchtitan_diloco.observe.views.verdict import out_of_date
 
 BIND = "127.0.0.1:29530"
 
 
 @dataclass(kw_only=True, slots=True)
 class Status(SourceOptions):
-    """Show the state, progress and health of each island. The run is not modified."""
+    """Show a run's state, progress and time left, and the health of each island. The run is not modified."""
 
     run: Annotated[str, tyro.conf.Positional, shown("RUN")]
     """The run's folder or TOML file, or its hub's URL."""
     more: Annotated[tuple[str, ...], tyro.conf.Positional, shown("RUN...", "none")] = ()
     """The folders of the same run at other sites."""
+    details: tyro.conf.FlagCreatePairsOff[bool] = False
+    """Show every figure of the islands, with their token accounts and their held-out loss on each source."""
     check: tyro.conf.FlagCreatePairsOff[bool] = False
     """Print only the active alerts, and exit with 1 if there are any. Use this from cron."""
     ignore: Annotated[tuple[str, ...], shown("KIND...", "none")] = ()
@@ -62,6 +65,8 @@ def main(argv: list[str]) -> int:
         raise UserError("--bind needs --serve")
     if options.check and (options.serve or options.watch):
         raise UserError("--check cannot be combined with --watch or --serve; run a second command")
+    if options.details and (options.check or options.json or options.serve):
+        raise UserError("--details cannot be combined with --check, --json or --serve; remove it")
     if options.ignore and not options.check:
         raise UserError("--ignore needs --check")
     options.reject_unused(runs := [options.run, *options.more], options.serve)
@@ -77,7 +82,7 @@ def main(argv: list[str]) -> int:
             for status in updates:
                 print(json.dumps(status), flush=True)
         else:
-            show(updates, in_place=options.watch and sys.stdout.isatty())
+            show(updates, in_place=options.watch and sys.stdout.isatty(), details=options.details)
     return 0
 
 
@@ -102,17 +107,18 @@ def follow(status: dict[str, Any], read: Callable[[], Run], interval_s: float) -
         try:
             status = run_status(read())
         except UserError as error:
-            status = status | {"warnings": [f"these figures are out of date: {error}"]}
+            warning = f"these figures are out of date: {error}"
+            status = status | {"warnings": [warning], "verdict": out_of_date(status["verdict"])}
         yield status
 
 
-def show(updates: Iterator[dict[str, Any]], in_place: bool) -> None:
+def show(updates: Iterator[dict[str, Any]], in_place: bool, *, details: bool = False) -> None:
     from rich.live import Live
 
     from torchtitan_diloco.observe.views.terminal import status_screen, wide_console
 
     console = wide_console()
-    screens = (status_screen(status, console.width) for status in updates)
+    screens = (status_screen(status, console.width, details=details) for status in updates)
     if in_place:
         with Live(console=console, auto_refresh=False) as live:
             for screen in screens:

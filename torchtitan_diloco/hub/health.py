@@ -1,4 +1,4 @@
-"""The hub's own report: its disk, its certificate, its backlog, its latest merge and its crashes."""
+"""The hub's own report: its disk, its certificate, its backlog, its latest merge and its outages."""
 
 import logging
 import shutil
@@ -25,6 +25,8 @@ EXPIRY_S = 14 * 86400.0
 """Notice of a certificate's expiry; a third of its lifetime if that is less."""
 CRASH_S = 60.0
 """A crash is an alert until the next hub has committed a slot, or has run for this long."""
+FROZEN_S = 10.0
+"""A hub that answers no request for this long has an outage."""
 NOTICE_S = 3600.0
 """A dropped amendment is an alert until the next request, or for this long. So is the loss of the hub's state."""
 WHILE_RUNNING = ("mirror", "hub_behind")
@@ -41,10 +43,15 @@ class HubHealth:
     ) -> None:  # fmt: skip
         self._backlog, self._spools = backlog, spools
         self._run, self._folder, self._cert, self._now = run, folder, cert, now
-        before = (load_hub_report(folder) if folder else None) or HubReport(now(), running=False)
+        stored = load_hub_report(folder) if folder else None
+        before = stored or HubReport(now(), running=False)
         self._crashes = before.crashes
+        self._pauses = before.pauses
+        outage = Outage(before.at, max(0.0, now() - before.at))
         if before.running:
-            self._crashes = [*before.crashes, Outage(before.at, max(0.0, now() - before.at))][-POINTS:]
+            self._crashes = [*before.crashes, outage][-POINTS:]
+        elif stored:
+            self._pauses = [*before.pauses, outage][-POINTS:]
         self._returned_at = now() if before.running else None
         self._merged_at = None if before.merge_age_s is None else before.at - before.merge_age_s
         self._turn = run.state.turn if run.state else 0
@@ -62,7 +69,12 @@ class HubHealth:
         now = self._now()
         age_s = None if self._merged_at is None else max(0.0, now - self._merged_at)
         alerts = {kind: text for kind, text in self._alerts.items() if running or kind not in WHILE_RUNNING}
-        return HubReport(now, running, alerts, age_s, self._crashes, __version__)
+        return HubReport(now, running, alerts, age_s, self._crashes, __version__, self._pauses)
+
+    def note_delay(self, seconds: float) -> None:
+        """Record an outage if the event loop has just run a timer so late that the hub must have been frozen."""
+        if seconds > FROZEN_S:
+            self._pauses = [*self._pauses, Outage(self._now() - seconds, seconds)][-POINTS:]
 
     def check(self, running: bool = True) -> None:
         """Look at the disk and the certificate, and store the report. Blocks. Raises OSError."""

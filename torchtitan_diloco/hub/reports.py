@@ -250,7 +250,9 @@ class Reports:
 
     async def _keep_watching(self) -> None:
         while True:
+            began = time.monotonic()
             await asyncio.sleep(SCAN_S)
+            self._health.note_delay(time.monotonic() - began - SCAN_S)
             self._watch()
 
     def _watch(self) -> None:

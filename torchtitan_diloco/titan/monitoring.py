@@ -7,10 +7,12 @@ from typing import Any
 from torchtitan_diloco import __version__
 from torchtitan_diloco.config.parsing.times import epoch_seconds
 from torchtitan_diloco.config.schema.outer import merge_weight
+from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.exchange.hub_client.reporter import Reporter
 from torchtitan_diloco.net.report_sender import has_hub
 from torchtitan_diloco.observe.events import JOBS_LEFT, Trace
 from torchtitan_diloco.outer.quorum import Member
+from torchtitan_diloco.outer.slots import own_steps
 from torchtitan_diloco.titan.trainer_config import IslandTrainerConfig
 
 
@@ -20,6 +22,9 @@ def site_name(config: IslandTrainerConfig) -> str:
 
 def start_fields(config: IslandTrainerConfig) -> dict[str, Any]:
     """Return the fields of the `start` event."""
+    steps = None if config.token_budget else config.training.steps
+    has_slots = method_traits(config.semi_sync.method).has_slots
+    own_sync_every = config.island.own_sync_every if has_slots else None
     return {
         "method": config.semi_sync.method,
         "num_islands": config.semi_sync.num_islands,
@@ -34,6 +39,8 @@ def start_fields(config: IslandTrainerConfig) -> dict[str, Any]:
         "weighting": merge_weight(config.semi_sync.merge, config.semi_sync.outer),
         "deadline": epoch_seconds(os.environ.get("SLURM_JOB_END_TIME", "")),
         "jobs_left": int(jobs) if (jobs := os.environ.get(JOBS_LEFT, "")).isdecimal() else None,
+        "run_steps": steps,
+        "last_step": steps and own_steps(steps, config.semi_sync.sync_every, own_sync_every),
     }
 
 

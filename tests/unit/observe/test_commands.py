@@ -117,6 +117,7 @@ def test_watch_survives_an_outage_and_ends_with_the_run(capsys, monkeypatch):
     [
         ("status nowhere", "has no island-N"),
         ("status run --interval 0", "--interval"),
+        ("status run --details --json", "--details"),
         ("status run --serve --json", "--serve"),
         ("status run --serve --bind 8080", "HOST:PORT"),
         ("status run --serve --bind 0.0.0.0:0", "--token-file"),

@@ -55,6 +55,6 @@ def test_an_outage_and_the_merges_of_other_islands_do_not_count(tmp_path, capsys
     stream(log, 2, 900.0, method="decoupled")
     stream(log, 10, 0.1, method="decoupled", participants=[1])
     assert delay(log, tmp_path) == (7, 0.35)
-    assert dispatch(["status", str(tmp_path)]) == 0
+    assert dispatch(["status", str(tmp_path), "--details"]) == 0
     screen = capsys.readouterr().out.split()
     assert "delay" in screen and "35%" in screen

@@ -19,7 +19,7 @@ def test_status_and_report_show_each_source(checksum, tmp_path, monkeypatch, cap
     assert dispatch(["status", "run", "--json"]) == 0
     status = json.loads(capsys.readouterr().out)
     assert status["islands"][1]["held_out_sources"] == {"[web]": 3.0, "code": None}
-    for command, figure in ((["status"], "3.0000"), (["report", "--csv", "out.csv"], "2.5000")):
+    for command, figure in ((["status", "--details"], "3.0000"), (["report", "--csv", "out.csv"], "2.5000")):
         assert dispatch([*command, "run"]) == 0
         out = capsys.readouterr().out
         assert "[web]" in out and figure in out

@@ -68,10 +68,21 @@ def test_the_dashboard_needs_the_token_updates_and_shows_an_outage(browser, tmp_
             assert browser.texts(DRAWN) == [
                 "Timeline", "Training loss", "Held-out loss", "Participation", "Bandwidth", "Consensus", "Lost time by cause",
             ]  # fmt: skip
-            assert browser.texts(".legendtext")[:5] == ["training", "waiting", "healing", "down", f"0 {NAME}"]
-            assert browser.title == NAME and {NAME, ERROR} <= set(browser.texts("td"))
-            log.train(7).write(run)
+            assert browser.texts(".legendtext")[:6] == [
+                "training",
+                "waiting",
+                "healing",
+                "down",
+                "crash",
+                f"0 {NAME}",
+            ]
+            assert browser.title == NAME and NAME in browser.texts("td")
+            assert f"island 1: {ERROR}" in browser.texts("section li")
+            assert browser.texts("#verdict") == ["training, step 30"]
+            log.event("account", counts={"steps": 30, "trained": 3000}).train(7).write(run)
             browser.until("document.querySelectorAll('td')[3].textContent === '37'")
+            browser.until("document.querySelectorAll('table').length === 2")
+            assert browser.texts("section:has(table) h2") == ["Islands", "Tokens"]
             assert browser.texts("img, b") == browser.errors() == []
             requests = browser.value("performance.getEntriesByType('resource').map(entry => entry.name)")
             assert set(requests) == {f"{url}/dashboard.json"}

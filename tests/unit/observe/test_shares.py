@@ -45,7 +45,7 @@ def test_every_view_shows_that_a_quarter_of_the_batch_hardly_counts(tmp_path, ca
     assert found == [16 / 17, 0.8, 1 / 17, 0.2]
     assert " merges, island 1 has 20% of the merged tokens but only 6% of the merge weight" in warning
     assert "gradient accumulation" in warning
-    assert dispatch(["status", str(tmp_path)]) == 0
+    assert dispatch(["status", str(tmp_path), "--details"]) == 0
     screen = " ".join(capsys.readouterr().out.split())
     assert "weight token share" in screen and " 94% 80% " in screen and warning in screen
     as_from_a_hub = msgspec.json.decode(msgspec.json.encode(read_folders(tmp_path)), type=Run)

@@ -64,7 +64,7 @@ def test_lost_time_and_recovery_after_a_crash(summarize):
 
 def test_the_timeline_chart_shows_each_second_once(tmp_path):
     crashed_and_healed().event("end").write(tmp_path)
-    bars = RunCharts(RunFolder(tmp_path).read()).timeline()["data"]
+    *bars, _crashes = RunCharts(RunFolder(tmp_path).read()).timeline()["data"]
     areas = {bar["name"]: sum(w * y for w, y in zip(bar["width"], bar["y"], strict=True)) for bar in bars}
     seconds = {state: 155 * area / sum(areas.values()) for state, area in areas.items()}
     assert seconds == pytest.approx({"training": 35, "waiting": 13, "healing": 7, "down": 100})

@@ -32,8 +32,9 @@ def status(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captu
         capsys.readouterr()
         assert dispatch(["status", *map(str, sources), "--json"]) == 0
         found = json.loads(capsys.readouterr().out)
-        assert dispatch(["status", *map(str, sources)]) == 0
-        headline, _, table = capsys.readouterr().out.partition("\n")
+        assert dispatch(["status", *map(str, sources), "--details"]) == 0
+        table, _, notes = capsys.readouterr().out.rpartition("\n\n")
+        headline = notes.splitlines()[0]
         hub, islands = found["hub_version"], [row["version"] for row in found["islands"]]
         assert f"hub version {hub}" in headline if hub else "hub" not in headline
         assert all(version in table for version in islands if version) and "0.1.0" not in table

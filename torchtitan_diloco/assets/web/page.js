@@ -55,20 +55,34 @@ async function drawChart(target, { data, layout: { height = 260, ...layout } }) 
   await Plotly.react(target, data, { ...layout, template: { layout: theme() }, uirevision: 1 }, PLOT_CONFIG);
 }
 
+function drawVerdict({ state, text, progress }) {
+  Object.assign(select("#verdict"), { hidden: false, textContent: text }).dataset.state = state;
+  Object.assign(select("progress"), { hidden: progress === null, value: progress ?? 0 });
+}
+
 async function draw(content) {
   document.title = select("h1").textContent = content.title;
   select("#subtitle").textContent = content.subtitle;
-  // The first `content.alerts` warnings are active alerts.
-  const items = content.warnings.map((text, i) => element("li", text, i < content.alerts ? "alert" : ""));
-  select("#warnings").replaceChildren(...items);
+  if (content.verdict) drawVerdict(content.verdict);
+  // The first `content.alerts` warnings are active alerts. The others go below the first table.
+  const alerts = content.warnings.slice(0, content.alerts ?? 0);
+  const remarks = content.warnings.slice(alerts.length).map((text) => element("li", text, "warning"));
+  const severity = content.verdict?.state === "needs attention" ? "alert" : "warning";
+  select("#warnings").replaceChildren(...alerts.map((text) => element("li", text, severity)));
   const main = select("main");
+  // The table of tokens appears only once an island has joined, and moves the panels after it.
+  if (main.children.length !== content.panels.length) {
+    for (const chart of main.querySelectorAll(".js-plotly-plot")) Plotly.purge(chart);
+    main.replaceChildren();
+  }
   for (const [i, panel] of content.panels.entries()) {
     if (!main.children[i]) {
       main.appendChild(element("section", "", panel.wide ? "wide" : ""));
-      main.lastChild.append(element("h2", panel.title), element("div"), element("p"));
+      main.lastChild.append(element("h2", panel.title), element("div"), element("p"), element("ul"));
     }
-    const [, target, caption] = main.children[i].children;
+    const [, target, caption, notes] = main.children[i].children;
     caption.textContent = panel.caption;
+    notes.replaceChildren(...(panel.notes ?? []).map((text) => element("li", text)), ...(i ? [] : remarks));
     await (panel.rows ? drawTable : drawChart)(target, panel);
   }
   document.body.dataset.drawn = new Date().toLocaleTimeString();

@@ -56,6 +56,7 @@ class SummaryBuilder:
         self._booked_s = 0.0  # the part of the next slot's stall that is already on the timeline
         self._norms: dict[int, float] = {}  # of each fragment's latest delta
         self._unmerged_t = 0.0  # earlier unmerged training is on the timeline
+        self._job_end: float | None = None  # the deadline in the latest `start` event
         self._delay = DelayMeter(island)
 
     def add(self, events: Iterable[records.Record]) -> None:
@@ -402,7 +403,11 @@ class SummaryBuilder:
         summary = self.summary
         if summary.state in ACTIVE:
             self._stop("down", "")
-        self._book(outage_cause(summary.state), 0.0, t)
+        # Another deadline means another Slurm job. However the last one ended, the island has been queued since.
+        is_new_job = event.deadline is not None and event.deadline != self._job_end
+        self._job_end = event.deadline
+        self._book(outage_cause(summary.state), 0.0, self._previous_t if is_new_job else t)
+        self._book("stopped", 0.0, t)
         if summary.state in ("stopped", "done"):
             summary.resumed_t = t
         summary.totals.starts += 1
@@ -420,6 +425,8 @@ class SummaryBuilder:
         summary.state, summary.reason, summary.interval_s = "starting", "", 0.0
         summary.deadline = event.deadline and event.deadline - self.zero
         summary.jobs_left = event.jobs_left
+        summary.run_steps = event.run_steps
+        summary.last_step = event.last_step
         summary.weighting = event.weighting
         self._delay.start(event)
         self._joined, self._stepped_t, self._booked_s = False, None, 0.0
@@ -438,6 +445,7 @@ class SummaryBuilder:
             return
         if event.generation:
             self.summary.rollbacks[event.generation] = event.to
+            self.summary.rollback_times[event.generation] = t
         self.roll_back(event.step)
 
     def roll_back(self, step: int) -> None:

@@ -136,6 +136,9 @@ class Summary(Struct):
         weighting: The rule by which merges weigh deltas; "" if unknown.
         sync_delay_s: The median time from sending a fragment to applying its result, over the island's recent merges.
         sync_period_s: The median time between two recent merges of the same fragment.
+        run_steps, last_step: The run's ``training.steps``, and the island's own step at that end. None with a token
+            budget, and before 0.6.0.
+        rollback_times: When the island followed each of the ``rollbacks``.
     """
 
     origin: float | None = None
@@ -215,6 +218,9 @@ class Summary(Struct):
     mixture: dict[str, float] = {}
     mixed_since: int = 0
     mixed_losses: dict[int, float] = {}
+    run_steps: int | None = None
+    last_step: int | None = None
+    rollback_times: dict[int, float] = {}
 
     def delay_share(self) -> float | None:
         """Return the delay as a share of the sync interval. It exceeds 1 if the island misses rounds."""
@@ -261,7 +267,7 @@ class IslandReport(Struct):
 
 
 class Outage(Struct):
-    """A crash of the hub: its last heartbeat in epoch seconds, and the time until the next hub started."""
+    """An absence of the hub: its last heartbeat in epoch seconds, and the time until it was back."""
 
     at: float
     seconds: float
@@ -273,6 +279,7 @@ class HubReport(Struct):
     Attributes:
         running: False once the hub has shut down cleanly.
         alerts: The current messages, by kind.
+        pauses: The outages other than ``crashes``, in which the hub was shut down or frozen.
     """
 
     at: float
@@ -281,6 +288,7 @@ class HubReport(Struct):
     merge_age_s: float | None = None
     crashes: list[Outage] = []
     package_version: str = UNVERSIONED
+    pauses: list[Outage] = []
 
 
 class HubState(Struct):

@@ -28,6 +28,8 @@ class Start(Record):
     jobs_left: int | None = None
     weighting: str = ""
     overlap: int = 0
+    run_steps: int | None = None
+    last_step: int | None = None
 
 
 class Join(Record):

@@ -6,6 +6,7 @@ from typing import Any
 from torchtitan_diloco.config.traits import method_traits
 from torchtitan_diloco.observe.summary.model import Run, Summary
 from torchtitan_diloco.observe.views.shares import RecentMerges
+from torchtitan_diloco.observe.views.states import advancing
 from torchtitan_diloco.observe.views.tables import Row
 from torchtitan_diloco.outer.budget import other_budget
 from torchtitan_diloco.units import duration
@@ -25,7 +26,8 @@ def budget_fields(run: Run, islands: Sequence[Row]) -> dict[str, Any]:
     }
     # An absent island may know an earlier budget, or a history that the run has left.
     # A killed island counts as active for a while, even after the others have finished.
-    known = [*active, *(row["id"] for row in islands if row["state"] == "done" and row["id"] in reports)]
+    joined = active.keys() & advancing(run).keys()
+    known = [*joined, *(row["id"] for row in islands if row["state"] == "done" and row["id"] in reports)]
     # After a rollback, only the islands that had left before its target still have a count.
     is_outdated = not known and any(one.rollbacks and not one.budget for one in run.summaries().values())
     rate = sum(active.values()) / _visible_share(run, active)

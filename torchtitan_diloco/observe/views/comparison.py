@@ -5,6 +5,7 @@ from itertools import groupby
 from operator import attrgetter
 from statistics import fmean
 
+from torchtitan_diloco.observe.summary.clocks import hub_zero
 from torchtitan_diloco.observe.summary.model import Fault, Run
 from torchtitan_diloco.observe.views.dashboard import RunCharts
 from torchtitan_diloco.observe.views.held_out import lacks_final_validation, source_table
@@ -190,8 +191,8 @@ def _loss_by(key: str, divisor: float, points: Sequence[Point]) -> Iterator[tupl
 
 
 def _hub_crashes(one: Progress) -> list[Row]:
-    """Return rows for `FAULTS`. Their times are as exact as the hub's clock agrees with that of the first island."""
-    zero = min((summary.origin or 0.0 for summary in one.summaries.values()), default=0.0)
+    """Return rows for `FAULTS`."""
+    zero = hub_zero(one.run, one.starts)
     row = {"run": one.run.name, "island": None, "step": None, "kind": "hub crash", "reason": ""}
     return [
         row | {"wall_s": max(0.0, crash.at - zero), "recovery_s": crash.seconds}

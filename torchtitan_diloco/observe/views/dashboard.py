@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 
-from torchtitan_diloco.observe.summary.clocks import start_times
+from torchtitan_diloco.observe.summary.clocks import hub_zero, start_times
 from torchtitan_diloco.observe.summary.model import ACTIVE, CAUSES, Run, Sample, Summary, Totals
 from torchtitan_diloco.observe.summary.series import Series
 from torchtitan_diloco.observe.views.alerts import alert_line
@@ -12,13 +12,14 @@ from torchtitan_diloco.observe.views.page import Json, axis, chart, content, lab
 from torchtitan_diloco.observe.views.states import state_of
 from torchtitan_diloco.observe.views.status import (
     headline,
+    island_notes,
     remarks,
     run_status,
     status_table,
     timeline_of,
     token_table,
 )
-from torchtitan_diloco.units import time_unit
+from torchtitan_diloco.units import duration, time_unit
 
 STATE_COLORS = {
     "training": "#4cb389", "waiting": "#f2b134", "healing": "#2f6fde", "down": "#d95454", "unmerged": "#8e2bb5",
@@ -30,25 +31,32 @@ CAUSE_COLORS = {
     "unmerged": "#8e2bb5",
 }  # fmt: skip
 CONSENSUS = {"js": "JS distance", "cosine": "cosine of the deltas", "l2": "L2 distance"}
+LEGEND = {"stopped": "queued or stopped"}
 ROW_HEIGHT = 0.76
 
 Points = Iterator[tuple[float, float | None]]
+Mark = tuple[float | None, float | None, str]
+"""A point on the timeline, and the text that the pointer shows there."""
+BREAK: Mark = (None, None, "")
 
 
 def dashboard(run: Run) -> Json:
     """Return the content of the page."""
     status, charts = run_status(run), RunCharts(run)
-    panels = [table(status_table(status)), charts.timeline(), *charts.curves(), charts.lost_time()]
+    islands = table(status_table(status)) | {"notes": island_notes(status)}
+    panels = [islands, charts.timeline(), *charts.curves(), charts.lost_time()]
     if (tokens := token_table(status)).rows:
-        panels.insert(1, table(tokens))
+        panels.insert(2, table(tokens))
     alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
-    return content(run.name, headline(status), [*alerts, *remarks(status)], panels) | {"alerts": len(alerts)}
+    page = content(run.name, headline(status, with_progress=False), [*alerts, *remarks(status)], panels)
+    return page | {"alerts": len(alerts), "verdict": status["verdict"]}
 
 
 class RunCharts:
     """Charts with a common time axis, which ends now, or at the last event if no island is running."""
 
     def __init__(self, run: Run) -> None:
+        self._run = run
         self._summaries = run.summaries()
         self._starts = start_times(self._summaries)
         reports = {i: run.islands[i] for i in self._summaries}
@@ -62,6 +70,7 @@ class RunCharts:
         self._names = {
             i: f"{i} {one.site}" if one.site else f"island {i}" for i, one in self._summaries.items()
         }
+        self._end = end
         self._unit, symbol = time_unit(end)
         self._time_axis = axis(f"time since start ({symbol})", rangemode="tozero")
 
@@ -79,11 +88,72 @@ class RunCharts:
                     bar["width"].append(seconds / self._unit)
                     bar["base"].append(base)
                     bar["y"].append(share * ROW_HEIGHT)
-                    bar["hovertext"].append(f"{state} {share:.0%}")
+                    bar["hovertext"].append(f"{LEGEND.get(state, state)} {share:.0%}")
                     base += share * ROW_HEIGHT
         traces = [_bars(state, STATE_COLORS[state], hoverinfo="text", **bar) for state, bar in bars.items()]
-        layout: Json = {"barmode": "overlay", "bargap": 0, "height": 90 + 32 * len(self._names)}
+        traces += [self._crashes(), *self._hub_outages(), *self._rollbacks()]
+        layout: Json = {"barmode": "overlay", "bargap": 0, "height": 100 + 32 * len(self._names)}
         return chart(title, traces, wide=True, xaxis=self._time_axis, yaxis=self._island_axis(), **layout)
+
+    def _crashes(self) -> Json:
+        """Mark each crash, since one that ends its job is followed only by queued time."""
+        crashes = [
+            (self._x(island, fault.t), row, f"crash at step {fault.step:,}")
+            for row, (island, summary) in enumerate(self._summaries.items())
+            for fault in summary.faults
+            if fault.kind == "crash"
+        ]
+        marker = {
+            "symbol": "x",
+            "size": 10,
+            "color": CAUSE_COLORS["crash"],
+            "line": {"color": "white", "width": 1},
+        }
+        return _marks("crash", crashes, mode="markers", marker=marker)
+
+    def _hub_outages(self) -> Iterator[Json]:
+        """Draw a frame across all islands around each outage. Only the hub's own report has them."""
+        if (hub := self._run.hub) is None:
+            return
+        zero = hub_zero(self._run, self._starts)
+        corners: list[Mark] = []
+        for outage in (*hub.crashes, *hub.pauses):
+            begin = max(0.0, outage.at - zero) / self._unit
+            end = min(self._end, outage.at + outage.seconds - zero) / self._unit
+            if begin < end:
+                text = f"hub outage of {duration(outage.seconds)}"
+                left = self._across(begin, text)
+                corners += [*left, *reversed(self._across(end, text)), left[0], BREAK]
+        style = {"color": "#5b6b7f", "width": 1.5, "dash": "dot"}
+        yield _marks(
+            "hub outage",
+            corners,
+            mode="lines",
+            line=style,
+            fill="toself",
+            fillcolor="rgba(91,107,127,0.25)",
+            hoveron="points",
+        )
+
+    def _rollbacks(self) -> Iterator[Json]:
+        """Draw a line across all islands where the first of them followed each rollback."""
+        followed = [
+            (self._x(island, one.rollback_times[generation]), generation, step)
+            for island, one in self._summaries.items()
+            for generation, step in one.rollbacks.items()
+            if generation in one.rollback_times
+        ]
+        first = {generation: (x, step) for x, generation, step in sorted(followed, reverse=True)}
+        ends: list[Mark] = []
+        for x, step in first.values():
+            ends += [*self._across(x, f"rollback to step {step:,}"), BREAK]
+        style = {"color": CAUSE_COLORS["repeated"], "width": 2}
+        yield _marks(
+            "rollback", ends, mode="lines+markers", line=style, marker={"symbol": "triangle-left", "size": 9}
+        )
+
+    def _across(self, x: float, text: str) -> list[Mark]:
+        return [(x, -0.5, text), (x, len(self._names) - 0.5, text)]
 
     def curves(self) -> Iterator[Json]:
         yield self._chart("Training loss", axis("loss"), self._lines(_training_loss))
@@ -154,7 +224,12 @@ class RunCharts:
 
 
 def _bars(name: str, color: str, **fields: object) -> Json:
-    return {"type": "bar", "name": name, "marker": {"color": color}, **fields}
+    return {"type": "bar", "name": LEGEND.get(name, name), "marker": {"color": color}, **fields}
+
+
+def _marks(name: str, marks: list[Mark], **style: object) -> Json:
+    points = {key: [mark[index] for mark in marks] for index, key in enumerate(("x", "y", "hovertext"))}
+    return {"type": "scatter", "name": name, "hoverinfo": "text", **points, **style}
 
 
 def _shares(lost: dict[str, float], seconds: float) -> dict[str, float]:

@@ -7,6 +7,8 @@ SILENT_S = 60.0
 """An island is silent after this long plus three logging intervals without an event."""
 WARMUP_S = 1800.0
 """Replaces the three intervals while an island loads and compiles."""
+RESTART_S = 600.0
+"""A Slurm job that has not restarted its crashed island after this long is taken to have ended."""
 
 
 def state_of(report: IslandReport) -> str:
@@ -30,6 +32,33 @@ def unmerged_s(report: IslandReport) -> float | None:
 
 def running(run: Run) -> dict[int, Summary]:
     return {i: report.summary for i, report in run.islands.items() if state_of(report) in ACTIVE}
+
+
+def advancing(run: Run) -> dict[int, Summary]:
+    """Return the running islands that take part in the run. One that has yet to join knows only its old progress."""
+    states = {i: state_of(report) for i, report in run.islands.items()}
+    return {
+        i: one
+        for i, one in run.summaries().items()
+        if states[i] == "training" or (states[i] in ("waiting", "healing") and one.interval_s)
+    }
+
+
+def job_ended_at(report: IslandReport) -> float | None:
+    """Return when the Slurm job of an island that may resume ended, or None if it had none or may still have it."""
+    summary = report.summary
+    state = state_of(report)
+    if summary.deadline is None or state not in ("stopped", "down", "silent"):
+        return None
+    # An island that the hub has merely lost may be training behind a broken link.
+    has_exited = report.alive is False or any(
+        fault.kind == "crash" and fault.recovery_s is None for fault in summary.faults[-1:]
+    )
+    if state == "stopped" or (state == "down" and has_exited and report.quiet_s > RESTART_S):
+        return summary.totals.t
+    if summary.totals.t + report.quiet_s > summary.deadline:
+        return max(summary.totals.t, summary.deadline)
+    return None
 
 
 def is_finished(run: Run) -> bool:

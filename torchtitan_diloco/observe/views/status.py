@@ -5,13 +5,14 @@ from typing import Any
 
 from torchtitan_diloco.durations import usual_s
 from torchtitan_diloco.observe.summary.builder import outage_cause
-from torchtitan_diloco.observe.summary.model import ACTIVE, IslandReport, Run
+from torchtitan_diloco.observe.summary.model import ACTIVE, RECENT, IslandReport, Run
 from torchtitan_diloco.observe.summary.series import Timeline
 from torchtitan_diloco.observe.views import budget, held_out, tokens
 from torchtitan_diloco.observe.views.alerts import alerts_of, find_alerts
 from torchtitan_diloco.observe.views.shares import RecentMerges
-from torchtitan_diloco.observe.views.states import is_finished, state_of, unmerged_s
-from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, loss, percent
+from torchtitan_diloco.observe.views.states import is_finished, job_ended_at, state_of, unmerged_s
+from torchtitan_diloco.observe.views.tables import Column, Row, Table, count, filled, loss, percent
+from torchtitan_diloco.observe.views.verdict import unseen_islands, verdict_of
 from torchtitan_diloco.units import duration
 
 COLUMNS = (
@@ -32,13 +33,17 @@ COLUMNS = (
     Column("walltime_left_s", "walltime left", duration),
     Column("version", "version"),
 )
+JOBS_LEFT = Column("jobs_left", "jobs left", count)
 
 
 def timeline_of(report: IslandReport, until: float) -> Timeline:
     """Return the island's timeline, with its present state continued to ``until``."""
     timeline, state = deepcopy(report.summary.timeline), state_of(report)
     if state not in (*ACTIVE, "done"):
-        timeline.add(outage_cause(state), report.summary.totals.t, until)
+        ended = job_ended_at(report)
+        queued_since = until if ended is None else min(ended, until)
+        timeline.add(outage_cause(state), report.summary.totals.t, queued_since)
+        timeline.add("stopped", queued_since, until)
     if report.unmerged_s and report.summary.unmerged_s is None:  # the island has not noticed
         timeline.add("unmerged", report.summary.totals.t - report.unmerged_s, report.summary.totals.t)
     return timeline
@@ -63,7 +68,7 @@ def run_status(run: Run) -> dict[str, Any]:
         generation: step for one in run.summaries().values() for generation, step in one.rollbacks.items()
     }
     rollbacks |= run.hub_state.rollbacks if run.hub_state else {}
-    return {
+    status = {
         "run": run.name,
         "method": run.method or None,
         "finished": is_finished(run),
@@ -77,6 +82,7 @@ def run_status(run: Run) -> dict[str, Any]:
         "warnings": _notes(run, recent) + [alert.message for alert in alerts],
         "alerts": [{"kind": a.kind, "island": a.island, "message": a.message} for a in alerts if a.active],
     }
+    return status | {"verdict": verdict_of(run, status)}
 
 
 def _figures(report: IslandReport) -> dict[str, Any]:
@@ -107,6 +113,7 @@ def _figures(report: IslandReport) -> dict[str, Any]:
         "quiet_s": report.quiet_s,
         "unmerged_s": unmerged_s(report),
         "jobs_left": summary.jobs_left,
+        "job_ended": job_ended_at(report) is not None,
         "lost_s": summary.timeline.totals() | {"repeated": summary.repeated_s},
     }
     return {
@@ -140,15 +147,17 @@ def _notes(run: Run, recent: RecentMerges) -> list[str]:
     return [*found, *held_out.different_samples(run), *budget.budget_warnings(run), *recent.warnings()]
 
 
-def headline(status: Row) -> str:
+def headline(status: Row, *, with_progress: bool = True) -> str:
+    """Describe the run's totals. Below the verdict, its progress would be a repetition."""
     running = sum(row["state"] in ACTIVE for row in status["islands"])
     retired = sum(row["state"] == "retired" for row in status["islands"])
     skipped = sum(row.get("skipped_steps") or 0 for row in status["islands"])
+    unseen = len(unseen_islands(status))
+    islands = f"{len(status['islands']) - retired - unseen} {'visible ' if unseen else ''}islands"
+    ending = "finished" if with_progress else ""
     parts = [
         status["method"],
-        "finished"
-        if status.get("finished")
-        else f"{running} of {len(status['islands']) - retired} islands running",
+        ending if status.get("finished") else f"{running} of {islands} running",
         f"{retired} retired" if retired else "",
         "" if status["last_slot"] is None else f"slot {status['last_slot']:,}",
         f"{status['tokens']:,} tokens"
@@ -156,7 +165,7 @@ def headline(status: Row) -> str:
         else "{tokens_trained:,} tokens trained, {tokens_merged:,} merged, {tokens_lost:,} lost".format_map(
             status
         ),
-        budget.progress_text(status),
+        budget.progress_text(status) if with_progress else "",
         "" if (step := status.get("rolled_back_to")) is None else f"last rolled back to step {step:,}",
         f"{skipped:,} bad steps skipped" if skipped else "",
         status.get("hub_version") and f"hub version {status['hub_version']}",
@@ -172,6 +181,11 @@ def detail(row: Row) -> str:
         return f"it has trained for {duration(row['unmerged_s'])} since its work was last merged"
     if row["waiting_for"]:
         return f"waiting for {row['waiting_for']}"
+    if row["state"] == "training" and (row.get("staleness") or 0) >= RECENT and not row["reason"]:
+        return f"none of the last {row['staleness']:,} slots has merged its work"
+    if row.get("job_ended"):
+        reason = row["reason"] or ("" if row["state"] == "stopped" else "its job ended without a clean stop")
+        return f"stopped {duration(row['quiet_s'])} ago" + (f": {reason}" if reason else "")
     overdue = row["state"] in ("silent", "down") and row["quiet_s"]
     return row["reason"] or (f"no event for {duration(row['quiet_s'])}" if overdue else "")
 
@@ -183,14 +197,23 @@ def token_table(status: Row) -> Table:
         for row in status["islands"]
         if row.get("tokens_trained") is not None
     ]
-    return Table("Tokens", [COLUMNS[0], *tokens.COLUMNS, Column("causes", "causes")], rows)
+    return Table(
+        "Tokens",
+        [COLUMNS[0], *tokens.COLUMNS, Column("causes", "causes")],
+        rows,
+        "These counts cover the whole run.",
+    )
+
+
+def island_notes(status: Row) -> list[str]:
+    return [f"island {row['id']}: {text}" for row in status["islands"] if (text := detail(row))]
 
 
 def status_table(status: Row) -> Table:
-    rows = [row | {"detail": detail(row)} for row in status["islands"]]
-    jobs = (
-        [Column("jobs_left", "jobs left", count)]
-        if any(row.get("jobs_left") is not None for row in rows)
-        else []
-    )
-    return Table("Islands", [*COLUMNS, *jobs, Column("detail", "detail")], rows)
+    """Return all figures of the islands. One that waits for its next job is "stopped", even after a crash."""
+    rows = [
+        row | {"detail": detail(row), "state": "stopped" if row.get("job_ended") else row["state"]}
+        for row in status["islands"]
+    ]
+    caption = f"Merges, weight and token share cover at most the last {RECENT} merges."
+    return Table("Islands", [*COLUMNS, *filled([JOBS_LEFT], rows)], rows, caption)

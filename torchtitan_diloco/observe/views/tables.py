@@ -34,6 +34,20 @@ loss = "{:.4f}".format
 percent = "{:.1%}".format
 
 
+def short_count(number: float) -> str:
+    """Format a count of a million or more as the papers do, such as 280B."""
+    rounded = float(f"{number:.3g}")
+    for unit, symbol in ((1e12, "T"), (1e9, "B"), (1e6, "M")):
+        if rounded >= unit:
+            return f"{rounded / unit:g}{symbol}"
+    return count(number)
+
+
+def filled(columns: Sequence[Column], rows: Sequence[Row]) -> list[Column]:
+    """Return the columns that have a value in any row."""
+    return [column for column in columns if any(row.get(column.key) not in (None, "") for row in rows)]
+
+
 def printable(text: str) -> str:
     """Replace control characters, which a terminal would interpret."""
     return "".join(character if character.isprintable() else " " for character in text)

@@ -1,6 +1,6 @@
 """Tables for the terminal. Text from a run is never interpreted as markup or control sequences."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import rich.table
 from rich import box
@@ -10,8 +10,9 @@ from rich.text import Text
 
 from torchtitan_diloco.observe.views.alerts import alert_line
 from torchtitan_diloco.observe.views.held_out import island_table
-from torchtitan_diloco.observe.views.status import COLUMNS, detail, headline, remarks, token_table
-from torchtitan_diloco.observe.views.tables import Column, Row, printable
+from torchtitan_diloco.observe.views.status import headline, island_notes, remarks, status_table, token_table
+from torchtitan_diloco.observe.views.tables import Column, Row, Table, filled, loss, printable
+from torchtitan_diloco.observe.views.verdict import FINISHED, NEEDS_ATTENTION
 
 STYLES = {
     "training": "green",
@@ -21,7 +22,18 @@ STYLES = {
     "silent": "red",
     "down": "red",
     "failed": "red",
+    FINISHED: "green",
+    NEEDS_ATTENTION: "red",
 }
+WIDTH = 80
+TEXT_WIDTH = 20
+"""A longer name continues on the next line of its cell."""
+GAP = 2  # between columns
+BRIEF = (
+    "id", "state", "site", "step", "loss", "tokens_per_s", "walltime_left_s", "jobs_left", "checkpoint_age_s",
+    "merge_weight", "stall_share",
+)  # fmt: skip
+"""The columns of `status` without --details, the most important first."""
 
 
 def wide_console() -> Console:
@@ -32,42 +44,77 @@ def wide_console() -> Console:
     return console
 
 
-def status_screen(status: Row, width: int) -> Group:
-    rows, tokens, held_out = status["islands"], token_table(status), island_table(status)
+def status_screen(status: Row, width: int, *, details: bool = False) -> Group:
+    """Return the verdict, the islands' table and the notes. With ``details``, show every figure in several tables."""
+    verdict = status["verdict"]
+    alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
+    notes = [headline(status, with_progress=details), *_latest_validation(status), *island_notes(status)]
     return Group(
-        Text(printable(f"{status['run']}: {headline(status)}"), "bold"),
-        *grids(COLUMNS, rows, width),
-        *(grids(tokens.columns, tokens.rows, width) if tokens.rows else ()),
-        *(grids(held_out.columns, held_out.rows, width) if held_out.rows else ()),
-        *(Text(printable(f"island {row['id']}: {detail(row)}")) for row in rows if detail(row)),
+        Text(printable(f"{status['run']}: {verdict['text']}"), f"bold {STYLES[verdict['state']]}"),
+        *(_all_tables(status, width) if details else brief_grid(status_table(status), width, BRIEF)),
+        "",
+        *(Text(printable(note)) for note in notes),
         *warning_lines(remarks(status)),
         *(
-            Text(printable(alert_line(alert["kind"], alert["message"])), "bold red")
-            for alert in status["alerts"]
+            Text(printable(alert), "bold red" if verdict["state"] == NEEDS_ATTENTION else "yellow")
+            for alert in alerts
         ),
     )
+
+
+def _all_tables(status: Row, width: int) -> Iterator[rich.table.Table | str]:
+    for table in (status_table(status), token_table(status), island_table(status)):
+        if table.rows:
+            yield from grids(table.columns, table.rows, width)
+            yield from filter(None, [table.caption])
+
+
+def _latest_validation(status: Row) -> Iterator[str]:
+    if rows := island_table(status).rows:
+        row = max(rows, key=lambda row: row["held_out_step"])
+        value = "not finite" if row["held_out_loss"] is None else loss(row["held_out_loss"])
+        yield f"held-out loss {value} at step {row['held_out_step']:,} of island {row['id']}"
 
 
 def warning_lines(warnings: Iterable[str]) -> list[Text]:
     return [Text(printable(f"warning: {warning}"), "yellow") for warning in warnings]
 
 
+def brief_grid(table: Table, width: int, keys: Sequence[str] = ()) -> Iterator[rich.table.Table | str]:
+    """Yield one table within ``width`` and 80 columns, with as many of the columns ``keys`` as fit. The default is all.
+
+    Empty columns are left out, and titles wrap.
+    """
+    known = {column.key: column for column in filled(table.columns, table.rows)}
+    widths: dict[Column, int] = {}
+    for column in (known[key] for key in keys or known if key in known):
+        needed = min(TEXT_WIDTH, max(map(cell_len, [*column.title.split(), *map(column.cell, table.rows)])))
+        if sum(widths.values()) + GAP * len(widths) + needed <= min(width, WIDTH):
+            widths[column] = needed
+    if widths:
+        yield from ("", _grid(widths, table.rows))
+
+
 def grids(columns: Sequence[Column], rows: Sequence[Row], width: int) -> Iterator[rich.table.Table | str]:
     """Split a table into parts that fit ``width``. Each repeats the first column."""
-    needs = {c: 2 + max(map(cell_len, [c.title, *map(c.cell, rows)])) for c in columns}
+    needs = {c: GAP + max(map(cell_len, [c.title, *map(c.cell, rows)])) for c in columns}
     parts = [list(columns[:2])]
     for column in columns[2:]:
         if sum(needs[c] for c in (*parts[-1], column)) > width:
             parts.append([columns[0]])
         parts[-1].append(column)
     for part in parts:
-        grid = rich.table.Table(box=box.SIMPLE_HEAD, padding=(0, 0, 0, 1), show_edge=False, pad_edge=False)
-        for column in part:
-            grid.add_column(
-                Text(column.title), justify="right" if column.numeric else "left", overflow="fold"
-            )
-        for row in rows:
-            grid.add_row(
-                *(Text(c.cell(row), STYLES.get(row[c.key], "") if c.key == "state" else "") for c in part)
-            )
-        yield from ("", grid)
+        yield from ("", _grid(dict.fromkeys(part), rows))
+
+
+def _grid(widths: Mapping[Column, int | None], rows: Sequence[Row]) -> rich.table.Table:
+    grid = rich.table.Table(box=box.SIMPLE_HEAD, padding=(0, 0, 0, 1), show_edge=False, pad_edge=False)
+    for column, width in widths.items():
+        grid.add_column(
+            Text(column.title), justify="right" if column.numeric else "left", overflow="fold", width=width
+        )
+    for row in rows:
+        grid.add_row(
+            *(Text(c.cell(row), STYLES.get(row[c.key], "") if c.key == "state" else "") for c in widths)
+        )
+    return grid

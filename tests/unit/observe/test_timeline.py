@@ -1,0 +1,69 @@
+"""Queued time, crashes, rollbacks and hub outages on the dashboard's timeline."""
+
+import pytest
+
+from benchmarks.harness.event_logs import EPOCH, EventLog
+from tests.helpers.hub_requests import Clock, a_hub
+from torchtitan_diloco.hub.health import HubHealth
+from torchtitan_diloco.observe.summary.folder import RunFolder
+from torchtitan_diloco.observe.summary.model import HubState
+from torchtitan_diloco.observe.views.dashboard import RunCharts
+from torchtitan_diloco.observe.views.status import timeline_of
+
+END = EPOCH + 1000
+
+
+def read(folder, now):
+    return RunFolder(folder, now=lambda: now).read()
+
+
+def marked(run, name):
+    (trace,) = (trace for trace in RunCharts(run).timeline()["data"] if trace["name"] == name)
+    return {x: text for x, text in zip(trace["x"], trace["hovertext"], strict=True) if text}
+
+
+@pytest.mark.parametrize("deadline, lost", [(END, {"crash": 63}), (END + 68, {"crash": 3, "stopped": 60})])
+def test_a_crash_costs_only_the_time_in_its_own_job(tmp_path, deadline, lost):
+    log = EventLog().start(deadline=END).join().train(5).event("error", 3).start(60, deadline=deadline)
+    log.write(tmp_path)
+    run = read(tmp_path, log.t + 1)
+    assert run.islands[0].summary.timeline.totals() == lost
+    assert marked(run, "crash") == {5: "crash at step 5"}
+
+
+@pytest.mark.parametrize(
+    "has_crashed, now, lost",
+    [
+        (True, 105, {"crash": 100}),
+        (True, 905, {"stopped": 900}),
+        (False, 905, {"unresponsive": 900}),
+        (False, 3000, {"unresponsive": 995, "stopped": 2000}),
+    ],
+)
+def test_an_absent_island_is_queued_once_its_job_has_ended(tmp_path, has_crashed, now, lost):
+    log = EventLog().start(deadline=END).join().train(5)
+    (log.event("error") if has_crashed else log).write(tmp_path)
+    assert timeline_of(read(tmp_path, EPOCH + now).islands[0], now).totals() == lost
+
+
+def test_a_rollback_is_marked_where_the_first_island_followed_it(tmp_path):
+    for island, delay_s in enumerate((40, 1)):
+        log = EventLog(island).start().join().train(20)
+        log.event("rewind", delay_s, step=10, to=10, generation=1).write(tmp_path)
+    assert marked(read(tmp_path, EPOCH + 70), "rollback") == {25: "rollback to step 10"}
+
+
+def test_a_killed_a_stopped_and_a_frozen_hub_are_marked_whatever_its_clock(tmp_path):
+    EventLog().start().join().train(90).write(tmp_path)
+    clock = Clock()
+    for clock.t, is_killed in ((10, True), (15, False), (22, True)):
+        health = HubHealth(a_hub().run, tmp_path, "", clock)
+        health.check(running=is_killed)
+    clock.t = 80
+    health.note_delay(0.5)
+    health.note_delay(30)
+    health.check()
+    run = read(tmp_path, EPOCH + 110)
+    run.hub_state = HubState(110)
+    seconds = {10: 5, 15: 7, 22: 7, 50: 30, 80: 30}
+    assert marked(run, "hub outage") == {x: f"hub outage of {s} s" for x, s in seconds.items()}
