@@ -9,6 +9,7 @@ from tests.helpers.liveness.ending import TIMEOUTS, WholeRun, run_to_the_end, sh
 from tests.helpers.liveness.search import searching
 from tests.helpers.liveness.virtual import Https, Spool, VirtualDeployment
 from tests.helpers.seeds import single_seeds
+from torchtitan_diloco.hub import watches
 from torchtitan_diloco.hub.core import run as hub_run
 from torchtitan_diloco.hub.core.membership import Membership
 from torchtitan_diloco.hub.core.rounds import QuorumRounds
@@ -111,6 +112,9 @@ def restored_from_a_spool_site(folder, link):
 )
 def test_a_site_outlasts_the_wait_for_a_dead_sites_state(tmp_path, monkeypatch, link, is_new_job):
     monkeypatch.setattr(virtual, "SPOOL_PATIENCE_S", 1800.0)
+    monkeypatch.setattr(
+        watches, "SLOWEST_SPOOL", 64.0
+    )  # the hub then waits for longer than offline_timeout_s
     with restored_from_a_spool_site(tmp_path, link) as run:
         run.lose(run.sites[0], run.clock.now)
         if is_new_job:
