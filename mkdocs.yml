@@ -26,7 +26,7 @@ nav:
       - Install and quickstart: repository/README.md
       - Tutorial: guides/tutorial.md
       - Concepts: guides/concepts.md
-  - Train:
+  - Guides to training:
       - Running: guides/running.md
       - Methods: guides/methods.md
       - Decoupled DiLoCo: guides/decoupled.md
@@ -35,13 +35,13 @@ nav:
       - Data: guides/data.md
       - Models: guides/models.md
       - Evaluation: guides/evaluation.md
-  - Deploy:
+  - Guides to deployment:
       - HSDP with a Lighthouse: guides/lighthouse.md
       - Hub: guides/hub.md
       - Spool: guides/spool.md
       - Slurm: guides/slurm.md
       - Large models: guides/large-models.md
-  - Operate:
+  - Guides to operation:
       - Long runs: guides/long-runs.md
       - Monitoring: guides/monitoring.md
       - The guard: guides/guard.md
@@ -49,7 +49,7 @@ nav:
       - Troubleshooting: guides/troubleshooting.md
       - Upgrading: guides/upgrading.md
       - Extending: guides/extending.md
-  - Look up:
+  - Reference:
       - Commands: reference/cli.md
       - Configuration: reference/config.md
       - Supported combinations: reference/support.md

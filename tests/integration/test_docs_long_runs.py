@@ -1,4 +1,4 @@
-"""The commands of docs/guides/long-runs.md, and then those of docs/guides/monitoring.md on the same runs."""
+"""The commands of the guides to long runs and rollbacks, and then those of the guide to monitoring on the same runs."""
 
 import os
 import re
@@ -22,7 +22,10 @@ pytestmark = pytest.mark.timeout(1800)
 @pytest.fixture(scope="module")
 def long_runs(tmp_path_factory):
     folder = tmp_path_factory.mktemp("long_runs")
-    return folder, follow(blocks("guides/long-runs.md"), folder)
+    page = blocks("guides/long-runs.md")
+    # After the spike, the guide sends its reader to the page about rollbacks.
+    (after_spike,) = (index + 1 for index, (_, block) in enumerate(page) if "--optimizer.lr 3" in block)
+    return folder, follow([*page[:after_spike], *blocks("guides/rollbacks.md"), *page[after_spike:]], folder)
 
 
 def test_the_run_recovers_from_the_spike_and_the_anneal_learns_the_new_source(long_runs):

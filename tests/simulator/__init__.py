@@ -1,1 +1,12 @@
-"""A simulated accelerator: CPU kernels behind CUDA's rules. See docs/reference/large-models.md."""
+"""A simulated accelerator: CPU kernels behind CUDA's rules. It is compiled once into ``.simulator_cache``.
+
+It detects:
+
+- operators that mix devices, host tensors in device collectives, and the reverse;
+- a thread that uses another rank's device;
+- a CUDA graph that uses a replaced or freed tensor, or waits for the host during its capture;
+- pinned memory that is read or changed during a copy;
+- a copy to the host that does not wait for the stream that wrote the tensor.
+
+docs/reference/large-models.md#the-simulated-accelerator lists what it does not cover.
+"""

@@ -301,8 +301,8 @@ def _retired() -> str:
         "## Keys that TorchTitan 0.3 cannot honour\n\nAn error with the remedy, unless the value matches current "
         "behaviour or nothing uses it: a `[quantize]` table whose name is not in `model.converters`, the overlap of a "
         "pipeline that is not there. [The reference](upgrading.md#mapping-from-torchtitans-torchft-experiment) "
-        "lists values that are replaced by an equivalent, and "
-        "the limits on file size.\n\n" + markdown_table("Key", "Accepted", "Otherwise", rows=rows())
+        "lists values that are replaced by an equivalent.\n\n"
+        + markdown_table("Key", "Accepted", "Otherwise", rows=rows())
     )
 
 

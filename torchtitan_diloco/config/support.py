@@ -46,7 +46,7 @@ class Feature:
 
 
 ROUTES = (
-    Route("[`gloo`](../guides/running.md#start-islands-with-torchrun)", "gloo", lambda m: not m.hub_clock),
+    Route("[`gloo`](../guides/lighthouse.md)", "gloo", lambda m: not m.hub_clock),
     Route("[`hub`](../guides/hub.md)", "hub", lambda m: m.outer_loop),
     Route(
         "`hub` with [workers](../guides/hub.md#workers)",
@@ -121,7 +121,7 @@ FEATURES = (
         unused=lambda m: m.per_step or m.plain_average,
     ),
     Feature(
-        "[Consensus of the deltas](monitoring.md#consensus-events)",
+        "[Consensus of the deltas](outer-step.md#consensus-events)",
         "--semi_sync.merge.consensus true",
         lambda m: m.shared_anchor,
     ),
@@ -148,7 +148,7 @@ FEATURES = (
     ),
     Feature("Learning-rate warm-up after a join", "--island.rewarm_steps 10", lambda m: m.shared_anchor),
     Feature(
-        "[NCCL between islands](large-models.md#gradient-averaging-on-gpus)",
+        "[NCCL between islands](methods.md#per-step-gradient-averaging)",
         "--transport.all_reduce nccl",
         lambda m: m.per_step,
     ),

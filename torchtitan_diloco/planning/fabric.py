@@ -1,4 +1,8 @@
-"""The traffic of FSDP between the nodes of one island, which bounds its step time from below."""
+"""The traffic of FSDP between the nodes of one island, which bounds its step time from below.
+
+Each accumulated pass all-gathers the parameters twice, or once without resharding, and reduce-scatters the gradients.
+Each of n nodes receives (n - 1) / n of those bytes, and HSDP adds its all-reduce. Activations are left out.
+"""
 
 from torchtitan_diloco.planning.gpu_memory import DTYPE_BYTES
 from torchtitan_diloco.slurm.job import Job

@@ -21,7 +21,12 @@ Span = tuple[float, float, float]
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class FailureModel:
-    """Failure and recovery times."""
+    """Failure and recovery times. The defaults describe the paper's system.
+
+    ``mtbi_days`` is the paper's. ``benchmarks.goodput_fit`` fits ``restart_s`` to its row without elasticity, and
+    ``rescale_s`` and ``rejoin_wait_s`` to its elastic data-parallel row. That wait is an addition to the paper's model. The
+    slice's size and the repair times are assumed.
+    """
 
     mtbi_days: float = 365.0
     """Mean time between interruptions of one chip, in days."""

@@ -1,4 +1,8 @@
-"""Peak memory of an island's fullest GPU, in bytes by item. ``benchmarks/gpu_memory.py`` checks it against PyTorch."""
+"""Peak memory of an island's fullest GPU, in bytes by item. ``benchmarks/gpu_memory.py`` checks it against PyTorch.
+
+The items are the sharded weights, gradients and optimizer state, the unsharded layers, the activations and the runtime.
+The sum is too low with tensor parallelism. Pipelines, context parallelism and experts have not been compared.
+"""
 
 import math
 import re

@@ -1,4 +1,12 @@
-"""Time and memory of the merge rules for a whole model, beyond those of the mean."""
+"""Time and memory of the merge rules for a whole model, beyond those of the mean.
+
+The constants are in ``outer.merge.cost``. RDA's is fitted with those of ``hub_load``. The others are rounded from
+``python -m benchmarks.merge_cost --rows 1280 --columns 4352 --block 640`` on one shared AMD EPYC core.
+
+Tensors that are merged in parallel share the threads, but a slot lasts at least as long as its slowest tensor. Fewer
+fragments therefore use many threads better. Plug-ins, and runs that merge one tensor at a time, count as one thread,
+because their speed-up has not been measured.
+"""
 
 import math
 import re

@@ -23,7 +23,7 @@ T = TypeVar("T")
 DEFAULT_SITE = "cloud"
 DEFAULT_MFU = 0.4
 COPY_RATE = 5e9
-"""Bytes per second between a rank's parameters and host memory."""
+"""Assumed bytes per second between a rank's parameters and host memory."""
 LEAST_STEP_S = 0.005
 """An estimated step below this is unlikely, since small models cannot fill a GPU."""
 _ESTIMATES = ("assumed", "FSDP")

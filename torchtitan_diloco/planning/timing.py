@@ -1,4 +1,14 @@
-"""Predict the steady state of a run without failures."""
+"""Predict the steady state of a run without failures.
+
+docs/reference/large-models.md#the-time-model-of-plan has each method's time per sync interval. Over a hub, the download
+follows the upload. Each rank also copies its shard to host memory and back once per interval.
+
+The delay is the longer of the exchange and the overlap's steps. With "decoupled", it is the exchange plus one step of the
+slowest island.
+
+The gateway's rates below are rough values for one AMD EPYC machine on loopback. ``benchmarks.plan_accuracy`` compares the
+whole prediction with measured runs.
+"""
 
 import math
 import statistics
