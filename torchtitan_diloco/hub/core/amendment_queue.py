@@ -24,6 +24,8 @@ MOST_PENDING = 100
 class AmendmentQueue:
     """The requests, oldest first. ``agreed`` arguments are the amendments of the hub's state.
 
+    The ids of pending requests ascend, and every change goes to the store. Used on the hub's event loop.
+
     Attributes:
         notice: What has been dropped or held back since the latest request, and why.
     """
@@ -48,7 +50,9 @@ class AmendmentQueue:
             for each in agreed
             if not is_automatic(each)
         ]
-        return sorted({each.id: each for each in (*self._entries, *adopted)}.values(), key=lambda e: e.id)
+        # An adopted request is still "pending" in the queue, so the state's entry must win.
+        by_id = {each.id: each for each in (*self._entries, *adopted)}
+        return sorted(by_id.values(), key=lambda entry: entry.id)
 
     def add(self, entry: Entry, agreed: Sequence[Amendment]) -> Entry:
         """Store a request. Raises ValueError if too many are pending."""

@@ -18,7 +18,10 @@ from torchtitan_diloco.outer.state import OuterState, OuterStep, OuterStepResult
 
 
 class MergeBackend:
-    """The in-process backend."""
+    """The in-process backend.
+
+    A backend makes no decisions. It is called on the hub's event loop, and leaves a merge's work to its `MergeJob`.
+    """
 
     remote = False
     """Whether islands transfer payloads to and from remote workers."""

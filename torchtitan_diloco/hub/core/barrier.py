@@ -17,7 +17,11 @@ from torchtitan_diloco.outer.quorum import Header, Member
 
 
 class BarrierRounds(RoundPolicy):
-    """Islands open the slots, and only a timeout or a departure lets one proceed without a member."""
+    """Islands open the slots, and only a timeout or a departure lets one proceed without a member.
+
+    Only the oldest open slot selects participants, since it may change the anchor of a later one. Used on the hub's
+    event loop.
+    """
 
     def __init__(self, hub: HubContext) -> None:
         super().__init__(hub)
@@ -88,10 +92,10 @@ class BarrierRounds(RoundPolicy):
         waited_s = self._hub.now() - slot.began
         membership.skip_stragglers(membership.compiling(self._missing_headers(slot), waited_s))
         if missing := self._missing_headers(slot):
-            if waited_s < self._hub.timeouts.header_timeout_s(
-                membership.window_s(missing, run.clock.every(slot.slot))
-            ):
+            window_s = membership.window_s(missing, run.clock.every(slot.slot))
+            if waited_s < self._hub.timeouts.header_timeout_s(window_s):
                 return None
+            # The others pay this timeout once, not at every slot.
             membership.skip_stragglers(missing)
         assert run.spec is not None
         current, reason = slot.select(self._state.states[slot.fragment], run.spec.weight)

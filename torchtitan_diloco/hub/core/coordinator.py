@@ -41,7 +41,17 @@ from torchtitan_diloco.outer.state import OuterState
 class Hub:
     """Coordinator of one run. Responses are JSON data in the forms of ``net.hub_protocol``.
 
-    Not thread-safe. All calls are fast except ``MergeJob.run``, which needs no lock.
+    The hub's event loop makes all calls, so neither this class nor its parts have a lock, and every call must be fast. Only
+    ``MergeJob.run`` is slow. It runs in another thread, between ``take_job`` and ``done``, and one job runs at a time.
+
+    Args:
+        timeouts: When to stop waiting for an island.
+        store: Keeps the run across restarts. Without one, nothing is saved.
+        now: The clock of all timeouts, in seconds.
+        backend: Holds and merges the tensors, by default in this process.
+        log: Keeps the results from which islands catch up.
+        script: Fixes each slot's participants, to replay a decoupled run.
+        disk: When to save, and how much unwritten state to hold.
     """
 
     def __init__(
@@ -102,11 +112,15 @@ class Hub:
         try:
             reply = self.handshake.join(entry, hello, self.policy)
         except RequestError as error:
+            # A refused island must neither count towards the bootstrap nor be awaited as its source.
             self.leave(hello.member, str(error))
             raise
-        return reply.to_json() | (self.offer_state(hello.member) if isinstance(reply, TakeState) else {})
+        if isinstance(reply, TakeState):  # the offer saves a spool island a round trip
+            return reply.to_json() | self.offer_state(hello.member)
+        return reply.to_json()
 
     def _check_settings(self, hello: Hello) -> None:
+        """Take the joiner's settings if it may change the run's. Raises RequestError if they differ and it may not."""
         run = self.run
         spec = hello.spec
         alone = self.membership.only(hello.member)
@@ -156,7 +170,7 @@ class Hub:
         """
         self.membership[member]  # an unknown member gets that error first
         self.handshake.require_generation(generation)
-        return self.handshake.admit(member, slot, warming).to_json()
+        return self.handshake.admit(member, slot, warming=warming).to_json()
 
     def beat(
         self, member: Member, step: int, slot: int, idle_s: float, step_s: float = 0.0
@@ -164,14 +178,15 @@ class Hub:
         """Record a ``Heartbeat`` and return ``Alive``. Raises RequestError."""
         entry = self.membership.heartbeat(member, idle_s)
         entry.moved(step, self.now())
-        entry.step_s, entry.has_work = step_s, entry.has_work or step_s > 0
+        entry.step_s = step_s
+        entry.has_work |= step_s > 0
         before = entry.slot
         # A later slot is that of a history which a rollback has discarded. It would release results too early.
         if self.run.state is not None and slot <= self.run.state.slot:
             entry.reached(slot)
         if entry.slot > before and not self.membership.needs_result(before):
             self._prune()
-        return Alive(entry.phase is Phase.MEMBER, self.is_recovering).to_json()
+        return Alive(member=entry.phase is Phase.MEMBER, settling=self.is_recovering).to_json()
 
     def leave(self, member: Member, reason: str) -> None:
         """Remove an island, so that slots no longer wait for it. Raises RequestError."""
@@ -211,6 +226,7 @@ class Hub:
         self.handshake.uploads.drop(entry.member)
         self._recovery.back(entry.member.island)
         self.policy.drop(entry.member)
+        # The complete deltas of any other departed island are still merged.
         if entry.phase is Phase.EVICTED:
             self.policy.discard(entry.member.island)
         self._prune()
@@ -348,6 +364,7 @@ class Hub:
         self.run.save(at_once=True)
 
     def _advance(self) -> None:
+        """Let the policy select participants. A slot with nothing to merge fails at once, which may make the next ready."""
         while self.run.state is not None and (failure := self.policy.advance()):
             self.fail(*failure)
 
@@ -357,6 +374,8 @@ class Hub:
         self._prune()
 
     def _prune(self) -> None:
-        at = {island: entry.slot for island, entry in self.membership.members.items()}
+        """Release the results that every present island has applied."""
+        next_slots = {island: entry.slot for island, entry in self.membership.members.items()}
         joiners = [entry.slot for entry in self.membership.of(Phase.JOINING)]
-        self.run.release_results({} if self.policy.schedules else at, [*at.values(), *joiners])
+        fetchers = {} if self.policy.schedules else next_slots  # decoupled islands read only the log
+        self.run.release_results(fetchers, log_readers=[*next_slots.values(), *joiners])

@@ -15,10 +15,14 @@ def grace_s(step_times: Sequence[float], quorum_s: float, overlap: int, sync_eve
     Args:
         step_times: Seconds per inner step of each training island.
         quorum_s: Time from the announcement to the quorum, including uploads.
+        overlap: ``semi_sync.overlap``, the paper's tau.
+        sync_every: Inner steps per sync interval, the paper's H.
     """
     slowest = max(step_times, default=0.0)
     slack = overlap * slowest - quorum_s
-    return min(max(GAMMA * slack, slowest + quorum_s), longest_grace_s(step_times, sync_every))
+    shortest_s = slowest + quorum_s
+    window_s = max(GAMMA * slack, shortest_s)
+    return min(window_s, longest_grace_s(step_times, sync_every))
 
 
 def longest_grace_s(step_times: Sequence[float], sync_every: int) -> float:

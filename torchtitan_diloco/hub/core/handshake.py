@@ -1,5 +1,8 @@
 """The join handshake: agree on the state that the run continues from, hand it over, and admit the island."""
 
+from collections.abc import Mapping
+from typing import Any
+
 from torchtitan_diloco.hub.core.membership import MemberEntry, Phase
 from torchtitan_diloco.hub.core.policy import HubContext, RoundPolicy
 from torchtitan_diloco.hub.core.record_upload import RecordUploads
@@ -25,7 +28,11 @@ from torchtitan_diloco.outer.state import OuterState, is_over, keeps_own
 
 
 class Handshake:
-    """Takes islands from their first request to membership. With ``gathering``, a stored run waits for all of them."""
+    """Takes islands from their first request to membership. With ``gathering``, a stored run waits for all of them.
+
+    An island repeats ``join`` until the reply is `TakeState`, downloads the state that ``offer`` describes, and calls
+    ``admit``. Only an island that was offered the state is admitted. Used on the hub's event loop.
+    """
 
     def __init__(self, hub: HubContext, gathering: bool) -> None:
         self._hub = hub
@@ -42,22 +49,32 @@ class Handshake:
         if entry.phase is Phase.MEMBER:  # duplicate request
             return self._offer_state(entry)
         mine = self._run.state.describe() if self._run.state else None
-        ran_ahead = mine is not None and later(mine, hello.state) and hello.step > policy.last_valid_step()
+        is_outdated = mine is not None and later(mine, hello.state)
+        ran_ahead = is_outdated and hello.step > policy.last_valid_step()
         entry.state = hello.state
         entry.step = hello.step
         entry.offered = False
         if generation_of(hello.state) < self._generation:
             if not hello.follows_rollbacks:
                 raise RequestError("unseated", UPGRADE)
+            # A rejoin in the background would keep the discarded weights. The error makes the island join anew.
             if hello.rejoins:
                 self.require_generation(generation_of(hello.state))
             entry.step = 0
             ran_ahead = True
-        entry.limit, entry.overdue = 0 if ran_ahead else None, entry.overdue or hello.overdue
+        # Work on an outdated model may be dropped, so its steps must not use up those of the run.
+        entry.limit = 0 if ran_ahead else None
+        entry.overdue = entry.overdue or hello.overdue
         if not policy.release(hello.member):
             return Wait("the merge of a delta that this island sent before it restarted")
         if owed := self.uploads.owed(hello.member, hello.spec.sizes) or self.records.missing(hello):
             return SendState(owed)
+        return self._agree_on_state(entry, mine, policy)
+
+    def _agree_on_state(
+        self, entry: MemberEntry, mine: Mapping[str, Any] | None, policy: RoundPolicy
+    ) -> JoinReply:
+        """Choose between the joiner's state and the hub's, which ``mine`` describes, and tell the policy of a change."""
         generation = self._generation
         held = self._run.state
         followers = [each.member.island for each in self._membership.all() if each.offered]
@@ -121,8 +138,10 @@ class Handshake:
             entry.phase = Phase.MEMBER
             entry.slot = slot  # its heartbeats may have described the state that it has since replaced
             if self._hub.recovery.back(member.island):
+                # The open slots of a restarted hub are already waiting for this island.
                 entry.first = slot
             elif not entry.initial:
+                # Slots that began without the island do not wait for it.
                 entry.first = max([slot, *(s + 1 for s in self._run.open)])
                 entry.warming = warming
                 entry.late = any(other.stepped is not None for other in self._membership.members.values())
@@ -135,8 +154,7 @@ class Handshake:
 
     def _bootstrap(self, entry: MemberEntry) -> JoinReply:
         """Bootstrap the run from the island with the longest history, once enough islands have joined."""
-        assert self._run.spec is not None
-        first = self._membership.bootstrap_source(self._run.spec.islands, self._run.spec.found)
+        first = self._bootstrap_source()
         if first is None:
             return self._wait_for_islands()
         if first is not entry:
@@ -146,10 +164,15 @@ class Handshake:
         entry.overdue = True
         return self._adopt(entry)
 
+    def _bootstrap_source(self) -> MemberEntry | None:
+        assert self._run.spec is not None
+        return self._membership.bootstrap_source(self._run.spec.islands, self._run.spec.found)
+
     def _wait_for_islands(self) -> Wait:
         assert self._run.spec is not None
         here = self._membership.alive(Phase.JOINING)
-        why = f"{self._run.spec.islands} islands; {ISLANDS_PRESENT}: {', '.join(str(s.member.island) for s in here)}"
+        islands = ", ".join(str(entry.member.island) for entry in here)
+        why = f"{self._run.spec.islands} islands; {ISLANDS_PRESENT}: {islands}"
         return Wait(why, present=len(here))
 
     def _wait_for_upload(self, why: str) -> Wait:
@@ -172,24 +195,22 @@ class Handshake:
 
     def _resume(self, entry: MemberEntry) -> JoinReply:
         """Handle a join while no island is training. An island may hold newer state than the hub."""
-        assert self._run.state is not None and self._run.spec is not None
+        assert self._run.state is not None
         mine = self._run.state.describe()
         joining = self._membership.alive(Phase.JOINING)
         if is_over(mine, self._run.clock):
+            # A finished run's state is final. Only a rollback replaces it.
             joining = [each for each in joining if generation_of(each.state) > self._generation]
         holders = [each.member.island for each in joining if later(each.state, mine)]
         if entry.member.island in holders:
             return self._adopt(entry)
         if holders:
             return self._wait_for_upload(f"islands {holders} {TO_UPLOAD} their newer state")
-        if (
-            self._gathering
-            and joining
-            and self._membership.bootstrap_source(self._run.spec.islands, self._run.spec.found) is None
-        ):
+        if self._gathering and joining and self._bootstrap_source() is None:
             return self._wait_for_islands()
         if awaited := self._hub.recovery.awaits(self._run.state, entry.member.island):
             return Wait(f"islands {awaited}, which {MAY_HOLD_STATE}")
+        # Only now is it certain that no island will supply the commits that the hub's state lacks.
         self._run.forget_lost_slots()
         if self._gathering:
             self._start_together()
@@ -207,7 +228,7 @@ class Handshake:
         assert run.spec is not None
         bootstrap = run.state is None
         state = (run.state or run.spec.blank()).copy()
-        if missing := self.uploads.adopt(entry.member, state, entry.state, bootstrap):
+        if missing := self.uploads.adopt(entry.member, state, entry.state, bootstrap=bootstrap):
             return SendState(missing)
         self._adopt_state(state, entry)
         if bootstrap:
@@ -249,8 +270,9 @@ class Handshake:
         """Choose a joiner's start step: level with the others, so that they do not wait, but before its first slot."""
         if entry.initial:
             return self._start_step if self._is_starting(entry) else self.step
-        now = max((each.expected(self._hub.now()) for each in self._membership.alive()), default=0)
-        return max(self.step, min(now, self._run.clock.due(entry.first) - 1))
+        others = max((each.expected(self._hub.now()) for each in self._membership.alive()), default=0)
+        before_first_slot = self._run.clock.due(entry.first) - 1
+        return max(self.step, min(others, before_first_slot))
 
     def expected_islands(self) -> list[int]:
         """List the members, and the islands that slots wait for before they are admitted."""

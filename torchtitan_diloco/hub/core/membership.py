@@ -14,6 +14,8 @@ from torchtitan_diloco.outer.rollback import generation_of
 
 
 class Phase(Enum):
+    """Where an incarnation stands. A lost one may join again, but an evicted one may not."""
+
     JOINING = "joining"
     MEMBER = "member"
     LEFT = "left"
@@ -90,7 +92,8 @@ class MemberEntry:
     def moved(self, step: int, now: float) -> None:
         """Record a reported run step and update the step time."""
         if step < self.step and self.limit is not None:  # it has discarded its work and gone back
-            self.step, self.stepped = step, now - self.idle_s
+            self.step = step
+            self.stepped = now - self.idle_s
         if step <= self.step:
             return
         made = now - self.idle_s
@@ -111,7 +114,11 @@ class MemberEntry:
 
 
 class Membership:
-    """Membership table. An island expires after ``lease_s`` without a heartbeat or ``hang_s`` without training progress."""
+    """Membership table. An island expires after ``lease_s`` without a heartbeat or ``hang_s`` without training progress.
+
+    An island has one entry, which outlasts its departure. A new incarnation gets it only after the previous one has
+    left or expired. Only the hub's event loop changes the table.
+    """
 
     def __init__(
         self,
@@ -125,9 +132,8 @@ class Membership:
         self._now = now
         self.incarnations = incarnations or IncarnationLog()
         self._entries: dict[int, MemberEntry] = {}  # in the order of the ids
-        self._rivals: dict[
-            Member, float
-        ] = {}  # when each first requested an entry that another incarnation holds
+        # When each first requested an entry that another incarnation holds.
+        self._rivals: dict[Member, float] = {}
 
     def __getitem__(self, member: Member) -> MemberEntry:
         """Return the member's entry. Raises RequestError if it is not in the run."""
@@ -165,6 +171,7 @@ class Membership:
         if entry is not None and entry.member != member and entry.phase in PRESENT:
             who = f"incarnation {entry.member.incarnation} of island {member.island}"
             since = self._rivals.setdefault(member, now)
+            # A dead holder would have expired within one lease of the rival's first request.
             if entry.heard > since + self._lease_s:
                 raise RequestError(
                     "unseated", f"{who} is in the run and alive; give each island its own island.id"
@@ -174,6 +181,7 @@ class Membership:
             self._rivals.pop(member, None)
             self.incarnations.begin(member)
             entry = MemberEntry(member, now)
+            # The table is replaced, not extended, because the thread that saves reports reads it.
             self._entries = dict(sorted((self._entries | {member.island: entry}).items()))
         entry.heard = now
         return entry
@@ -257,8 +265,10 @@ class Membership:
     def bootstrap_source(self, islands: int, rule: str) -> MemberEntry | None:
         """Choose the member whose state bootstraps the run; None while too few have joined (see ``outer.quorum``)."""
         here = self.alive(Phase.JOINING)
-        if not may_bootstrap(rule, islands, len(here), any(entry.overdue for entry in here)):
+        is_overdue = any(entry.overdue for entry in here)
+        if not may_bootstrap(rule, islands, len(here), overdue=is_overdue):
             return None
+        # A rollback outranks more tokens. The lowest id breaks a tie, as between initial weights.
         return max(
             here,
             key=lambda s: (generation_of(s.state), s.tokens_total, int(s.state["slot"]), -s.member.island),
@@ -290,11 +300,12 @@ class Membership:
     def compiling(self, islands: list[int], waited_s: float) -> list[int]:
         """List the joiners among ``islands`` whose first step a slot stops waiting for after ``waited_s``."""
         joiners = {i: entry for i, entry in self.members.items() if entry.warming and entry.stepped is None}
-        return [
-            i
-            for i in islands
-            if i in joiners and waited_s >= (FIRST_STEP_S if joiners[i].late else self._lease_s)
-        ]
+
+        def patience_s(entry: MemberEntry) -> float:
+            # Islands that resume together compile at the same time, so they lose little by waiting for each other.
+            return FIRST_STEP_S if entry.late else self._lease_s
+
+        return [i for i in islands if i in joiners and waited_s >= patience_s(joiners[i])]
 
     def skip_stragglers(self, islands: list[int]) -> None:
         """Mark islands as stragglers that later slots do not wait for."""
@@ -307,7 +318,8 @@ class Membership:
         for entry in filter(None, map(self.holder, islands)):
             entry.merged.add(slot % fragments)
             if entry.limit is None or len(entry.merged) == fragments:
-                entry.limit, entry.merged = None, set()
+                entry.limit = None
+                entry.merged = set()
 
     def holder(self, island: int) -> MemberEntry | None:
         """Return the island's entry if the island is present."""

@@ -36,7 +36,10 @@ class SlotFailure(NamedTuple):
 
 
 class RoundPolicy(ABC):
-    """Collects deltas and selects each slot's participants. Requests come from admitted members and are idempotent."""
+    """Collects deltas and selects each slot's participants. Requests come from admitted members and are idempotent.
+
+    A policy never changes the outer state: the coordinator finalizes its slots. Used on the hub's event loop.
+    """
 
     schedules = False
     """Whether the hub opens the slots. Islands then keep training while it is away, and read results from its log."""

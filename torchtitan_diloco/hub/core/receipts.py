@@ -10,7 +10,11 @@ OUTSTANDING = 2
 
 
 class ReceiptLog:
-    """The latest slot records of each island and fragment."""
+    """The latest slot records of each island and fragment.
+
+    They are saved with the state and sent to a returning island, which then knows which deltas not to send again. So a
+    delta counts once, even if both sides restart. Used on the hub's event loop.
+    """
 
     def __init__(self, fragments: int = 1, records: Iterable[SlotRecord] = ()) -> None:
         self._fragments = fragments
@@ -42,5 +46,6 @@ class ReceiptLog:
             # Older records lack the numbers. Their islands had one delta outstanding.
             if number == record.number_of(island) or (not record.numbers and number <= record.slot):
                 return record
+        # A delta that is older than all remembered ones is a late duplicate, whose receipt they have displaced.
         forgotten = len(records) == OUTSTANDING and all(number < each.number_of(island) for each in records)
         return records[0] if forgotten else None

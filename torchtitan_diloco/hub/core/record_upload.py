@@ -15,7 +15,10 @@ logger = logging.getLogger(__name__)
 
 
 class RecordUploads:
-    """Asks each joining island for the record until the store has it."""
+    """Asks each joining island for the record until the store has it.
+
+    An incarnation is asked once, so an unreadable record does not block its join. Used on the hub's event loop.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -31,10 +34,12 @@ class RecordUploads:
             self._coming.pop(island, None)
             return {}
         if (upload := self.of(member)) is None:
-            self._coming[island] = member, (upload := Upload(hello.record_bytes))
+            upload = Upload(hello.record_bytes)
+            self._coming[island] = (member, upload)
         if ranges := upload.missing():
             return {MODEL_RECORD: ranges}
-        self._received[island] = self._coming.pop(island)[0]
+        del self._coming[island]
+        self._received[island] = member
         self._store.writes.submit(partial(self._keep, island, upload))
         return {}
 

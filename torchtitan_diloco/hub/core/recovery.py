@@ -21,7 +21,12 @@ RETURN_S = 15.0  # time beyond the lease that slots wait for islands to reconnec
 
 
 class Recovery:
-    """Track the islands that a restarted hub waits for. A hub without stored state waits for none."""
+    """Track the islands that a restarted hub waits for. A hub without stored state waits for none.
+
+    Joins wait for islands that may hold commits which were journaled but not saved. Slots wait for all previous
+    members, so that the first to reconnect does not leave the others behind. Both waits time out. Used on the hub's
+    event loop.
+    """
 
     def __init__(self, now: Callable[[], float], wait_s: float, return_s: float) -> None:
         """Allow ``wait_s`` for islands that may hold newer state, and ``return_s`` for the others to reconnect."""
@@ -40,9 +45,10 @@ class Recovery:
                 continue
             if record.status == "committed":
                 self._lacking[record.slot % len(state.states)] = record.digest.partition(" ")[0]
-            elif not self._lacking:
+            elif not self._lacking:  # the state must not pass a commit that it lacks
                 state.fail(record.slot)
-        self._awaited, self._returning = set(found.members), set(found.members)
+        self._awaited = set(found.members)
+        self._returning = set(found.members)
 
     def hurry(self) -> None:
         """Wait no longer for newer state than for reconnections, because the islands keep training meanwhile."""
@@ -60,7 +66,9 @@ class Recovery:
         return sorted(self._awaited)
 
     def end(self) -> None:
-        self._lacking, self._awaited = {}, set()
+        """Stop waiting for newer state."""
+        self._lacking = {}
+        self._awaited = set()
 
     def abandon(self) -> None:
         """Wait for no island, because a rollback has discarded what they hold."""

@@ -43,7 +43,11 @@ class Round:
 
 
 class QuorumRounds(RoundPolicy):
-    """The hub opens the slots, and merges whichever deltas have arrived."""
+    """The hub opens the slots, and merges whichever deltas have arrived.
+
+    A slot is announced, gets its quorum, waits out its grace window, and is closed for the merge. Slots close in order,
+    and a fragment has at most one that is announced or merging. Used on the hub's event loop.
+    """
 
     schedules = True
 
@@ -80,14 +84,12 @@ class QuorumRounds(RoundPolicy):
     def announce(self, member: Member, header: Header) -> dict[str, Any]:
         """Accept a submission's header and return ``outcome``. Raises RequestError."""
         hub = self._hub
-        if self.outcome(member, header.slot)["status"] == "unknown" and not self._presume_merged(
-            member, header
-        ):
+        is_new = self.outcome(member, header.slot)["status"] == "unknown"
+        if is_new and not self._presume_merged(member, header):
             upload = None
             if header.finite and header.steps > 0:
-                upload = self._run.backend.upload(
-                    "payload", header.fragment, self._run.nbytes(header.slot, header.moments), member
-                )
+                nbytes = self._run.nbytes(header.slot, header.moments)
+                upload = self._run.backend.upload("payload", header.fragment, nbytes, member)
             version = self._state.states[header.fragment].version
             self._inbox.add(member, Submission(header, hub.now(), upload, version))
         return self.outcome(member, header.slot)
@@ -103,9 +105,8 @@ class QuorumRounds(RoundPolicy):
         if slot >= self._run.receipts_of(member.island).since:
             return False
         committed = self._state.committed_positions()
-        if not self._is_usable(header) or any(
-            end > committed.get(name, 0) for name, end in header.positions.items()
-        ):
+        has_new_samples = any(end > committed.get(name, 0) for name, end in header.positions.items())
+        if has_new_samples or not self._is_usable(header):
             return False
         self._presumed[member.island, header.slot] = slot
         return True
@@ -167,12 +168,18 @@ class QuorumRounds(RoundPolicy):
 
         Returns False while one of them is being merged, since its receipt is not final.
         """
-        is_earlier = lambda sender: sender.island == joiner.island and sender != joiner
+
+        def is_earlier(sender: Member) -> bool:
+            return sender.island == joiner.island and sender != joiner
+
         self._membership[joiner].has_work |= self._inbox.discard(lambda sender, _: is_earlier(sender))
         return not any(is_earlier(sender) for slot in self._run.open.values() for sender in slot.headers)
 
     def finalized(self, record: SlotRecord) -> None:
-        """Let an island that missed a merge advance the run by one more sync interval, until it takes part again."""
+        """Let an island that missed a merge advance the run by one more sync interval, until it takes part again.
+
+        Without that limit, an island whose work is not being merged would use up the run's steps.
+        """
         if record.status == "committed":
             for island, entry in self._membership.members.items():
                 if island not in record.participants and entry.limit is None:
@@ -199,11 +206,10 @@ class QuorumRounds(RoundPolicy):
         is_held_up = bool(missing) and self._is_held_up(self.announced[0])
         self._awaited = [entry.member.island for entry in missing] if is_held_up else []
         deadline = self.deadline()
-        return (
-            None
-            if deadline is None or deadline > self._hub.now()
-            else self._close(self.announced.pop(0).slot)
-        )
+        if deadline is None or deadline > self._hub.now():
+            return None
+        oldest = self.announced.pop(0)
+        return self._close(oldest.slot)
 
     def _is_held_up(self, round_: Round) -> bool:
         """Whether a slot may wait for its missing islands for as long as ``wait_s``."""
@@ -242,6 +248,8 @@ class QuorumRounds(RoundPolicy):
         times = [entry.step_s for entry in self._membership.alive() if entry.step_s]
         every = self._run.clock.every(slot)
         longest_s = longest_grace_s(times, every)
+        # Work that would otherwise be wasted is worth a longer wait. The others train on, and are only merged less
+        # often.
         rescue_s = max(options.max_staleness * every * min(times, default=0.0), hub.timeouts.lease_s)
         rescue_until = quorum_at + min(rescue_s, hub.timeouts.wait_s)
         if self._expects_more(slot):
@@ -254,6 +262,7 @@ class QuorumRounds(RoundPolicy):
         has_work = any(entry.has_work or entry.lease_s for entry in missing)
         if has_work and self._is_final(slot + self._run.clock.fragments):
             yield rescue_until
+        # An upload is awaited while it makes progress and can finish in time. No slot follows a fragment's last one.
         for each in self.submissions(slot).values():
             if not each.complete and self._is_usable(each.header):
                 limit = rescue_until if self._is_expiring(each) else quorum_at + options.grace * longest_s
@@ -272,9 +281,11 @@ class QuorumRounds(RoundPolicy):
         return max((entry.progress for entry in self._membership.members.values()), default=0)
 
     def _is_final(self, slot: int) -> bool:
+        """Whether a slot is the last of its fragment."""
         return slot >= self._run.clock.slots - len(self._state.states)
 
     def _announce_due(self) -> None:
+        """Announce the slots that the run's progress has made due, at most one per fragment."""
         state = self._state
         clock = self._run.clock
         progress = self._progress
@@ -283,7 +294,8 @@ class QuorumRounds(RoundPolicy):
         self._scheduled = progress
         self.announced = [each for each in self.announced if state.slot <= each.slot < clock.slots]
         # Islands answer at their next step boundary, so announce one step ahead, except for the final slots.
-        due = clock.reached(progress + (progress + 1 < clock.steps))
+        lead = int(progress + 1 < clock.steps)
+        due = clock.reached(progress + lead)
         members = self._membership.alive()
         if self._is_stalled(members):
             # One more slot shows whether the work of the islands that may not advance the run can be merged.
@@ -295,9 +307,12 @@ class QuorumRounds(RoundPolicy):
                 slot = min((s for s in self._script if s >= slot), default=clock.slots)
                 due = clock.slots
             elif slot < due:  # skip the sync intervals that an outage or a slow link has missed
-                latest = slot + (due - 1 - slot) // clock.fragments * clock.fragments
+                missed_intervals = (due - 1 - slot) // clock.fragments
+                latest = slot + missed_intervals * clock.fragments
+                # A fragment's last two slots collect the islands' remaining work, so they are never skipped.
                 slot = max(slot, min(latest, clock.slots - 2 * clock.fragments))
-            if slot >= due or any((slot - other) % clock.fragments == 0 for other in busy):
+            is_fragment_busy = any((slot - other) % clock.fragments == 0 for other in busy)
+            if slot >= due or is_fragment_busy:
                 return
             self.announced.append(Round(slot, self._hub.now()))
 
@@ -345,11 +360,13 @@ class QuorumRounds(RoundPolicy):
         return any(entry.lease_s is None for entry in self._missing(slot))
 
     def _has_quorum(self, round_: Round) -> bool:
+        """Whether a slot's grace window may begin. The quorum is waived if no island is missing, and after ``wait_s``."""
         complete = self._complete(round_.slot)
         if self._script is not None:
             return len(complete) == len(self._script[round_.slot])
         outliers, deferred = self._screen(round_.slot)
-        if not self._missing(round_.slot) or self._hub.now() - round_.began >= self._hub.timeouts.wait_s:
+        is_overdue = self._hub.now() - round_.began >= self._hub.timeouts.wait_s
+        if is_overdue or not self._missing(round_.slot):
             return bool(complete.keys() - deferred)
         doubted = deferred | {member for member in outliers if _rejects(complete[member].header)}
         trusted = [each for member, each in complete.items() if member not in doubted]
@@ -361,29 +378,39 @@ class QuorumRounds(RoundPolicy):
     # ---- selecting participants ------------------------------------------------------------------------------------
 
     def _staleness(self, header: Header) -> int:
+        """Return the number of the fragment's merges since the anchor on which a delta is based."""
         return self._state.states[header.fragment].version - header.version
 
     def _is_usable(self, header: Header) -> bool:
+        """Whether a delta has finite work on a recent anchor of this history.
+
+        The discount would leave a staler one so little weight that its samples are better read again.
+        """
         held = self._state.states[header.fragment]
         same_history = header.version == 0 or header.lineage[:MARK] in held.trail
         recent = 0 <= self._staleness(header) <= self._options.max_staleness
         if bases := self._oldest_bases.get(header.island):
             recent &= header.version >= bases[header.fragment]
-        return header.finite and header.steps > 0 and header.tokens > 0 and same_history and recent
+        has_work = header.finite and header.steps > 0 and header.tokens > 0
+        return has_work and same_history and recent
 
     def _close(self, number: int) -> SlotFailure | None:
         """Consume the complete submissions and start their merge, or fail the slot if none is usable."""
-        slot, (outliers, deferred) = self._run.open_slot(number), self._screen(number)
+        slot = self._run.open_slot(number)
+        outliers, deferred = self._screen(number)
         complete = {member: each for member, each in self._complete(number).items() if member not in deferred}
         usable = {m.island: each.header for m, each in complete.items() if self._is_usable(each.header)}
         contested = sorted(contested_claims(usable, self._state.leases or Leases(), self._state.positions))
         for member, each in complete.items():
             self._inbox.remove(member, each)
+            # A dropped delta gets a receipt too, or its island would send it again.
             slot.numbers[member.island] = each.header.slot
             slot.headers[member] = self._without_settled_samples(each.header)
-            if member.island in contested or (member in outliers and _rejects(each.header)):
+            is_rejected = member in outliers and _rejects(each.header)
+            if member.island in contested or is_rejected:
                 continue
             if each.upload is not None and self._is_usable(each.header):
+                # An outlier that is only reported is merged, but must not become the measure of later deltas.
                 if member not in outliers:
                     self._screening.merged(member, each.header)
                 slot.uploads[member] = each.upload
@@ -396,6 +423,7 @@ class QuorumRounds(RoundPolicy):
         slot.participants = ParticipantSet(
             tuple(slot.factors), dropped, behind=(), contested=tuple(contested), asked=asked, outliers=found
         )
+        # An island without steps has no work that could still be dropped.
         idle = [island for island, header in headers.items() if not header.steps]
         self._membership.lift_limits(idle, number, len(self._state.states))
         if slot.factors:

@@ -35,6 +35,9 @@ PAUSE_S = 5.0  # within which a joining island asks again
 class HubRun:
     """A run's history. It knows nothing about which islands are present.
 
+    Only the hub's event loop changes it. Slots are finalized in order, and each is journaled before an island learns of
+    its outcome. The saved state may lag. After a crash, the result log or the islands supply the rest.
+
     Attributes:
         spec, state: None until the first island has joined, and until it has uploaded the state.
         open: The slots that are not finalized.
@@ -146,20 +149,21 @@ class HubRun:
         if self.state is None:
             self.configure(self.spec)
         rolled_back = self.state is not None and state.generation != self.state.generation
-        for i, (new, old) in enumerate(
-            zip(state.states, (self.state or self.spec.blank()).states, strict=True)
-        ):
+        previous = self.state or self.spec.blank()
+        for i, (new, old) in enumerate(zip(state.states, previous.states, strict=True)):
             if rolled_back or new.lineage != old.lineage:  # the adopted history's error feedback is unknown
                 self._merger.reset(i)
         if rolled_back or (self.state is not None and not self._has_records_up_to(state)):
             # With a gap, a missing receipt would no longer prove that a delta was not merged.
-            self.records, self.receipts = {}, ReceiptLog()
+            self.records = {}
+            self.receipts = ReceiptLog()
         if rolled_back:  # the next slot would adopt them again
             undone = {each.id for each in self.amendments} - {each.id for each in state.amendments}
             self.requests.drop(
                 undone, "a rollback has undone it; run `amend` again if you still want the change"
             )
-        self.state, self._paused_until = state, float("-inf")
+        self.state = state
+        self._paused_until = float("-inf")
         self.open.clear()
         if rolled_back:
             self.payloads = {}
@@ -167,12 +171,12 @@ class HubRun:
         self.save(at_once=rolled_back)
 
     def _has_records_up_to(self, state: OuterState) -> bool:
+        """Whether ``state`` continues the hub's history by exactly the commits that the hub has recorded."""
         assert self.state is not None
         between = [record for slot, record in self.records.items() if self.state.slot <= slot < state.slot]
         commits = sum(record.status == "committed" for record in between)
-        return commits == state.turn - self.state.turn and not have_diverged(
-            self.state.describe(), state.describe()
-        )
+        has_all_commits = commits == state.turn - self.state.turn
+        return has_all_commits and not have_diverged(self.state.describe(), state.describe())
 
     def forget_lost_slots(self) -> None:
         """Let the slots be repeated that were committed, but that neither the state nor any island includes."""
@@ -182,10 +186,10 @@ class HubRun:
         self.receipts = ReceiptLog(len(self.state.states), kept)
 
     def receipts_of(self, island: int) -> Receipts:
+        """Return the slots that consumed an island's latest deltas, and the first slot for which the hub can tell."""
         assert self.state is not None
-        return Receipts(
-            min([self.state.slot, *self.records, *self.receipts.records()]), self.receipts.of(island)
-        )
+        since = min([self.state.slot, *self.records, *self.receipts.records()])
+        return Receipts(since, self.receipts.of(island))
 
     # ---- slots -----------------------------------------------------------------------------------------------------
 
@@ -275,8 +279,11 @@ class HubRun:
 
     def release_results(self, fetchers: Mapping[int, int], log_readers: Sequence[int]) -> None:
         """Release the results that no island can still request. Both arguments hold islands' next slots."""
-        wanted = lambda s: any(fetchers.get(island, s + 1) <= s for island in self.records[s].takers)
-        self.payloads = {s: p for s, p in self.payloads.items() if s in self.records and wanted(s)}
+
+        def is_wanted(slot: int) -> bool:
+            return any(fetchers.get(island, slot + 1) <= slot for island in self.records[slot].takers)
+
+        self.payloads = {s: p for s, p in self.payloads.items() if s in self.records and is_wanted(s)}
         self.log.release(min(log_readers, default=float("inf")))
 
     # ---- the disk --------------------------------------------------------------------------------------------------
@@ -286,12 +293,15 @@ class HubRun:
         if self.spec is None or self.state is None:
             return
         step = step_at(self.clock, self.state.slot)
+        # A milestone and the final state do not wait for the save interval.
         at_once |= self.store.needs_save(step) or self.is_done
         if interval_s := self._disk.save_interval_s:
             is_due = at_once or self._now() - self._saved_at >= interval_s
+            # A save can wait only while a restarted hub could replay the log from the previous one.
             if not is_due and self.log.backs(self._saved_key, self.state):
                 return
-            self._saved_key, self._saved_at = state_key(self.state.describe()), self._now()
+            self._saved_key = state_key(self.state.describe())
+            self._saved_at = self._now()
         snapshot = Snapshot(
             self.spec,
             self.state.copy(),
@@ -300,7 +310,7 @@ class HubRun:
             step=step,
             is_final=self.is_done,
         )
-        self.store.save(snapshot, at_once or interval_s > 0)
+        self.store.save(snapshot, at_once=at_once or interval_s > 0)
 
     def _stored_records(self) -> list[SlotRecord]:
         return [record for _, record in sorted((self.receipts.records() | self.records).items())]
@@ -315,7 +325,9 @@ class HubRun:
         current = {id(tensor) for tensor in (self.state.tensors() | self._merger.residuals()).values()}
         holders = [h for h in transfers if id(h.data) not in current and not self._offloader.is_done(h)]
         held = [*self.store.unwritten(), *self.log.unwritten(), *(holder.data for holder in holders)]
-        if sum({id(t): t.nbytes for t in held if id(t) not in current}.values()) <= self._disk.backlog_bytes:
+        # A tensor with several holders counts once.
+        backlog = {id(tensor): tensor.nbytes for tensor in held if id(tensor) not in current}
+        if sum(backlog.values()) <= self._disk.backlog_bytes:
             return True
         for holder in holders:
             self._offloader.start(holder)

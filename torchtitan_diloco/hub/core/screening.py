@@ -19,7 +19,7 @@ class Screening:
     """Remembers each island's latest merged header per fragment.
 
     A delta's peers are the deltas of present members that are based on the same version or a later one. Older deltas may
-    predate a change of the learning rate, so they can only make it wait for a peer.
+    predate a change of the learning rate, so they can only make it wait for a peer. Used on the hub's event loop.
     """
 
     def __init__(self) -> None:
@@ -44,17 +44,19 @@ class Screening:
         """
         found = Screened({}, set())
         reports = {m: h.guard for m, h in ready.items() if h.guard and not h.guard.is_exempt}
+        # The largest come first, so that an outlier is no peer of the deltas that are judged after it.
         for member in sorted(reports, key=lambda m: (-reports[m].norm, m)):
             header = ready[member]
             delta = reports[member]
-            others = dict(self._latest[header.fragment].values()) | {
-                m: h for m, h in ready.items() if m not in found.outliers
-            }
+            others = dict(self._latest[header.fragment].values())
+            others |= {m: h for m, h in ready.items() if m not in found.outliers}
             known = {m: h.guard for m, h in others.items() if m != member and h.guard}
             peers = {m: known[m] for m in known if m in present and others[m].version >= header.version}
             if why := judge(delta, [*peers.values()], known.values()):
                 found.outliers[member] = why
             elif delta.mode == "reject":
+                # A merge cannot be undone. Wait if the delta would be an outlier beside the peers that have yet to
+                # answer.
                 awaited = {m: each for m, each in known.items() if each.established}
                 awaited |= {
                     m: h.guard for m, h in arriving.items() if h.guard and h.version >= header.version

@@ -21,6 +21,9 @@ from torchtitan_diloco.outer.state import FragmentState, OuterStepResult
 class OpenSlot:
     """A slot that is not finalized yet.
 
+    It collects headers until ``participants`` is set, and payloads until ``merging`` is. From then on no contribution
+    can be taken back. Used on the hub's event loop.
+
     Attributes:
         began: Opening time, on the hub's clock.
         behind: Islands whose delta is not based on the run's anchor.
@@ -86,21 +89,22 @@ class OpenSlot:
         self.behind = tuple(sorted(headers.keys() - current.keys()))
         self.participants = select_participants(current, central=True) if current else None
         contributors = self.participants.contributors if self.participants else ()
-        reason = ""
-        if not can_be_weighed([current[i] for i in contributors], weight):
-            if contributors:
-                reason = "the contributors have no tokens from which to compute merge weights"
-            elif self.participants and self.participants.outliers:
-                reason = describe_outliers(self.participants.outliers)
-            elif (
-                self.participants
-                and not self.participants.skipped
-                and any(h.finite for h in current.values())
-            ):
-                reason = IDLE
-            else:
-                reason = NO_FINITE_DELTA if current else "no island holds the run's anchor"
-        return tuple(sorted(current)), reason
+        takers = tuple(sorted(current))
+        if can_be_weighed([current[i] for i in contributors], weight):
+            return takers, ""
+        return takers, self._why_nothing_to_merge(current)
+
+    def _why_nothing_to_merge(self, current: dict[int, Header]) -> str:
+        participants = self.participants
+        if participants is None:
+            return "no island holds the run's anchor"
+        if participants.contributors:
+            return "the contributors have no tokens from which to compute merge weights"
+        if participants.outliers:
+            return describe_outliers(participants.outliers)
+        if not participants.skipped and any(header.finite for header in current.values()):
+            return IDLE
+        return NO_FINITE_DELTA
 
     def standing(self, member: Member, awaited: list[int], nbytes: int) -> dict[str, Any]:
         """Report progress to a member. ``awaited`` lists the islands without a header; ``nbytes`` is the payload size."""
@@ -110,11 +114,17 @@ class OpenSlot:
         if self.participants is None:
             phase = "headers"
             islands = awaited
+        elif self.merging:
+            phase = "merge"
+            islands = []
         else:
-            phase, islands = ("merge", []) if self.merging else ("payloads", self.uploading())
+            phase = "payloads"
+            islands = self.uploading()
         missing: list[tuple[int, int]] = []
         skipped = self.participants is not None and member.island in self.participants.skipped
-        if header is not None and not (self.merging or skipped) and header.finite and header.steps > 0:
+        has_payload = header is not None and header.finite and header.steps > 0
+        # The payload is requested before the selection, so that its upload overlaps the wait for other headers.
+        if has_payload and not (self.merging or skipped):
             upload = self.uploads.get(member)
             missing = upload.missing() if upload else [(0, nbytes)]
         return Pending(phase, islands, missing).to_json()
@@ -178,7 +188,10 @@ def can_be_weighed(headers: Sequence[Header], kind: Weight) -> bool:
 
 @dataclass(slots=True)
 class MergeJob:
-    """A slot's merge and outer step. ``run`` is slow and touches no hub state except the merger."""
+    """A slot's merge and outer step. ``run`` is slow and touches no hub state except the merger.
+
+    It runs in the hub's merging thread. Its result takes effect only when ``Hub.done`` journals it.
+    """
 
     slot: int
     fragment: int
@@ -193,6 +206,7 @@ class MergeJob:
         slices = range(len(self.merger.sizes(self.fragment)))
         self.payload, weights = self.merger.own(self.fragment, self.slot, slices, self.contributions)
         discounts = [c.factor for c in self.contributions]
+        # Free the payloads before the outer step allocates the new state.
         self.contributions = []
         # Use the encoded result that islands receive, so that their outer step is identical.
         merged = self.merger.decode(self.fragment, self.payload, lazily=True)

@@ -40,7 +40,11 @@ class Pin:
 
 
 class PinnedSnapshots:
-    """State snapshots that stay unchanged for their readers while the run keeps committing."""
+    """State snapshots that stay unchanged for their readers while the run keeps committing.
+
+    A commit replaces tensors, so a snapshot needs no copy, and snapshots share the fragments that they have in common.
+    At most ``PINNED`` are held, because each can keep a whole state in memory. Used on the hub's event loop.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -89,6 +93,7 @@ class PinnedSnapshots:
     def tidy(self, joiners: Iterable[Member] = ()) -> None:
         """Release unread snapshots, which keep old versions alive. Those of live ``joiners`` count as being read."""
         self._read |= {self._readers[member]: self._now() for member in joiners if member in self._readers}
+        # A read from a worker does not pass through ``pin``. Its time is on the system's clock, not the hub's.
         for key, pins in self._states.items():
             unread_s = time.monotonic() - last_read_of(pin.data for pin in pins.values())
             self._read[key] = max(self._read[key], self._now() - unread_s)
@@ -99,7 +104,10 @@ class PinnedSnapshots:
 
 
 class StateUploads:
-    """Tensors that islands upload, to supply a longer history or to prove that payloads reach the hub."""
+    """Tensors that islands upload, to supply a longer history or to prove that payloads reach the hub.
+
+    An uploaded state takes effect only when it is complete and matches its description. Used on the hub's event loop.
+    """
 
     def __init__(self, backend: MergeBackend) -> None:
         self._backend = backend
@@ -167,6 +175,7 @@ class StateUploads:
             return missing
         del self._coming[member]
         brought = {name: coming[name].values() for name in wanted}
+        # Hashing an anchor here would block the event loop, so use the digests that are known.
         known = {id(fragment.anchor): fragment.digest for fragment in state.states}
         known |= {id(tensor): self.digests.get(coming[name], "") for name, tensor in brought.items()}
         try:
@@ -175,6 +184,7 @@ class StateUploads:
             raise RequestError(
                 "refused", f"the state of island {member.island} does not fit: {error}"
             ) from error
+        # The other uploads were requested by comparison with the state that has just been replaced.
         self._coming.clear()
         if have_diverged(mine, described):
             logger.warning(

@@ -33,14 +33,21 @@ class Submission:
         assert self.upload is not None
         arrived = self.upload.nbytes - sum(stop - start for start, stop in self.upload.missing())
         if arrived > self._arrived:
-            self._arrived, self._progress_s = arrived, now - self.received
-        if arrived and self.received + self._progress_s * self.upload.nbytes / arrived > limit:
-            return self.received
+            self._arrived = arrived
+            self._progress_s = now - self.received
+        if arrived:
+            expected_s = self._progress_s * self.upload.nbytes / arrived
+            if self.received + expected_s > limit:
+                return self.received
         return min(limit, self.received + self._progress_s + stall_s)
 
 
 class Submissions:
-    """Each member's submissions per fragment, in the order of their numbers."""
+    """Each member's submissions per fragment, in the order of their numbers.
+
+    A queue is never empty, and holds at most ``OUTSTANDING``. Nothing here is saved, because an island keeps each delta
+    until a slot has consumed it. Used on the hub's event loop.
+    """
 
     def __init__(self) -> None:
         self._queues: dict[int, dict[Member, list[Submission]]] = defaultdict(dict)

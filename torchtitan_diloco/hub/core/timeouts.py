@@ -37,7 +37,8 @@ AWAY_S = 1.0  # a longer gap between clock reads is a stall; a running hub reads
 class ActiveClock:
     """Monotonic clock that excludes hub stalls, such as a frozen machine or a hung disk.
 
-    Messages sent during a stall are still unread, so the stall must not expire leases or timeouts.
+    Messages sent during a stall are still unread, so the stall must not expire leases or timeouts. The hub's event
+    loop reads the clock, so a blocked loop counts as a stall too.
     """
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
