@@ -94,13 +94,33 @@ class JobState:
     seen: dict[str, int] = field(default_factory=dict)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Wait:
+    """A launch that has only waited, and so must not use up the chain.
+
+    Attributes:
+        awaited: What the island has waited for, for the log.
+        minutes: The delay before the requeued job may start.
+        is_hopeless, verdict: Whether this job has waited too often, and what it logs then.
+        may_fill_walltime: Whether the job is requeued even if its time is up, because the wait may have taken all of it.
+    """
+
+    awaited: str
+    minutes: int
+    is_hopeless: bool
+    verdict: str
+    may_fill_walltime: bool
+
+
 class Supervisor:
     """One decision. It updates ``state`` and the island's ``starts`` and ``stop`` files."""
 
     def __init__(self, facts: Facts, state: JobState) -> None:
-        self._facts, self._state = facts, state
+        self._facts = facts
+        self._state = state
         self._folder = Path(state.folder)
-        self._stop, self._lease = self._folder / "stop", self._folder / "lease.json"
+        self._stop = self._folder / "stop"
+        self._lease = self._folder / "lease.json"
         self._bad_nodes = self._folder.parent.parent / "bad-nodes"
         self._commands: list[Command] = []
         if not facts.terminated:  # Slurm moves the end of a job that it cancels or preempts
@@ -151,20 +171,21 @@ class Supervisor:
         elif island.phase == UNMERGED:
             self._after_unmerged(island)
         elif island.phase == NEVER_MERGED:
-            self._after_hub_wait("none of the island's work was merged", island)
+            self._after_wait(self._record_outage("none of the island's work was merged", island))
         elif island.cause == HUB and island.state == "resume":
-            self._after_hub_wait("the hub is down or unreachable", island)
-        elif (
-            island.cause == HUB and self._progress().step
-        ):  # without a checkpoint, its own settings are suspect
-            self._after_hub_wait("the island has trained in this run, but now cannot join it", island)
+            self._after_wait(self._record_outage("the hub is down or unreachable", island))
+        # Without a checkpoint, the island's own settings are suspect.
+        elif island.cause == HUB and self._progress().step:
+            self._after_wait(
+                self._record_outage("the island has trained in this run, but now cannot join it", island)
+            )
         elif island.state == "fatal" and not self._may_pass(island):
             self._give_up(EXIT_USAGE, island.reason)
         elif island.state == "fatal":
             self._do("log", f"ended at step {self._progress().step}: {island.reason}")
             self._end_job(EXIT_USAGE, island.reason)
         elif island.phase == "membership wait" and self._progress().step == self._state.launch_step:
-            self._after_wait(island)
+            self._after_wait(self._record_wait_for_islands(island))
         else:
             self._do("log", f"ended at step {self._progress().step}")
             self._end_job(EXIT_RESUMABLE)
@@ -175,7 +196,9 @@ class Supervisor:
         return island.phase == "access" or (has_shrunk and island.phase != "guard")
 
     def _after_crash(self) -> None:
-        facts, state, step = self._facts, self._state, self._progress().step
+        facts = self._facts
+        state = self._state
+        step = self._progress().step
         holder = self._lease_holder()[1]
         if self._has_changed(self._lease) and holder and not holder.startswith(f"{facts.job}-"):
             record(self._folder, WAITED, facts.job)  # do not count this against the other job's chain
@@ -185,7 +208,8 @@ class Supervisor:
         if facts.step_code == HUNG_START_UP:
             self._report_hung_start_up(step)
         self._do("log", f"ended at step {step} without having saved anything newer")
-        healthy_before, faulty = len(state.healthy), self._exclude_failed_nodes()
+        healthy_before = len(state.healthy)
+        faulty = self._exclude_failed_nodes()
         if not self._restart(lost_node=len(state.healthy) < healthy_before):
             if facts.launched:
                 how = (
@@ -212,11 +236,12 @@ class Supervisor:
         """Restart an island whose work was merged for a while, since the fault may be in its own processes."""
         self._do("log", f"ended at step {self._progress().step}: {island.reason}")
         if not self._restart(lost_node=False):
-            self._after_hub_wait("the island's work is no longer merged", island)
+            self._after_wait(self._record_outage("the island's work is no longer merged", island))
 
     def _restart(self, lost_node: bool) -> bool:
         """Launch the island again in this job, and return whether that is allowed."""
-        state, step = self._state, self._progress().step
+        state = self._state
+        step = self._progress().step
         if step != state.launch_step:
             state.restarts = 0
         if self._facts.warned or self._stop.exists():
@@ -242,7 +267,8 @@ class Supervisor:
 
         Only those are excluded from later jobs. Slurm withholds a dead node by itself, and only until it is repaired.
         """
-        facts, state = self._facts, self._state
+        facts = self._facts
+        state = self._state
         # If even the node that runs the script failed the test, then the test failed, and not the nodes.
         alive = facts.responding if facts.batch_host in facts.responding else facts.nodes
         dead = [node for node in state.healthy if node not in alive]
@@ -257,39 +283,51 @@ class Supervisor:
             self._do("update_successors", f"excludes {excluded}", f"ExcNodeList={excluded}")
         return bool(faulty)
 
-    def _after_wait(self, island: IslandState) -> None:
-        """Requeue a job that has only waited for other islands, so that it does not use up the chain."""
-        facts = self._facts
-        waited_s = facts.now - self._state.launched_at
-        record(self._folder, WAITED, facts.job, max(waited_s, MIN_WAIT_S))
+    def _record_wait_for_islands(self, island: IslandState) -> _Wait:
+        """Record that the other islands did not come."""
+        waited_s = self._facts.now - self._state.launched_at
+        record(self._folder, WAITED, self._facts.job, max(waited_s, MIN_WAIT_S))
         progress = self._progress()
         self._do("log", f"ended at step {progress.step}; the island could not join the run: {island.reason}")
-        if self._stop.exists():
-            self._do("cancel_successors")
-        elif progress.waits > MAX_HUB_WAITS and progress.waited_s >= self._walltime_s:
-            self._do("log", f"this job could not join the run at {progress.waits} starts")
-        else:
+        return _Wait(
+            awaited="the other islands",
             # After a long wait, a delay would only make it less likely that the sites meet.
-            self._requeue(EXIT_RESUMABLE, _backoff(progress.waits) if waited_s < MIN_WAIT_S else 0)
-            if not self._must_end():
-                self._pause_in_job("the other islands")
-                return
-        self._do("exit", EXIT_RESUMABLE)
+            minutes=_backoff(progress.waits) if waited_s < MIN_WAIT_S else 0,
+            is_hopeless=progress.waits > MAX_HUB_WAITS and progress.waited_s >= self._walltime_s,
+            verdict=f"this job could not join the run at {progress.waits} starts",
+            may_fill_walltime=True,
+        )
 
-    def _after_hub_wait(self, why: str, island: IslandState) -> None:
-        """Give up the nodes, but not the job, while the hub or a route needs a repair. Gloo islands come here too."""
+    def _record_outage(self, why: str, island: IslandState) -> _Wait:
+        """Record that the hub or a route needs a repair. Gloo islands come here too."""
         waits = self._state.hub_waits + 1
         record(self._folder, WAITED, self._facts.job, 0, HUB, waits)
         self._do("log", f"ended at step {self._progress().step}; {why}: {island.reason}")
-        if waits > MAX_HUB_WAITS and not self._stop.exists():
-            suspect = "transport.urls" if island.cause == HUB else "its connection to the run"
-            self._do("log", f"nothing was merged at {waits} starts of this island; check {suspect}")
-            self._do("exit", EXIT_RESUMABLE)
-        elif self._must_end():
+        suspect = "transport.urls" if island.cause == HUB else "its connection to the run"
+        return _Wait(
+            awaited="the hub" if island.cause == HUB else "a connection to the run",
+            minutes=_backoff(waits),
+            is_hopeless=waits > MAX_HUB_WAITS,
+            verdict=f"nothing was merged at {waits} starts of this island; check {suspect}",
+            may_fill_walltime=False,
+        )
+
+    def _after_wait(self, wait: _Wait) -> None:
+        """Give up the nodes, but not the job: requeue it, or pause in it if Slurm refuses."""
+        must_end = self._must_end()
+        if self._stop.exists():
+            self._do("cancel_successors")
+        elif wait.is_hopeless:
+            self._do("log", wait.verdict)
+        elif must_end and not wait.may_fill_walltime:
             self._end_job(EXIT_RESUMABLE)
+            return
         else:
-            self._requeue(EXIT_RESUMABLE, _backoff(waits))
-            self._pause_in_job("the hub" if island.cause == HUB else "a connection to the run")
+            self._requeue(EXIT_RESUMABLE, wait.minutes)
+            if not must_end:
+                self._pause_in_job(wait.awaited)
+                return
+        self._do("exit", EXIT_RESUMABLE)
 
     def _pause_in_job(self, awaited: str) -> None:
         """Keep the allocation if Slurm refuses the requeue, so that the chain outlasts the wait."""
@@ -302,7 +340,8 @@ class Supervisor:
 
     def _wait_in_job(self) -> None:
         """Try to join again in this allocation, because Slurm has refused the requeue."""
-        self._state.waits_for_hub, progress = False, self._progress()
+        self._state.waits_for_hub = False
+        progress = self._progress()
         if self._must_end():
             self._end_job(EXIT_RESUMABLE)
             return
@@ -315,7 +354,8 @@ class Supervisor:
 
     def _end_job(self, code: int, reason: str = "", found_faulty_node: bool = False) -> None:
         """End this job, and arrange for the next one."""
-        facts, progress = self._facts, self._progress()
+        facts = self._facts
+        progress = self._progress()
         if self._stop.exists():
             self._do("cancel_successors")
         elif progress.jobs >= facts.tries:
@@ -340,7 +380,8 @@ class Supervisor:
 
     def _launch(self, size: int, step: int, restore_cache: bool) -> None:
         """Start a step. Without ``restore_cache`` it compiles again, in case a bad kernel prevented a checkpoint."""
-        facts, state = self._facts, self._state
+        facts = self._facts
+        state = self._state
         state.launched_at = max(facts.now, state.launched_at + 1)  # incarnations must differ
         state.launch_step = step
         state.hub_waits = self._progress().hub_waits
