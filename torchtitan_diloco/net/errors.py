@@ -23,6 +23,8 @@ class RequestError(Exception):
     def __init__(self, kind: Kind, reason: str) -> None:
         super().__init__(reason)
         self.kind = kind
+        # Released hubs have no kind for this refusal.
+        self.is_other_run = str(self).startswith(OTHER_RUN)
 
     def __reduce__(self) -> tuple[type, tuple[str, str]]:
         """Gateways pickle their errors for rank 0."""

@@ -28,7 +28,7 @@ class MergeWatch:
     Past a first limit the island reconnects while it trains on. Past ``island.unmerged_timeout_s`` it drains, so that its
     job restarts it or gives up its nodes. That limit counts only time in which the hub responds, because a restart cannot
     end an outage. Inner steps and waits for results count. Compilation, saves, validation, transfers that make progress,
-    and waits for other islands do not. Used from the gateway's training thread.
+    and waits for other islands do not. Used from rank 0's training thread.
     """
 
     def __init__(self, trace: Trace, drain: DrainFlag, account: TokenAccount) -> None:
@@ -81,7 +81,9 @@ class MergeWatch:
         self._joining_s += seconds
         self._merged = self._merged_tokens()
         limit_s = max(transport.unmerged_timeout_s, transport.offline_timeout_s)
-        if transport.unmerged_timeout_s and transport.offline_s > limit_s and not transport.offline_reason():
+        has_timed_out = transport.unmerged_timeout_s > 0 and transport.offline_s > limit_s
+        # If the offline timeout applies, the caller ends the join with a message that names that setting.
+        if has_timed_out and not transport.offline_reason():
             self._give_up(transport, "no response from", transport.offline_s, limit_s)
 
     def follow(self, slot: int) -> None:
@@ -103,34 +105,42 @@ class MergeWatch:
         return [fragment.merged for fragment in self._account.fragments]
 
     def _count(self, transport: HubTransport, seconds: float) -> None:
+        """Book ``seconds``, and then note a merge, give up or reconnect if one of those is due."""
         timeout_s = transport.unmerged_timeout_s
         reconnect_s = self._reconnect_limit_s(timeout_s)
         self._book(transport, seconds, longest_silence_s=reconnect_s / DELAYS)
         before = self._merged
         self._merged = self._merged_tokens()
         answered_s = self._unmerged_s - self._outages_s - self._silent_s
-        if merged := [index for index, tokens in enumerate(self._merged) if tokens > before[index]]:
+        merged = [index for index, tokens in enumerate(self._merged) if tokens > before[index]]
+        # A reconnection loses nothing, so it gets its chance before a restart.
+        restart_s = max(timeout_s, 2 * reconnect_s)
+        # This limit doubles, because a spool sends its payloads again and must get the time to deliver them.
+        next_reconnect_s = reconnect_s * 2**self._reconnects
+        if merged:
             self._note_merge(merged, reconnect_s)
-        elif timeout_s and answered_s > (limit_s := max(timeout_s, 2 * reconnect_s)):
-            self._give_up(transport, "nothing was merged by", self._unmerged_s, limit_s)
-        # The limit doubles, because a spool sends its payloads again and must get the time to deliver them.
-        elif self._unmerged_s > (limit_s := reconnect_s * 2**self._reconnects):
+        elif timeout_s and answered_s > restart_s:
+            self._give_up(transport, "nothing was merged by", self._unmerged_s, restart_s)
+        elif self._unmerged_s > next_reconnect_s:
             self._reconnects += 1
             logger.warning(
                 "nothing was merged for %.0f s of training; reconnecting to %s",
                 self._unmerged_s,
                 transport.address,
             )
-            self._record("reconnect", self._unmerged_s, limit_s)
+            self._record("reconnect", self._unmerged_s, next_reconnect_s)
             transport.reconnect()
 
     def _reconnect_limit_s(self, timeout_s: float) -> float:
+        """Return the unmerged time before the first reconnection. Slow steps and slow links extend it."""
         if self._joining_s:
             # A join takes a round trip or more, but it may also have waited for other islands.
             self._join_s = min(self._joining_s, timeout_s or RECONNECT_S)
             self._joining_s = 0.0
         cycle_s = self._cycle.seconds if self._has_merged else self._interval_s + self._join_s
-        return max(min(RECONNECT_S, timeout_s / 2 or RECONNECT_S), DELAYS * max(self._interval_s, cycle_s))
+        usual_s = max(self._interval_s, cycle_s)
+        shortest_s = min(RECONNECT_S, timeout_s / 2) if timeout_s else RECONNECT_S
+        return max(shortest_s, DELAYS * usual_s)
 
     def _book(self, transport: HubTransport, seconds: float, longest_silence_s: float) -> None:
         """Add ``seconds`` to the unmerged time. When the hub responds, the excess of a long silence becomes an outage."""
@@ -142,8 +152,12 @@ class MergeWatch:
         self._transfer_s = transport.transfer_s
         self._unmerged_s = max(0.0, self._unmerged_s + seconds - transferring_s)
         self._silent_s += seconds
-        if (offline_s := transport.offline_s) < self._silent_s:
-            self._outages_s += max(0.0, self._silent_s - offline_s - longest_silence_s)
+        offline_s = transport.offline_s
+        has_responded = offline_s < self._silent_s
+        if has_responded:
+            # A short silence is normal between two responses, above all over a spool.
+            ended_silence_s = self._silent_s - offline_s
+            self._outages_s += max(0.0, ended_silence_s - longest_silence_s)
             self._silent_s = offline_s
 
     def _note_merge(self, fragments: list[int], limit_s: float) -> None:

@@ -29,9 +29,15 @@ def wait_for(
 ) -> T:
     """Poll on the gateway until there is a value, and broadcast it.
 
+    This is a collective: the training thread of every rank must call it.
+
     Args:
+        group: The island's ranks.
+        trace: Gets a `waiting` event every ``REPORT_S`` seconds.
+        drain: This rank's request to stop. It does not end the wait; ``on_drain`` must make ``poll`` do that.
         poll: Called on the gateway. Must block for less than a second and return a small value. Its exceptions are raised on
             every rank.
+        waiting: Called on the gateway to describe the wait.
         on_drain: Called once on the gateway when any rank starts to drain.
     """
     reported = time.monotonic()
@@ -49,6 +55,7 @@ def wait_for(
             return value  # type: ignore[no-any-return]
         if kind == "error":
             raise value
+        # A signal may reach only one rank. All ranks agree on ``draining``, so they skip this collective together.
         if not draining and group.any(drain.is_set()):
             draining = True
             if group.is_gateway:

@@ -26,7 +26,11 @@ class Replayed:
 
 
 class LogReader:
-    """Downloads and applies log entries. ``get`` fetches the missing ranges of a path; an interrupted download resumes."""
+    """Downloads and applies log entries. ``get`` fetches the missing ranges of a path; an interrupted download resumes.
+
+    One thread of rank 0 uses it at a time: that of a join or heal, or the follower's. A result changes a state only if
+    its outer step gives the hub's digest.
+    """
 
     def __init__(self, merge: Merge, get: Callable[[str, Upload], None]) -> None:
         self._merge = merge
@@ -48,7 +52,8 @@ class LogReader:
         self._progress = {start: (head, done)}
         for entry in request(state_key(head.describe())) or ():
             if done:  # as during a slot, only one fragment is in memory twice
-                state.storage.offload(state.states[done[-1].outcome.slot % len(state.states)])
+                replaced = done[-1].outcome.slot % len(state.states)
+                state.storage.offload(state.states[replaced])
             if (replayed := self.apply(head, entry)) is None:
                 break
             done.append(replayed)
@@ -69,9 +74,10 @@ class LogReader:
         fragment = record.slot % len(state.states)
         advance = None
         if record.status == "committed":
-            result = self._partial.get(record.digest) or Upload(
-                record.nbytes, state.storage.new_payload(fragment, record.slot, record.nbytes)
-            )
+            result = self._partial.get(record.digest)
+            if result is None:
+                buffer = state.storage.new_payload(fragment, record.slot, record.nbytes)
+                result = Upload(record.nbytes, buffer)
             self._partial = {record.digest: result}
             self._get(entry["at"], result)
             self._partial = {}

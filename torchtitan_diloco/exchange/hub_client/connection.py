@@ -22,6 +22,9 @@ from torchtitan_diloco.net.receive_buffer import Upload
 class Connection:
     """Sends requests over a link. They raise Unreachable, or RequestError with the hub's reason.
 
+    Rank 0's threads share it without a lock, so ``waiting`` is that of whichever wrote last. ``following``,
+    ``rolled_back`` and the two events are only ever set, never cleared.
+
     Attributes:
         waiting: The current wait, for display.
         last_alive: ``time.monotonic()`` of the training loop's latest call.
@@ -29,6 +32,8 @@ class Connection:
         transfer_s: Seconds in which chunks of any payload or state were being transferred.
         following: States are transferred in the background, while the training loop runs.
         rolled_back: The hub has reported a rollback, after which only a new connection can join.
+        stopped: The island is asked to stop, which ends its retries and state transfers.
+        closed: The island has left, which ends its threads.
     """
 
     def __init__(self, island: int, token_file: str, patience_s: float) -> None:
@@ -109,6 +114,7 @@ class Connection:
         return Deadline(self.patience_s, lambda: self.last_progress)
 
     def mark_alive(self) -> None:
+        """Record a sign of life. Heartbeats carry its age, and the hub drops the island at ``hub.hang_timeout_s``."""
         self.last_alive = time.monotonic()
 
     def show(self, waiting: Waiting | None) -> None:

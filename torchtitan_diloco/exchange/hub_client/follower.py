@@ -52,6 +52,9 @@ class Follower:
     Only the newest state is kept, however long the training loop pauses. With ``gated``, a result is applied only after
     ``allow`` has named its slot. ``prepare`` is called with each new anchor and averaged moment before training can
     see it.
+
+    Each poll has a thread on rank 0, and the training thread calls the public methods. ``_changed`` guards the view,
+    which is replaced as a whole. Only the thread of the results advances the state, on a copy of its own.
     """
 
     def __init__(
@@ -104,6 +107,7 @@ class Follower:
         self._update(lambda view: replace(view, step=max(view.step, reply.step), open=tuple(reply.open)))
 
     def _poll_results(self) -> None:
+        # A paused follower allows no slot. The check waits a second, which keeps this thread from spinning.
         if self._paused and not self._is_allowed(0):
             return
         transport = self._transport
@@ -118,6 +122,7 @@ class Follower:
                 break
             transport.resubmit_skipped(replayed)
             self._publish(state, (replayed,))
+        # The log does not lead from this state to the hub's, or a replayed result differed.
         if entries is None:
             self._publish(state, transport.reload(state))
 
@@ -132,4 +137,5 @@ class Follower:
                 self._prepare(index, new.anchor)
             for name in new_averages(old.extra, new.extra):
                 self._prepare(index, new.extra[name])
+        # The view comes last, so that training never sees a tensor that is not prepared.
         self._update(lambda view: replace(view, state=state.copy(), updates=view.updates + updates))

@@ -14,7 +14,8 @@ from torchtitan_diloco.config.schema.diloco import TransportConfig
 from torchtitan_diloco.errors import Unanswered
 from torchtitan_diloco.net.auth_tokens import TokenFile
 from torchtitan_diloco.net.chunks import CHUNK_S, CONNECT_S, Chunks, Unreachable
-from torchtitan_diloco.net.errors import OTHER_RUN, Kind, RequestError
+from torchtitan_diloco.net.errors import OTHER_RUN as OTHER_RUN  # a released name of this module
+from torchtitan_diloco.net.errors import Kind, RequestError
 from torchtitan_diloco.net.hedging import LINES, Hedge
 from torchtitan_diloco.net.http_client import (
     CHECKSUM,
@@ -47,6 +48,8 @@ class Link(Protocol):
     """Connection to the hub. Methods raise Unreachable, or RequestError with the hub's reason.
 
     A link may also have a method ``reset``, which ``HubTransport.reconnect`` calls.
+
+    Several threads call a link at once. They repeat a failed call, which is safe because all requests are idempotent.
     """
 
     @property
@@ -55,22 +58,51 @@ class Link(Protocol):
 
     def ask(
         self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int
-    ) -> dict[str, Any]: ...
+    ) -> dict[str, Any]:
+        """Send a message, and return the hub's response as JSON data.
+
+        Args:
+            method: "GET" or "POST".
+            path: One of the hub's routes, such as "/join".
+            body: JSON data, or None.
+            wait_s: How long the hub may hold a long poll. Add this to any timeout.
+            **query: The route's query parameters.
+        """
 
     def beat(self, body: Any) -> dict[str, Any]:
-        """Send a heartbeat without queueing behind other requests, and return the response."""
+        """Send a heartbeat without queueing behind other requests. ``body`` and the response are JSON data."""
 
     def put(
         self, path: str, data: torch.Tensor, ranges: Iterable[tuple[int, int]], moved: Callable[[int], None], **query: int
-    ) -> None: ...  # fmt: skip
+    ) -> None:  # fmt: skip
+        """Upload parts of a payload or of a state's tensor.
 
-    def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None: ...
+        Args:
+            path: A route of the hub, or a worker's address that the hub has named.
+            data: A flat uint8 tensor, which is sharded if the island has several gateways.
+            ranges: The start and stop of each byte range that the hub lacks.
+            moved: Call this with the size of each sent chunk. It may raise to end the transfer.
+            **query: The route's query parameters.
+        """
 
-    def close(self) -> None: ...
+    def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None:
+        """Download a result or a state's tensor.
+
+        Args:
+            path: As in ``put``.
+            into: Fill its missing ranges and ``add`` each, so that an interrupted download resumes.
+            moved: As in ``put``, for each received chunk.
+        """
+
+    def close(self) -> None:
+        """Release the connections. Other threads may still have open requests."""
 
 
 class HubLink:
     """``Link`` over HTTP.
+
+    Rank 0 sends all messages, and every other gateway has a copy for its own chunks. ``_lock`` guards the choice of the
+    address and the hub's epoch, which counts its starts. The epoch never falls, so a replaced hub is not believed.
 
     Args:
         config: Lists the addresses of one hub; the first that responds is used.
@@ -100,9 +132,10 @@ class HubLink:
             return make_client(self._urls, headers, trusted, connections, timeout, transport)
 
         self._messages = ClientPool(partial(client, SERVERS, REQUEST_S))
+        # Heartbeats have their own connections, or payloads on a congested link would get the island dropped.
         self._beats = [ClientPool(partial(client, 1, REQUEST_S)) for _ in range(LINES)]
         self._hedge = Hedge(self._beats)
-        self._bulk = ClientPool(partial(client, SERVERS, CHUNK_S, is_direct()))
+        self._bulk = ClientPool(partial(client, SERVERS, CHUNK_S, direct=is_direct()))
         # A transfer occupies its streams until it ends, so shared ones would leave one direction of the link idle.
         self._uploads = Chunks(streams, "hub-upload")
         self._downloads = Chunks(streams, "hub-download")
@@ -184,14 +217,16 @@ class HubLink:
         """Send a request to the current address, and to the others if another server has taken that one over."""
         first = self._at
         rejections: list[tuple[Kind, str]] = []
-        for at in range(first, first + (len(self._urls) if path.startswith("/") else 1)):
+        addresses = len(self._urls) if path.startswith("/") else 1  # a worker has only one
+        for at in range(first, first + addresses):
             try:
                 return self._send_to(at, client, method, path, **arguments)
             except Unreachable:
                 if not rejections:
                     raise
             except RequestError as error:
-                if error.kind not in ("untrusted", "forbidden") and not str(error).startswith(OTHER_RUN):
+                may_be_another_server = error.kind in ("untrusted", "forbidden") or error.is_other_run
+                if not may_be_another_server:
                     raise
                 rejections.append((error.kind, str(error)))
         # A trusted hub's reason says more than another server's certificate.
@@ -207,14 +242,15 @@ class HubLink:
             arguments["headers"] = {**arguments.get("headers", {}), "connection": "close"}
         if path.startswith(":"):  # of another process on the hub's machine
             url = f"{urlsplit(url).scheme}://{host_of(url)}"
-            path = path
         elif "://" in path:
             place = urlsplit(path)
             if url.startswith("https:") and place.scheme != "https":
                 raise RequestError(
                     "refused", f"the hub refers to {path}, which would send the island's token unencrypted"
                 )
-            url, path, at = f"{place.scheme}://{place.netloc}", place.path, -1  # not a configured hub address
+            url = f"{place.scheme}://{place.netloc}"
+            path = place.path
+            at = -1  # not a configured hub address
         try:
             response = client.request(method, url + path, **arguments)
         except (httpx.TransportError, httpx.InvalidURL, RuntimeError) as error:
@@ -225,11 +261,17 @@ class HubLink:
                     raise Unreachable(str(mistake)) from error
                 raise RequestError("untrusted", str(mistake)) from error
             raise Unreachable(f"{route_to(url)}: {str(error) or type(error).__name__}") from error
+        self._check_response(response, at, url, path, token)
+        return response
+
+    def _check_response(self, response: httpx.Response, at: int, url: str, path: str, token: str) -> None:
+        """Raise Unreachable or RequestError unless the hub's latest incarnation has accepted a request with ``token``."""
         epoch = response.headers.get(EPOCH, "")
         if not epoch.isdigit():
             self._leave(at)
             raise Unreachable(f"{url}{path} returned {response.status_code} and is not a hub")
         if response.status_code in (httpx.codes.FORBIDDEN, httpx.codes.TOO_MANY_REQUESTS):
+            # The operator may have rotated the token. After several wrong ones, the hub throttles instead of refusing.
             self._token_file.reload()
             if self._token_file.token != token:
                 raise Unreachable(f"{url} has refused the previous token; trying the new one")
@@ -249,14 +291,14 @@ class HubLink:
             self._is_lost = False
         if refusal is not None:
             raise RequestError(*refusal)
-        return response
 
     @staticmethod
     def _parse_error(url: str, response: httpx.Response) -> tuple[Kind, str]:
         """Parse the hub's error response. Raises Unreachable if the request is retryable."""
         try:
             answer = response.json()
-            kind, reason = answer["kind"], str(answer["error"])
+            kind = answer["kind"]
+            reason = str(answer["error"])
         except (ValueError, KeyError, TypeError):
             raise Unreachable(f"{url} answers {response.status_code}") from None
         if kind not in ("malformed", "stranger", "refused", "gone", "forbidden", "unseated", "rolled_back"):

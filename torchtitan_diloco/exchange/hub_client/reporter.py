@@ -24,14 +24,19 @@ from torchtitan_diloco.outer.quorum import Member
 
 logger = logging.getLogger(__name__)
 
-HTTP_S, SPOOL_S = 5.0, 30.0  # reporting intervals
+HTTP_S = 5.0  # reporting interval
+SPOOL_S = 30.0  # likewise
 CLOSE_S = 2.0  # wait for the last report
 
 Send = Callable[[IslandReport], object]
 
 
 class Reporter:
-    """Reports the events in ``folder`` until it is closed, and calls ``on_alert`` when an alert of the hub begins or ends."""
+    """Reports the events in ``folder`` until it is closed, and calls ``on_alert`` when an alert of the hub begins or ends.
+
+    It lives on rank 0. Everything but ``close`` runs in its own thread, including the callbacks, and no error there
+    reaches training.
+    """
 
     def __init__(
         self,
@@ -81,7 +86,10 @@ class Reporter:
             summary.reason = self._error or summary.reason
             summary.state = "failed" if self._is_fatal else summary.state
             report = IslandReport(
-                summary, self._log.quiet_s(time.time()), False if last else None, 4 * self._interval_s
+                summary,
+                self._log.quiet_s(time.time()),
+                alive=False if last else None,
+                delay_s=4 * self._interval_s,
             )
             reply = send(report)
             if isinstance(reply, dict) and isinstance(alerts := reply.get("alerts"), dict):

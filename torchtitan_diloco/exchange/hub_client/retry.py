@@ -10,7 +10,8 @@ from collections.abc import Callable
 
 from torchtitan_diloco.errors import HubRefusal, HubUnavailable, UserError
 from torchtitan_diloco.errors import Resumable as Resumable  # a released name of this module
-from torchtitan_diloco.net.errors import OTHER_RUN, RequestError
+from torchtitan_diloco.net.errors import OTHER_RUN as OTHER_RUN  # likewise
+from torchtitan_diloco.net.errors import RequestError
 
 logger = logging.getLogger(__name__)
 
@@ -22,6 +23,8 @@ REVOKED = (
 
 class RetryPolicy:
     """Decides whether to retry a rejected request.
+
+    Rank 0's threads share it without a lock. The timeout runs from the first rejection to any thread's next success.
 
     Args:
         patience_s: How long a member retries (lighthouse.patience_s).
@@ -50,6 +53,7 @@ class RetryPolicy:
         if refusal.kind in ("stranger", "gone", "busy"):
             return str(refusal)
         sentence = self._sentence(refusal)
+        # An evicted or replaced incarnation is never accepted again, so even a member does not wait.
         if refusal.kind == "unseated":
             raise UserError(sentence) from refusal
         if not member:
@@ -87,7 +91,7 @@ class RetryPolicy:
                 f"in: {refusal}; give the file with the token that hub.tokens has for island-{self._island}"
             )
         sentence = f"the hub refuses island {self._island}: {refusal}"
-        if not str(refusal).startswith(OTHER_RUN):
+        if not refusal.is_other_run:
             return sentence
         return (
             f"{sentence}; give the islands and their hub the same job.name. A hub that `run` has started accepts "

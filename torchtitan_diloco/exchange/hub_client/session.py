@@ -61,6 +61,9 @@ class WaitingForState(Waiting):
 class Session:
     """Keeps the island a member, across hub restarts and evictions.
 
+    It lives on rank 0, and owns the heartbeat thread. Any thread that the hub calls a stranger rejoins, and
+    ``_joining`` lets one do so at a time. ``published`` is replaced, never changed, so it needs no lock.
+
     Attributes:
         published: The island's latest outer state.
         admitted: The hub has admitted this island at least once.
@@ -92,7 +95,9 @@ class Session:
 
     def join(self, hello: Hello, state: OuterState) -> None:
         """Start the heartbeats, and block until the hub has a state to offer."""
-        self._hello, self._step, self.published = hello, hello.step, state.copy()
+        self._hello = hello
+        self._step = hello.step
+        self.published = state.copy()
         # Connection settings may differ between islands, and the spec has its own list of features.
         settings = {
             k: value for k, value in hello.settings.items() if not k.startswith(("transport.", MARKER))
@@ -100,18 +105,20 @@ class Session:
         self._spec = RunSpec.of(hello.run_id, settings, state.fragments, state.hand_over)
         self._record = torch.from_numpy(np.frombuffer(hello.pack_record(), np.uint8).copy())
         deadline = self._connection.deadline()
+        # Heartbeats begin first, because an upload of the state can outlast the hub's lease.
         threading.Thread(target=self._send_heartbeats, daemon=True, name="hub-beat").start()
         self.retry(lambda: self._enter(state, deadline), deadline)
 
     def admit(self, slot: int, warming: bool = False) -> Admitted:
         """Ask to participate from ``slot`` on. Raises Unreachable or RequestError."""
-        request = Admit(slot, warming, self.published.generation)
+        request = Admit(slot, warming=warming, generation=self.published.generation)
         reply = self._connection.ask("POST", "/admit", request.to_json())
         self.admitted = True
         return Admitted.from_json(reply)
 
     def leave(self, reason: str, submissions: list[int]) -> None:
         """Close the connection. The hub keeps the ``submissions`` for later slots."""
+        # Close before the hub is told, or a thread whose request it then refuses would rejoin.
         self._connection.closed.set()
         self._heartbeat_due.set()
         if (link := self._connection.link) is not None:
@@ -120,6 +127,7 @@ class Session:
             link.close()
 
     def hold(self, state: OuterState) -> None:
+        """Publish the state that heartbeats describe, and that a rejoin offers to a hub which has lost it."""
         if state.generation != self.published.generation:
             self._step = 0  # the island's steps belong to the discarded history
         self.published = state.copy()
@@ -160,12 +168,13 @@ class Session:
             except RequestError as error:
                 if error.kind == "rolled_back":
                     raise LineageSuperseded(str(error)) from None
-                why = self._connection.retry_policy.hear(error, self.admitted)
+                why = self._connection.retry_policy.hear(error, member=self.admitted)
             self._connection.show(Waiting(f"the hub at {self._connection.url}", since, why))
             self._connection.pause(pause)
             pause = min(2 * pause, SLOWEST_RETRY_S)
 
     def _has_expired(self, deadline: Deadline) -> bool:
+        """Whether ``lighthouse.patience_s`` has passed. An outage restarts it, since the training loop times outages."""
         if self.is_in_outage():
             deadline.restart()
         return deadline.expired
@@ -176,10 +185,16 @@ class Session:
         has_sent_state = False
         while True:
             request = Join(
-                self._spec.to_json(), self._step, state.describe(), self._overdue, self._amend,
-                follows_rollbacks=True, rejoins=self.admitted, record_bytes=len(self._record),
+                self._spec.to_json(),
+                self._step,
+                state.describe(),
+                overdue=self._overdue,
+                amend=self._amend,
+                follows_rollbacks=True,
+                rejoins=self.admitted,
+                record_bytes=len(self._record),
                 amendable=tuple(NEWER),
-            )  # fmt: skip
+            )
             reply = self._join(request)
             self._last_join_reply = time.monotonic()  # a rejoin holds up the heartbeats
             # A spool link makes up a wait until the hub's answer arrives.
@@ -223,6 +238,7 @@ class Session:
             self._connection.put(path, tensors[name].view(torch.uint8), ranges)
 
     def _join(self, request: Join) -> JoinReply:
+        """Send one join request. Only here is an older hub's parsing error translated into the advice to upgrade."""
         try:
             reply: JoinReply = convert(self._connection.ask("POST", "/join", request.to_json()), JoinReply)
         except RequestError as error:
@@ -247,14 +263,16 @@ class Session:
         """
         hello = self._hello
         present = hello.num_islands if founders is None else founders
-        fewer = hello.found != "wait_all" and may_bootstrap(hello.found, hello.num_islands, present, True)
-        return fewer and not self._overdue
+        if self._overdue or hello.found == "wait_all":
+            return False
+        return may_bootstrap(hello.found, hello.num_islands, present, overdue=True)
 
     def rejoin(self) -> None:
         """Rejoin after the hub has restarted or evicted this island."""
         with self._joining:
             if self._connection.rolled_back:
                 raise RequestError("rolled_back", "the run was rolled back")
+            # Another thread may have rejoined while this one waited for the lock.
             with contextlib.suppress(RequestError):
                 if self.heartbeat().member:
                     return
@@ -285,6 +303,7 @@ class Session:
                         self.rejoin()
 
     def heartbeat(self) -> Alive:
+        """Send one heartbeat. Raises Unreachable or RequestError."""
         assert self._connection.link is not None
         if not self._awake():
             raise Unreachable("requests to the hub are paused while a rank of this island is stalled")
@@ -307,4 +326,6 @@ class Session:
 
     @property
     def is_cut_off(self) -> bool:
-        return self._settling or time.monotonic() - self._last_response > SILENCE_S + 2 * self._interval_s
+        """Whether no result can be expected soon, so that the island had better train on than wait."""
+        silent_s = time.monotonic() - self._last_response
+        return self._settling or silent_s > SILENCE_S + 2 * self._interval_s

@@ -20,7 +20,10 @@ GOODBYE_S = 3.0
 
 
 class WithdrawalTimeout:
-    """Gives the hub ``seconds`` in total to resolve withdrawn slots; torchrun kills 30 s after its SIGTERM."""
+    """Gives the hub ``seconds`` in total to resolve withdrawn slots; torchrun kills 30 s after its SIGTERM.
+
+    Used from rank 0's training thread.
+    """
 
     def __init__(self, seconds: float, now: Callable[[], float] = time.monotonic) -> None:
         self._seconds = seconds
@@ -51,12 +54,8 @@ def notify_leave(say: Callable[[], object], to: str) -> None:
     def run() -> None:
         try:
             say()
-        except (
-            Unreachable,
-            RequestError,
-            UserError,
-            RuntimeError,
-        ) as error:  # the last type comes from a client closed meanwhile
+        # RuntimeError comes from a client that was closed meanwhile.
+        except (Unreachable, RequestError, UserError, RuntimeError) as error:
             logger.debug("no goodbye: %s", error)
 
     thread = threading.Thread(target=run, daemon=True, name="hub-goodbye")

@@ -40,6 +40,8 @@ STALL_S = 60.0  # a stopping island gives up an upload that makes no progress fo
 
 @dataclass(slots=True)
 class Offer:
+    """A delta on its way to the hub. Only its own thread sends it; the training thread may set ``withdrawn``."""
+
     header: Header
     payload: torch.Tensor
     outer_step: OuterStep | None  # None for a decoupled submission
@@ -59,7 +61,12 @@ class Finalized(NamedTuple):
 
 
 class SlotExchange:
-    """Each open slot has a thread that retries until the hub responds. The training loop collects the outcomes."""
+    """Each open slot has a thread that retries until the hub responds. The training loop collects the outcomes.
+
+    It lives on rank 0. ``_changed`` guards the outcomes, the consumed submissions and the fault. ``_offers`` also
+    changes without it, so readers iterate over a copy. A submission keeps its payload until ``forget``, because a hub
+    that crashes may lose the slot that consumed it.
+    """
 
     def __init__(self, connection: Connection, session: Session, merge: Merge, withdraw_s: float) -> None:
         self._connection = connection
@@ -101,21 +108,24 @@ class SlotExchange:
         return [number for number, offer in list(self._offers.items()) if offer.uploaded == uploaded]
 
     def await_uploads(self, since: float, timeout_s: float) -> bool:
+        """Return whether a stopping island may leave, because its uploads have finished, failed or stalled."""
         self._connection.mark_alive()
         with self._changed:
             if self._changed.wait_for(
-                lambda: self._fault is not None or not self.submissions(False), timeout_s
+                lambda: self._fault is not None or not self.submissions(uploaded=False), timeout_s
             ):
                 return True
         stalled_s = time.monotonic() - max(since, self._last_upload)
         return stalled_s > (self._withdraw_s if self._session.is_cut_off else STALL_S)
 
     def receipt(self, number: int) -> Outcome | None:
+        """Return a submission's outcome, unless the island has rejoined since and the hub has yet to confirm it."""
         with self._changed:
             offer = self._consumed.get(number)
             return self._outcomes[number] if offer and offer.rejoins == self._session.rejoins else None
 
     def resubmit_lost(self) -> None:
+        """Confirm each receipt from before the latest rejoin, or submit its delta again."""
         rejoins = self._session.rejoins
         doubtful = {
             number: offer for number, offer in self._consumed.copy().items() if offer.rejoins != rejoins
@@ -124,6 +134,7 @@ class SlotExchange:
             return
         hub = StateOffer.from_json(self._connection.ask("GET", "/state"))
         with self._changed:
+            # The training thread may have forgotten some during the request.
             for number in doubtful.keys() & self._consumed.keys():
                 if _has_lost(hub, number, self._outcomes[number].slot):
                     self._resubmit(number)
@@ -131,6 +142,7 @@ class SlotExchange:
                     doubtful[number].rejoins = rejoins
 
     def passed(self, slots: range) -> None:
+        """Submit again the deltas whose receipts name one of these slots, which have passed without them."""
         with self._changed:
             for number in [n for n in self._consumed if self._outcomes[n].slot in slots]:
                 self._resubmit(number)
@@ -138,7 +150,7 @@ class SlotExchange:
     def _resubmit(self, number: int) -> None:
         offer = self._consumed[number]
         self.forget(number)
-        self.start(Offer(offer.header, offer.payload, None, offer.began))
+        self.start(Offer(offer.header, offer.payload, outer_step=None, began=offer.began))
 
     def forget(self, number: int) -> None:
         with self._changed:
@@ -147,6 +159,7 @@ class SlotExchange:
             self._consumed.pop(number, None)
 
     def repeat(self, call: Callable[[], None]) -> None:
+        """Start a thread that repeats ``call`` until the island leaves or a fault ends it."""
 
         def run() -> None:
             with self._reporting_faults():
@@ -192,12 +205,15 @@ class SlotExchange:
         reply: SlotReply | Finalized = Unknown()
         since = time.time()
         while True:
-            if isinstance(reply, Unknown | Pending):
-                offer.rejoins = self._session.rejoins
-            if offer.withdrawn and isinstance(reply, Unknown | Pending):
+            if not isinstance(reply, Unknown | Pending):
+                return self._outcome(offer, reply)
+            # Read before the request, so that a rejoin during it puts the reply in doubt.
+            offer.rejoins = self._session.rejoins
+            if offer.withdrawn:
                 reply = self._ask("POST", f"/slots/{slot}/withdraw")
                 if isinstance(reply, Unknown):
                     reply = Withdrawn()
+                # Ask only once. If the merge has begun, the delta counts, and its outcome is awaited as usual.
                 offer.withdrawn = False
             elif isinstance(reply, Unknown):
                 if self._is_forgotten(offer):
@@ -208,7 +224,7 @@ class SlotExchange:
                     continue
                 reply = self._ask("POST", f"/slots/{slot}/header", offer.header.to_json())
                 offer.retrying = False
-            elif isinstance(reply, Pending):
+            else:
                 target = tuple(reply.islands) or "the hub"
                 why = f"{reply.phase} of slot {slot}, through the hub at {self._connection.url}"
                 self._connection.show(Waiting(target, since, why, slot))
@@ -216,21 +232,21 @@ class SlotExchange:
                     offer.uploaded = not reply.missing
                     self._changed.notify_all()
                 if reply.missing:
-                    self.traffic.expect(slot, sum(stop - start for start, stop in reply.missing))
-                    path = reply.at or f"/slots/{slot}/payload"
-                    sent = partial(self._moved, slot, "sent")
-                    try:
-                        self._connection.put(
-                            path, offer.payload, reply.missing, sent, of=offer.payload.nbytes
-                        )
-                    except RequestError as error:
-                        if error.kind != "gone":  # "gone": the upload is complete or the slot is finalized
-                            raise
+                    self._upload(offer, reply)
                 # A stopping island is waiting for the hub to confirm its submission.
                 wait_s = 0.0 if offer.outer_step is None and not offer.uploaded else POLL_S
                 reply = self._ask("GET", f"/slots/{slot}/outcome", wait_s=wait_s, wait=int(wait_s))
-            else:
-                return self._outcome(offer, reply)
+
+    def _upload(self, offer: Offer, request: Pending) -> None:
+        slot = offer.header.slot
+        self.traffic.expect(slot, sum(stop - start for start, stop in request.missing))
+        path = request.at or f"/slots/{slot}/payload"
+        sent = partial(self._moved, slot, "sent")
+        try:
+            self._connection.put(path, offer.payload, request.missing, sent, of=offer.payload.nbytes)
+        except RequestError as error:
+            if error.kind != "gone":  # "gone": the upload is complete or the slot is finalized
+                raise
 
     def _ask(self, *request: Any, **options: Any) -> SlotReply | Finalized:
         data = self._connection.ask(*request, **options)
@@ -251,6 +267,7 @@ class SlotExchange:
         return offer.outer_step is None and offer.header.slot not in self._offers
 
     def _outcome(self, offer: Offer, reply: Withdrawn | Behind | Consumed | Finalized) -> Outcome:
+        """Turn the hub's last reply into an outcome. For a commit, download the result and take the outer step."""
         slot = offer.header.slot
         if isinstance(reply, Withdrawn):
             return Outcome(slot, "withdrawn", reason="asked to stop")
@@ -262,6 +279,7 @@ class SlotExchange:
         record, place = reply
         if record.status == "failed":
             return Outcome(slot, "failed", reason=record.reason, present=record.present)
+        # The buffer stays with the offer, so that a retry resumes the download.
         if offer.merged is None:
             into = self._session.published.storage.new_payload(offer.header.fragment, slot, record.nbytes)
             offer.merged = Upload(record.nbytes, into)

@@ -86,6 +86,11 @@ class Request:
 class SpoolLink:
     """``Link`` over a spool folder.
 
+    Rank 0's threads share it. ``_lock`` guards the requests and the inbox, and is not held while a thread waits for an
+    answer or streams a tensor. At most one request of each kind is open. Its file stays until it is answered, so it
+    outlasts a restart of the hub. Files may arrive late, twice or out of order, so an answer counts only if it has the
+    open request's sequence number.
+
     Args:
         started: Start time of this incarnation, in epoch seconds.
         holds: Describes this island's state, as ``OuterState.describe`` does, with its ``state_key`` as "key".
@@ -124,12 +129,12 @@ class SpoolLink:
         self._downloaded = 0  # bytes of the responses that were arriving at the latest heartbeat
         self._lock = threading.RLock()
         self._requests: dict[str, Request] = {}
-        self._brought: dict[str, dict[str, Any]] = {}  # parts of the next join request
-        self._brought_as = -1  # its sequence number
+        self._join_parts: dict[str, dict[str, Any]] = {}  # parts of the next join request
+        self._join_parts_sequence = -1  # its sequence number
         self._offer: Message | None = None  # the hub's state, sent along with an answer
-        self._fresh = False  # the attached state has not been requested yet
-        self._whole = False  # the attached state was insufficient
-        self._unlogged = False  # the attached results were insufficient
+        self._is_offer_unused = False  # the attached state has not been requested yet
+        self._needs_whole_state = False  # the attached state was insufficient
+        self._needs_tensors = False  # the attached results were insufficient
         self._admission: dict[str, Any] = {}
         self._results: dict[int, Message] = {}
         self._log: Message | None = None  # the latest part of the result log
@@ -161,19 +166,24 @@ class SpoolLink:
 
     def ask(self, method: str, path: str, body: Any = None, *, wait_s: float = 0.0, **query: int) -> Answer:
         """Send a message and return the response, long-polling for ``wait_s``. Raises Unreachable or RequestError."""
-        what = path.strip("/").split("/")
+        route, *rest = path.strip("/").split("/")
         try:
-            if what[0] == "slots":
-                slot = int(what[1])
-                if what[2] == "header":
+            if route == "slots":
+                slot = int(rest[0])
+                action = rest[1]
+                if action == "header":
                     return self._header(slot, body)
-                return self._outcome(slot, wait_s) if what[2] == "outcome" else self._withdraw(slot)
-            if what[0] == "log" and "to" in body:
+                if action == "outcome":
+                    return self._outcome(slot, wait_s)
+                return self._withdraw(slot)
+            if route == "log" and "to" in body:  # a catch-up to the offered state, not a long poll
                 return self._attached_log(body["from"])
-            if what[0] in ("rounds", "log"):
-                return self._poll(what[0], body, wait_s)
+            if route in ("rounds", "log"):
+                return self._poll(route, body, wait_s)
+            if route == "state":
+                return self._state()
             calls = {"join": self._join, "admit": self._admit, "beat": self._beat, "leave": self._leave}
-            return self._state() if what[0] == "state" else calls[what[0]](body)
+            return calls[route](body)
         except (OSError, Damaged) as error:
             raise Unreachable(f"{self.url}: {error}") from error
 
@@ -185,18 +195,21 @@ class SpoolLink:
         self, path: str, data: torch.Tensor, ranges: Iterable[tuple[int, int]], moved: Callable[[int], None], **query: int
     ) -> None:  # fmt: skip
         """Send all bytes, ignoring the ranges. Raises Unreachable."""
-        what = path.strip("/").split("/")
+        route, name, *_ = path.strip("/").split("/")
         values = chunks_of(data)
         try:
-            if what[0] == "state":
-                if self._brought_as < 0:
-                    self._brought_as = self._next()
-                self._brought[what[1]] = self._outbox.stream("join", self._member, self._brought_as, values)
+            if route == "state":
+                # The tensors become parts of the next join request, so they need its sequence number now.
+                if self._join_parts_sequence < 0:
+                    self._join_parts_sequence = self._next()
+                self._join_parts[name] = self._outbox.stream(
+                    "join", self._member, self._join_parts_sequence, values
+                )
                 moved(data.numel())
                 return
-            request = self._requests.get(f"slot-{what[1]}")
+            request = self._requests.get(f"slot-{name}")
             if request is None:
-                raise Unreachable(f"the header of slot {what[1]} is no longer held")
+                raise Unreachable(f"the header of slot {name} is no longer held")
             part = self._outbox.stream(request.kind, self._member, request.sequence, values)
             self._send(request, {"payload": part})
         except OSError as error:
@@ -205,35 +218,38 @@ class SpoolLink:
 
     def get(self, path: str, into: Upload, moved: Callable[[int], None]) -> None:
         """Fill the buffer from a received message. Raises Unreachable."""
-        what = path.strip("/").split("/")
-        if what[0] == "log":
-            self._read_logged(what[1], into)
-            moved(into.nbytes)
-            return
-        state = what[0] == "state"
-        message = self._offer if state else self._results.get(int(what[1]))
-        part = message.parts.get(what[2] if state else "result") if message is not None else None
-        try:
-            if part is None:
-                raise Unreachable(f"{path} was not attached to the hub's response")
-            read_part(part, into.data)
-        except (OSError, Damaged, Unreachable) as error:
-            if state and message is not None and offered(message)["log"]:
-                self._done(message)
-                self._offer = None
-                self._unlogged = True
-            elif state:
-                self._offer = None
-                self._whole = True
-            elif message is not None:
-                self._results.pop(int(what[1]))
-                self._done(message)
-            raise error if isinstance(error, Unreachable) else Unreachable(f"{path}: {error}") from error
+        route, name, *rest = path.strip("/").split("/")
+        if route == "log":
+            _read_attached(self._log, name, into, name)
+        elif route == "state":
+            self._read_offered(path, rest[0], into)
+        else:
+            self._read_result(path, int(name), into)
         into.add(0, into.nbytes)
         moved(into.nbytes)
-        if not state and message is not None:
-            self._results.pop(int(what[1]))
-            self._done(message)
+
+    def _read_offered(self, path: str, label: str, into: Upload) -> None:
+        """Read a part of the offered state. After a failure, ask for more: tensors instead of results, then all tensors."""
+        message = self._offer
+        try:
+            _read_attached(message, label, into, path)
+        except Unreachable:
+            self._offer = None
+            if message is not None and offered(message)["log"]:
+                self._done(message)
+                self._needs_tensors = True
+            else:
+                self._needs_whole_state = True
+            raise
+
+    def _read_result(self, path: str, slot: int, into: Upload) -> None:
+        """Read a slot's result. A damaged one is released too, because the retry asks for the outcome again."""
+        message = self._results.pop(slot, None)
+        try:
+            _read_attached(message, "result", into, path)
+        finally:
+            if message is not None:
+                self._done(message)
 
     # ---- joining and leaving ---------------------------------------------------------------------------------------
 
@@ -244,12 +260,12 @@ class SpoolLink:
             if request is None or request.lost or not is_same_join(request.body, body):
                 if request is not None:
                     self._drop("join")
-                    self._brought = {}
-                    self._brought_as = -1
-                sequence = self._brought_as if self._brought else self._next()
+                    self._join_parts = {}
+                    self._join_parts_sequence = -1
+                sequence = self._join_parts_sequence if self._join_parts else self._next()
                 request = self._requests["join"] = Request("join", sequence, body)
                 self._joined_as = max(self._joined_as, sequence)
-                self._send(request, self._brought)
+                self._send(request, self._join_parts)
             elif body.get("rejoins") and time.monotonic() - self._noted_at >= self._notes_s:
                 # A rejoin holds up the heartbeats, and the hub repeats its note only in answer to one.
                 self._note()
@@ -257,8 +273,8 @@ class SpoolLink:
         if message is None:
             return self._join_wait().to_json()
         with self._lock:
-            self._brought = {}
-            self._brought_as = -1
+            self._join_parts = {}
+            self._join_parts_sequence = -1
             answer = self._consume("join", message)
             self._stranger = ""
             if answer["status"] == "take":
@@ -286,9 +302,8 @@ class SpoolLink:
 
     def _leave(self, body: dict[str, Any]) -> Answer:
         with self._lock:
-            kept = {
-                f"slot-{number}" for number in body.get("submissions", ())
-            }  # the mirror has yet to copy them
+            # The mirror may not have copied these deltas yet.
+            kept = {f"slot-{number}" for number in body.get("submissions", ())}
             self._drop(*self._requests.keys() - kept)
             self._send(Request("leave", self._next(), body))
         return {}
@@ -298,11 +313,12 @@ class SpoolLink:
             went_back = body["step"] < self._beat_body["step"]
             self._beat_body = body
             self._look()
+            # Until the hub learns that the island has gone back, it would schedule slots by the discarded steps.
             if went_back or time.monotonic() - self._noted_at >= self._notes_s:
                 self._note()
             if self._stranger:
                 raise RequestError("stranger", self._stranger)
-        return Alive(member=True).to_json()
+        return Alive(member=True).to_json()  # until a note of the hub says otherwise
 
     def _watch_transfers(self, since: float) -> None:
         """Report a response whose parts have grown, or a state that the mirror is uploading out of sight."""
@@ -335,15 +351,14 @@ class SpoolLink:
     def _state(self) -> Answer:
         """Return the attached state if it is still unused; otherwise request one from the hub."""
         with self._lock:
-            if self._offer is not None and self._fresh:
-                self._fresh = False
+            if self._offer is not None and self._is_offer_unused:
+                self._is_offer_unused = False
                 return offered(self._offer)
             request = self._requests.get("state")
             if request is None or request.lost:
-                self._drop("state")
-                holds = {**self._holds(), "key": None} if self._unlogged else self._holds()
-                body = {"holds": None if self._whole else holds}
-                request = self._requests["state"] = Request("state", self._next(), body)
+                holds = {**self._holds(), "key": None} if self._needs_tensors else self._holds()
+                body = {"holds": None if self._needs_whole_state else holds}
+                request = self._new_request("state", body)
                 self._send(request)
         message = self._await(request, ASK_S)
         if message is None:
@@ -351,7 +366,7 @@ class SpoolLink:
         with self._lock:
             self._consume("state", message)
             self._keep(message)
-            self._fresh = self._whole = self._unlogged = False
+            self._is_offer_unused = self._needs_whole_state = self._needs_tensors = False
             return offered(message)
 
     def _attached_log(self, start: str) -> Answer:
@@ -365,7 +380,7 @@ class SpoolLink:
         if self._offer is not None and self._offer is not message:
             self._done(self._offer)
         self._offer = message
-        self._fresh = True
+        self._is_offer_unused = True
 
     # ---- following the hub -----------------------------------------------------------------------------------------
 
@@ -373,17 +388,19 @@ class SpoolLink:
         """Long-poll for announcements or results. The request stays in the spool until the hub has news."""
         with self._lock:
             if kind == "log":
-                self._fresh = False  # a state that came with a rejoin is outdated by the time it is needed
+                self._is_offer_unused = (
+                    False  # a state that came with a rejoin is outdated by the time it is needed
+                )
                 if self._log is not None:
                     self._done(self._log)
                     self._log = None
             request = self._requests.get(kind)
             if request is None or request.lost or request.body != body:
-                self._drop(kind)
-                request = self._requests[kind] = Request(kind, self._next(), body)
+                request = self._new_request(kind, body)
                 self._send(request)
         message = self._await(request, wait_s)
         if message is None:
+            # This is what the hub answers over HTTP when a long poll ends without news.
             return {"entries": []} if kind == "log" else {"step": 0, **body}
         with self._lock:
             answer = self._consume(kind, message)
@@ -393,15 +410,6 @@ class SpoolLink:
                 self._done(message)
             return answer
 
-    def _read_logged(self, label: str, into: Upload) -> None:
-        if self._log is None or label not in self._log.parts:
-            raise Unreachable(f"{label} was not attached to the hub's response")
-        try:
-            read_part(self._log.parts[label], into.data)
-        except (OSError, Damaged) as error:
-            raise Unreachable(f"{label}: {error}") from error
-        into.add(0, into.nbytes)
-
     # ---- slots -----------------------------------------------------------------------------------------------------
 
     def _header(self, slot: int, header: dict[str, Any]) -> Answer:
@@ -409,16 +417,17 @@ class SpoolLink:
             kind = f"slot-{slot}"
             # A follower reads the state in the background, and only while it has no request for the log.
             reading = "rounds" in self._requests and "log" not in self._requests
-            if self._offer is not None and not self._fresh and not reading:
+            if self._offer is not None and not self._is_offer_unused and not reading:
                 self._done(self._offer)
                 self._offer = None
             request = self._requests.get(kind)
             if request is None or request.lost or request.body["header"] != header:
-                self._drop(kind)
                 body = {"header": header, "admit": self._admission, "holds": self._holds()}
-                request = self._requests[kind] = Request(kind, self._next(), body)
-            if not request.sent and not (header["finite"] and header["steps"] > 0):
+                request = self._new_request(kind, body)
+            has_payload = header["finite"] and header["steps"] > 0
+            if not request.sent and not has_payload:
                 self._send(request)
+            # Any missing range makes the caller ``put`` the payload, which sends the header in the same message.
             return self._open([] if request.sent else [(0, 0)])
 
     def _outcome(self, slot: int, wait_s: float) -> Answer:
@@ -453,10 +462,10 @@ class SpoolLink:
                 return Unknown().to_json()
             request = self._requests.get(withdrawal)
             if request is None or request.lost:
-                self._drop(withdrawal)
-                request = self._requests[withdrawal] = Request(withdrawal, self._next(), {})
+                request = self._new_request(withdrawal, {})
                 self._send(request)
         message = self._await(request, ASK_S)
+        # The slot may have ended before the withdrawal arrived.
         if contribution.answer is not None:
             self._drop(withdrawal)
             return self._outcome(slot, 0.0)
@@ -482,6 +491,13 @@ class SpoolLink:
         with self._lock:
             self._sequence += 1
             return self._sequence
+
+    def _new_request(self, kind: str, body: dict[str, Any]) -> Request:
+        """Replace the open request of this kind with one that has yet to be sent. The caller holds the lock."""
+        self._drop(kind)
+        request = Request(kind, self._next(), body)
+        self._requests[kind] = request
+        return request
 
     def _send(self, request: Request, parts: Mapping[str, dict[str, Any]] | None = None) -> None:
         request.parts = dict(parts or {})
@@ -526,6 +542,7 @@ class SpoolLink:
                 self._rekeyed_as = self._sequence
 
     def _drop(self, *kinds: str) -> None:
+        """Close these requests and delete their files. The hub cancels a request whose file has disappeared."""
         for kind in kinds:
             request = self._requests.pop(kind, None)
             if request is not None:
@@ -535,18 +552,20 @@ class SpoolLink:
         self._outbox.remove(lambda n: (n.member, n.sequence) == (self._member, sequence))
 
     def _done(self, message: Message) -> None:
+        """Let the hub delete a message, by listing it in the next heartbeat."""
         self._read.add(str(message.name))
 
     def _look(self) -> None:
+        """Hand the hub's new messages to their requests. The caller holds the lock."""
         if time.monotonic() - self._looked_at < LOOK_S:
             return
         for message in self._inbox.scan():
             name = message.name
             self.heard = time.monotonic()
             if name.member != self._member:
-                if message.started < self._started or self._member.incarnation.startswith(
-                    f"{name.member.incarnation}+"
-                ):
+                # Release only a predecessor's messages. A successor still needs its own.
+                is_before_rejoin = self._member.incarnation.startswith(f"{name.member.incarnation}+")
+                if message.started < self._started or is_before_rejoin:
                     self._done(message)
                 continue
             if name.kind == NOTE:
@@ -565,6 +584,7 @@ class SpoolLink:
 
     def _take_note(self, note: HubNote) -> None:
         read = set(note.read)
+        # The mirror copies an intact original again by itself. Only a damaged one must be written anew.
         refused = {n for n in note.refused if not self._outbox.intact(n)}
         self._outbox.collect(self._member.island, read)
         for name in map(Name.parse, refused):
@@ -595,6 +615,16 @@ def bytes_in(folder: Path, prefixes: tuple[str, ...]) -> int:
                 with suppress(OSError):  # the mirror has just renamed it
                     total += os.lstat(os.path.join(parent, name)).st_size
     return total
+
+
+def _read_attached(message: Message | None, label: str, into: Upload, what: str) -> None:
+    """Copy a message's part into a buffer. Raises Unreachable, which calls the part ``what``."""
+    if message is None or label not in message.parts:
+        raise Unreachable(f"{what} was not attached to the hub's response")
+    try:
+        read_part(message.parts[label], into.data)
+    except (OSError, Damaged) as error:
+        raise Unreachable(f"{what}: {error}") from error
 
 
 def read_part(path: Path, into: torch.Tensor) -> None:

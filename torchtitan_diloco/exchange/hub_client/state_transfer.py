@@ -2,6 +2,7 @@
 
 import time
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from torchtitan_diloco.errors import UserError
@@ -11,7 +12,8 @@ from torchtitan_diloco.exchange.hub_client.connection import Connection
 from torchtitan_diloco.exchange.hub_client.session import RETRY_S, SLOWEST_RETRY_S, Session
 from torchtitan_diloco.exchange.transport import Heal, Hello, Joined, LineageSuperseded, Merge, Waiting
 from torchtitan_diloco.net.chunks import Unreachable
-from torchtitan_diloco.net.hub_protocol import Leave, PollLog, StateOffer
+from torchtitan_diloco.net.hub_protocol import Admitted, Leave, PollLog, StateOffer
+from torchtitan_diloco.net.receive_buffer import Upload
 from torchtitan_diloco.net.state_key import state_key
 from torchtitan_diloco.outer.leases import ELASTIC, SETTING
 from torchtitan_diloco.outer.state import OuterState
@@ -34,6 +36,9 @@ class DownloadedState:
 class StateTransfer:
     """Downloads the hub's state. An interrupted download resumes.
 
+    One thread of rank 0 uses it at a time: that of a join or heal, or the follower's. Each new state is published at
+    once, so that heartbeats let the hub release the results before it.
+
     Args:
         passes: Limits the catch-up passes for slots committed during a joiner's download.
     """
@@ -52,11 +57,16 @@ class StateTransfer:
 
     def join(self, hello: Hello, state: OuterState) -> Joined:
         """Catch up with the run, and have the island admitted."""
-        self._clock, self._is_elastic = hello.clock, hello.settings.get(SETTING) == ELASTIC
+        self._clock = hello.clock
+        self._is_elastic = hello.settings.get(SETTING) == ELASTIC
         retry = self._session.retry
         deadline = self._connection.deadline()
-        download = lambda: self._download(state, joining=True)
-        admit = lambda: self._session.admit(state.slot, warming=True)
+        download = partial(self._download, state, joining=True)
+
+        def admit() -> Admitted:
+            return self._session.admit(state.slot, warming=True)
+
+        # Catch up before the admission, so that the others train on during the long download.
         passes: list[DownloadedState] = []
         while len(passes) < self._passes and (not passes or passes[-1].joined.heals):
             passes.append(retry(download, deadline))
@@ -109,12 +119,14 @@ class StateTransfer:
                 f'{SETTING} = "{ELASTIC}": the hub at {self._connection.url} runs a version without elastic data; '
                 "upgrade torchtitan-diloco on the hub"
             )
-        get = lambda name, to: self._connection.get(
-            offered.at.get(name) or f"/state/{offered.key}/{name}", to
-        )
+
+        def get(name: str, into: Upload) -> None:
+            self._connection.get(offered.at.get(name) or f"/state/{offered.key}/{name}", into)
+
         last_progress = self._connection.last_progress
         try:
-            received = self._replay(state, state_key(offered.state), joining) if offered.log else 0
+            # The log comes first, because a missed slot then costs one encoded result instead of a fragment's state.
+            received = self._replay(state, state_key(offered.state), joining=joining) if offered.log else 0
             if state.describe() != offered.state:
                 received += self._downloader.take(state, offered.to_json(), get, joining, self._clock)
         except ValueError as error:
@@ -144,7 +156,8 @@ class StateTransfer:
         # An interrupted join saves nothing, so it can advance in place, without keeping the old state.
         state.storage.before_replace(state.describe())
         start = state_key(state.describe())
-        for entry in (start != target and request(start)) or ():
+        entries = None if start == target else request(start)
+        for entry in entries or ():
             if (replayed := self.log.apply(state, entry)) is None:
                 break
             self.replayed.append(replayed)

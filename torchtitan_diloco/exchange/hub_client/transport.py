@@ -53,7 +53,20 @@ def _has_joined_before(hello: Hello, state: OuterState) -> bool:
 
 @register_transport("hub")
 class HubTransport(DecoupledTransport):
-    """A gateway's hub client. It combines a session, a slot exchange and a state transfer over one connection."""
+    """A gateway's hub client. It combines a session, a slot exchange and a state transfer over one connection.
+
+    It lives on rank 0, and serves one membership: after a rollback the island builds another. ``join`` and ``heal``
+    block, so they run in a background thread. The training thread makes the other calls, except those of a `Follower`.
+
+    Args:
+        island: The settings of [island]: its id, and its timeouts for outages and unmerged work.
+        lighthouse: Supplies ``heartbeat_interval_s`` and ``patience_s``. No Lighthouse is contacted.
+        transport: The settings of [transport]: the hub's addresses, the credentials and a plug-in's options.
+        merge: Decodes the results that the hub sends.
+
+    Raises:
+        UserError: ``transport.urls`` is empty, and the transport lacks the trait ``hub_link``.
+    """
 
     passes = PASSES
     withdraw_s = 5.0  # see WithdrawalTimeout
@@ -72,11 +85,15 @@ class HubTransport(DecoupledTransport):
         self.unmerged_timeout_s = island.unmerged_timeout_s
         self._connection = connection = Connection(island.id, transport.token_file, lighthouse.patience_s)
         self._session = Session(
-            connection, lighthouse.heartbeat_interval_s, island.amend, lambda: self.awake()
+            connection,
+            lighthouse.heartbeat_interval_s,
+            amend=island.amend,
+            awake=lambda: self.awake(),  # the caller replaces ``awake`` after construction
         )
         self._slots = SlotExchange(connection, self._session, merge, self.withdraw_s)
         self._states = StateTransfer(connection, self._session, merge, self.passes)
-        self.log, self.replayed = self._states.log, self._states.replayed  # the slots that ``join`` replayed
+        self.log = self._states.log
+        self.replayed = self._states.replayed  # the slots that ``join`` replayed
         self._has_peers = False
         self._has_own_offline_timeout = island.offline_timeout_s is not None
         self._was_member = False  # in this process
@@ -95,7 +112,11 @@ class HubTransport(DecoupledTransport):
             )
 
     def connect(self, hello: Hello) -> Link:
-        """Open the link to the hub. Override this to move the messages and payloads in another way."""
+        """Open the link to the hub. Override this to move the messages and payloads in another way.
+
+        Args:
+            hello: The join request. Its ``run_id`` and ``member`` must identify the sender of every request.
+        """
         pace = TokenBucket(self._config.max_rate * 1e6 / 8)
         return HubLink(self._config, hello.run_id, hello.member, self._config.streams or STREAMS, pace)
 
@@ -185,6 +206,7 @@ class HubTransport(DecoupledTransport):
         return self._was_member or (self._may_idle and is_address_proven)
 
     def _is_in_outage(self) -> bool:
+        # A spool link answers heartbeats itself, so only the age of the hub's latest file shows its outage.
         is_silent = self.is_cut_off or self.offline_s > self._connection.patience_s / 2
         return self._outlasts_outages and is_silent
 
@@ -201,14 +223,16 @@ class HubTransport(DecoupledTransport):
         self._connection.stopped.set()
 
     def leave(self, reason: str) -> str:
-        if not self._connection.closed.is_set():
-            following = self._connection.following
-            if reason == "drain" and self._session.admitted and self._has_peers and not following:
-                self._drain_delay.stay()
-            self._session.leave(
-                reason,
-                self._slots.submissions(True) if following and reason not in ("done", "rollback") else [],
-            )
+        if self._connection.closed.is_set():
+            return ""
+        following = self._connection.following
+        is_awaited_by_peers = self._session.admitted and self._has_peers and not following
+        if reason == "drain" and is_awaited_by_peers:
+            self._drain_delay.stay()
+        # The hub merges a decoupled island's last deltas after it has left, unless their history has ended.
+        leaves_deltas = following and reason not in ("done", "rollback")
+        submissions = self._slots.submissions(uploaded=True) if leaves_deltas else []
+        self._session.leave(reason, submissions)
         return ""
 
     # ---- slots that the hub schedules ------------------------------------------------------------------------------
@@ -217,16 +241,16 @@ class HubTransport(DecoupledTransport):
         self, state: OuterState, gated: bool, prepare: Callable[[int, torch.Tensor], None]
     ) -> Follower:
         self._connection.follow()
-        return Follower(self, state, gated, prepare)
+        return Follower(self, state, gated=gated, prepare=prepare)
 
     def report(self, step: int, step_s: float) -> None:
         self._session.report(step, step_s)
 
     def submit(self, header: Header, payload: torch.Tensor) -> None:
-        self._slots.start(Offer(header, payload, None, time.monotonic()))
+        self._slots.start(Offer(header, payload, outer_step=None, began=time.monotonic()))
 
     def uploading(self) -> set[int]:
-        return set(self._slots.submissions(False))
+        return set(self._slots.submissions(uploaded=False))
 
     def await_uploads(self, since: float, timeout_s: float) -> bool:
         return self._slots.await_uploads(since, timeout_s)
@@ -241,7 +265,9 @@ class HubTransport(DecoupledTransport):
     def resubmit_skipped(self, replayed: Replayed) -> None:
         """Submit again what a receipt assigns to a slot that this history has skipped, or has ended without the island."""
         is_taker = self._island in replayed.takers
-        self._slots.passed(range(replayed.before.slot, replayed.outcome.slot + (not is_taker)))
+        slot = replayed.outcome.slot
+        stop = slot if is_taker else slot + 1
+        self._slots.passed(range(replayed.before.slot, stop))
 
     def forget(self, number: int) -> None:
         self._slots.forget(number)
@@ -252,7 +278,7 @@ class HubTransport(DecoupledTransport):
 
     def reload(self, state: OuterState) -> tuple[Heal, ...]:
         """Download the fragments in which the hub is ahead. Raises Unreachable or RequestError."""
-        return self._states.reload(state, self.can_return)
+        return self._states.reload(state, can_return=self.can_return)
 
     def long_poll(self, path: str, body: dict[str, Any]) -> dict[str, Any]:
         """Raises Unreachable or RequestError."""
