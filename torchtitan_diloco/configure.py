@@ -57,7 +57,8 @@ def trainer_config(resolved: Resolved) -> Any:
         if V04:  # the versions lay out their gradients differently
             shared["the TorchTitan version (absent = 0.3)"] = "0.4"
     if note := graphs_off_note(config):
-        logger.warning("%s", note)
+        if os.environ.get("RANK", "0") == "0":  # a program that builds its own trainer sees no findings
+            logger.warning("%s", note)
         config.training.disable_cuda_graphs = True
     spec = run_model(config)
     replaced: dict[str, Any] = {"model_spec": spec}
@@ -125,8 +126,7 @@ def trainer_config(resolved: Resolved) -> Any:
 
 
 def _open_corpora(config: RunConfig) -> dict[str, Any]:
-    """Open the sources once for all loaders, log the warnings about them, and return their identities."""
-    from torchtitan_diloco.data.reading.checks import document_warnings
+    """Open the sources once for all loaders, warn of added ones, and return their identities."""
     from torchtitan_diloco.data.reading.run_sources import added_sources, identities, open_sources
     from torchtitan_diloco.data.reading.samples import keep_open
 
@@ -134,8 +134,6 @@ def _open_corpora(config: RunConfig) -> dict[str, Any]:
     keep_open(opened)
     corpora = identities(opened)
     if os.environ.get("RANK", "0") == "0":
-        for warning in document_warnings(config):
-            logger.warning("%s", warning)
         for path in added_sources(config, corpora):
             logger.warning(
                 "data.sources: the checkpoint does not know %s, and an island that keeps its shards never reads an "

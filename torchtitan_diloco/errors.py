@@ -1,9 +1,10 @@
-"""Exceptions for user errors and resumable stops, and helpers that inspect an error's causes."""
+"""Findings, exceptions for user errors and resumable stops, and helpers that inspect an error's causes."""
 
 import errno
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal, Self
 
 FAILED_WRITE = re.compile(r"PytorchStreamWriter failed writing|file write failed|unexpected pos \d+ vs \d+")
 """Messages of torch 2.14.1's zip writer for a failed write, which omit the cause.
@@ -14,6 +15,52 @@ NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 FULL = (*NO_ROOM, errno.EFBIG)
 
 EXIT_DONE, EXIT_FAILED, EXIT_USAGE, EXIT_RESUMABLE, EXIT_INTERRUPTED = 0, 1, 2, 75, 130
+
+
+Severity = Literal["error", "warning", "note"]
+_LEADING_KEY = re.compile(r"[\[-]*(\w+(?:\[\d+\]|\.\w+)+)")
+
+
+class Finding(str):
+    """One result of a check. As a string it reads "message; remedy", so it can also be an exception's message.
+
+    Attributes:
+        severity: "error" stops the command. "warning" means that work may be lost or that a setting is ignored.
+            "note" is advice.
+        key: The dotted setting, by default the one that begins the message; "" if no setting is at fault.
+        message: What is wrong.
+        remedy: What to do; "" if the message says all.
+    """
+
+    severity: Severity
+    key: str
+    message: str
+    remedy: str
+
+    def __new__(
+        cls, message: str, remedy: str = "", *, severity: Severity = "warning", key: str = ""
+    ) -> Self:
+        self = super().__new__(cls, f"{message}; {remedy}" if remedy else message)
+        leading = _LEADING_KEY.match(message)
+        self.severity = severity
+        self.key = key or (leading[1] if leading else "")
+        self.message = message
+        self.remedy = remedy
+        return self
+
+    @classmethod
+    def of(cls, source: str | Exception, default: Severity = "warning") -> "Finding":
+        """Return the finding that a message or an exception carries. Plain text gets the ``default`` severity."""
+        text = source.args[0] if isinstance(source, Exception) and source.args else source
+        return text if isinstance(text, Finding) else cls(str(source), severity=default)
+
+    def with_severity(self, severity: Severity) -> "Finding":
+        return Finding(self.message, self.remedy, severity=severity, key=self.key)
+
+    @property
+    def line(self) -> str:
+        """The finding as commands print it."""
+        return f"{self.severity}: {self}"
 
 
 class UserError(Exception):

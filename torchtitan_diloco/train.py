@@ -20,6 +20,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NoReturn, Self
 
+from torchtitan_diloco import findings
 from torchtitan_diloco.address import interface_between_nodes
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
@@ -35,7 +36,7 @@ from torchtitan_diloco.observe.logs import hush_clients
 from torchtitan_diloco.observe.reading import HUB, read_state
 from torchtitan_diloco.observe.stacks import StackWriter
 from torchtitan_diloco.preflight.toolchain import explain_failure
-from torchtitan_diloco.process import die_with_parent, quick_imports
+from torchtitan_diloco.process import LAUNCHER_PID, die_with_parent, quick_imports
 
 logger = logging.getLogger(__name__)
 
@@ -119,6 +120,16 @@ def say(words: str) -> None:
     with suppress(OSError):  # a closed pipe must not kill the calling thread
         sys.stderr.write(f"{words}\n")
         sys.stderr.flush()
+
+
+def say_findings(resolved: Resolved) -> None:
+    """Print the warnings about the settings on rank 0, unless `run` has printed them for all islands."""
+    if os.environ["RANK"] != "0" or LAUNCHER_PID in os.environ:
+        return
+    # The other ranks wait for this one to form the process group.
+    limit_s = resolved.config.comm.init_timeout_seconds / 10
+    for finding in findings.check(resolved, findings.TRAINER, limit_s=limit_s):
+        say(finding.line)
 
 
 def report(
@@ -269,7 +280,9 @@ class IslandProcess:
         if self._lease is not None:
             say("\n  ".join(["timeouts:", *timeouts(resolved.config)]))
         import_trainer()
-        train(configure(resolved), self._on_built)
+        trainer_config = configure(resolved)
+        say_findings(resolved)
+        train(trainer_config, self._on_built)
 
     def _on_built(self) -> None:
         self._has_trainer = True

@@ -37,7 +37,7 @@ def test_the_run_recovers_from_the_spike_and_the_anneal_learns_the_new_source(lo
     assert f"{before:.4f}" in output.of("eval outputs/long --step 80")
     assert len(events(trunk / "island-0", "amend")) == 1
     assert "alert [diverged]" in output.of("status outputs/long --check")
-    assert output.of("validate anneal.toml").count("warning") == 1
+    assert output.of("validate anneal.toml").count("warning:") == 1
     assert "as if its file had optimizer.lr = 0.0015" in " ".join(output.of("validate anneal.toml").split())
     first, *_, last = (e["sources"] for e in events(branch / "island-0", "validation"))
     assert last["extra"]["loss"] < first["extra"]["loss"] and first["kjv"]["loss"] < before

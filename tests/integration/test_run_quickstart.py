@@ -45,7 +45,8 @@ def test_the_command_ends_with_a_table_of_both_islands_and_the_run_folder(run: L
         slot = STEPS // 10 - 1
         assert run.says_done(island, STEPS, STEPS * 4 * 128, slot, run.digests(island)[slot]), run.output
     assert f"global parameters match at slot {STEPS // 10 - 1}" in run.output
-    assert run.output.rstrip().endswith("run folder: outputs/quickstart")
+    assert "run folder: outputs/quickstart\n" in run.output
+    assert run.output.rstrip().endswith("torchtitan-diloco export outputs/quickstart -o model")
     assert run.errors == ""
 
 

@@ -27,6 +27,7 @@ RANK = {
     "config_registry": 11.6,
     "titan_entry": 11.3,
     "train": 11,
+    "findings": 10.5,
     "configure": 10,
     "preflight": 10,
     "export": 10,
@@ -64,6 +65,7 @@ TITAN_FOR_ALL = tuple(
     f"{PACKAGE}.titan.{name}" for name in ("utils", "generate_catalog", "tensors", "version")
 )
 FAST = (
+    "findings",
     "config",
     "observe",
     "planning",

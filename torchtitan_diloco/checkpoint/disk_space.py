@@ -4,6 +4,7 @@ import shutil
 from pathlib import Path
 
 from torchtitan_diloco.checkpoint.commit_marker import checkpoints
+from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.units import size
 
 SAVE_MARGIN = 1.2
@@ -27,10 +28,11 @@ def space_shortage(folder: Path, nbytes: int, keep: int, free: int | None = None
         ).free
     if count * nbytes <= free + held:
         return ""
-    return (
+    return Finding(
         f"checkpoint.folder: {count} checkpoints of about {size(nbytes)} (checkpoint.keep_latest_k = {keep}, and one "
         f"being written) take {size(count * nbytes)}, but there are {size(free)} free for {folder}, besides the "
-        f"{size(held)} in its checkpoints; free some space, or keep fewer checkpoints"
+        f"{size(held)} in its checkpoints",
+        "free some space, or keep fewer checkpoints",
     )
 
 

@@ -8,6 +8,7 @@ from typing import NoReturn
 
 from torchtitan_diloco import __version__
 from torchtitan_diloco.cli.stdio import best_effort_output, escape_unencodable_output, to_nowhere
+from torchtitan_diloco.cli.wrapping import wrap, wrapped_output
 from torchtitan_diloco.errors import (
     EXIT_DONE,
     EXIT_FAILED,
@@ -29,7 +30,7 @@ GROUPS = {
         "chaos": "inject faults into a local run and report goodput",
     },
     "Check before a run": {
-        "validate": "check configuration files and print each value with its origin",
+        "validate": "check configuration files for errors and risky settings",
         "plan": "predict utilization, traffic and memory, or simulate goodput under failures",
         "preflight": "check network, storage and GPUs before starting a job",
         "selftest": "train, fail and resume a tiny model on this machine's devices or in a Slurm job",
@@ -69,6 +70,10 @@ DRAINING = frozenset({"run", "chaos", "sweep"})
 """Commands that handle stop signals themselves and keep running when their output is closed."""
 
 
+VERBATIM_FLAGS = frozenset({"--json", "--dry-run", "--dry_run"})
+"""With these flags, stdout carries data or a script, which is not wrapped even in a terminal."""
+
+
 def usage() -> str:
     """The text of ``--help``."""
     width = max(map(len, COMMANDS))
@@ -79,7 +84,7 @@ def usage() -> str:
     return "\n".join(
         (
             f"usage: {PROGRAM} COMMAND ...\n       {PROGRAM} --version\n",
-            *groups,
+            *(wrap(group, 80) for group in groups),
             f"Run {PROGRAM} COMMAND --help for a command's options.",
             *(f"`{name}`, {line}, still works." for name, line in EARLIER_NAMES.items()),
         )
@@ -98,6 +103,11 @@ def dispatch(argv: list[str]) -> int:
     Any other exception is a defect and passes through: the interpreter shows its stack trace and exits 1. So does the
     SystemExit of a command's own argument parser.
     """
+    with wrapped_output(stdout=VERBATIM_FLAGS.isdisjoint(argv)):
+        return _dispatch(argv)
+
+
+def _dispatch(argv: list[str]) -> int:
     if argv and argv[0] in ("-h", "--help"):
         print(usage())
         return EXIT_DONE

@@ -5,6 +5,7 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated, Any, Generic, TypeVar, get_args, get_origin
 
@@ -12,6 +13,8 @@ import tyro
 
 from torchtitan_diloco.cli import COMMANDS, PROGRAM
 from torchtitan_diloco.cli.overrides import merge_repeated, split_overrides
+from torchtitan_diloco.config.parsing.overrides import is_bare_setting
+from torchtitan_diloco.config.parsing.suggestions import keys_named
 from torchtitan_diloco.errors import UserError
 
 T = TypeVar("T")
@@ -135,6 +138,8 @@ class Parser(Generic[T]):
         arguments = list(arguments_of(chosen)) if chosen else []
         flags = [spelling for argument in arguments for spelling in argument.spellings]
         own, overrides = self.split(argv, flags) if self.with_settings else (list(argv), [])
+        if self.with_settings and chosen is self.with_settings:
+            _suggest_settings(own, arguments)
         # tyro would keep only the last occurrence of a flag that takes several values.
         lists = [argument.spelling for argument in arguments if get_origin(argument.kind) is tuple]
         words = merge_repeated([*first, *respell(own[len(first) :], arguments)], lists)
@@ -146,6 +151,27 @@ class Parser(Generic[T]):
                 f"{overrides[0]}: only `{self.name} {name}` takes settings; write this one in the run's file"
             )
         return options, overrides
+
+
+def _suggest_settings(words: Sequence[str], arguments: Sequence[Argument]) -> None:
+    """Raise UserError for a setting that lacks its section or its dashes, which tyro would only call unrecognized."""
+    flags = {spelling: argument for argument in arguments for spelling in argument.spellings}
+    takes_value = False
+    takes_several = False
+    for word in () if {"-h", "--help"} & set(words) else words:
+        if not _is_flag(word):
+            if is_bare_setting(word) and not takes_value:
+                raise UserError(f"{word}: unexpected argument; write --{word}")
+            takes_value = takes_several
+            continue
+        flag, equals, _ = word.partition("=")
+        spelling = flag.replace("_", "-")
+        argument = flags.get(spelling)
+        takes_several = argument is not None and get_origin(argument.kind) in (tuple, list)
+        takes_value = takes_several or (argument is not None and argument.kind is not bool and not equals)
+        if argument is None and (meant := keys_named(flag.removeprefix("--"))):
+            similar = [*get_close_matches(spelling, flags, n=1, cutoff=0.85), *(f"--{key}" for key in meant)]
+            raise UserError(f"{flag}: unknown option; did you mean {' or '.join(similar)}?")
 
 
 def respell(argv: Sequence[str], arguments: Sequence[Argument]) -> list[str]:

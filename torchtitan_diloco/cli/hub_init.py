@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from torchtitan_diloco import findings
+from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import hub_paths, path_items
 from torchtitan_diloco.errors import UserError
@@ -50,6 +52,7 @@ def init(file: Path, hosts: Sequence[str], days: int) -> None:
     _write(run, folder, [island for island in islands if island not in revoked], files, hosts, days)
     for island in revoked:
         print(f"Island {island} stays revoked; `hub add` gives it a new token.")
+    print_findings(findings.check(run, findings.HUB_HOST))
     for warning in _address_warnings(run):
         print(f"warning: {warning}", file=sys.stderr)
     try:

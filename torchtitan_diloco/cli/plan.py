@@ -11,14 +11,16 @@ from typing import Annotated
 import tyro
 from rich.console import Console
 
+from torchtitan_diloco import findings
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
-from torchtitan_diloco.cli.validate import checked_shape
+from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.gateways import broken_gateways
 from torchtitan_diloco.config.validation.rules import broken_relations
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.findings.model import checked_shape
 from torchtitan_diloco.island.lifecycle.walltime import SAVE_BYTES_PER_S
 from torchtitan_diloco.outer.optim.registry import outer_optimizer
 from torchtitan_diloco.planning import failures
@@ -152,15 +154,17 @@ def _plan(options: PlanOptions, overrides: list[str], console: Console) -> None:
     stored = storage(scenario, plan)
     plan.warnings.extend(quota_warnings(scenario, plan, stored, resolved.written_paths))
     plan.warnings.extend([*warnings, *epoch_warnings(plan.sources)])
+    found = findings.check(resolved, findings.PLAN)
     if options.json:
-        print(
-            json.dumps(
-                asdict(plan) | {"recommendation": asdict(advice), "storage": list(map(asdict, stored))},
-                indent=1,
-            )
-        )
+        more = {
+            "recommendation": asdict(advice),
+            "storage": list(map(asdict, stored)),
+            "findings": list(map(vars, found)),
+        }
+        print(json.dumps(asdict(plan) | more, indent=1))
     else:
         show_plan(plan, advice, console, list(storage_lines(stored)))
+        print_findings(found)
 
 
 class _Validator:

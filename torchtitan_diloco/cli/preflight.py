@@ -15,8 +15,10 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from torchtitan_diloco import findings
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Parser, RunFile, shown
-from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.cli.stdio import print_findings
+from torchtitan_diloco.config.load import Resolved, load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, hub_paths, island_paths, require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
@@ -36,6 +38,8 @@ from torchtitan_diloco.slurm.nodes import note
 
 LIMIT_S, LEAST_S = 9.3, 5.0
 """Time limit from process start, which a slow file system delays, and minimum time for the checks."""
+SETTINGS_S = 0.3
+"""Time for checking the settings if the probes have used up the limit."""
 ANY_MODEL = ("--model.name=llama3", "--model.flavor=debugmodel")
 """Stands in for the model when a hub's file has none. Only figures per parameter are then reported."""
 WIDTH = 140
@@ -109,12 +113,29 @@ def main(argv: Sequence[str]) -> int:
         else job_rows(config, run, until + options.wait)
     )
     if is_first_node():
+        if options.leave_out is None:  # in a job, the trainer prints the findings
+            rows += _settings_rows(loaded, config.island.id, until)
         show(rows, console)
     else:  # other nodes print only their problems
         tell(rows, console, f"{os.uname().nodename}: ")
     if options.leave_out is not None:
         return leave_out(options.leave_out, defect(rows), console)
     return 2 if any(row.outcome == "fail" for row in rows) else 0
+
+
+def _settings_rows(resolved: Resolved, island: int, until: float) -> list[Row]:
+    """Print the warnings about the settings, and return a row for each error.
+
+    This follows the probes, which would fail if it delayed them.
+    """
+    limit_s = max(SETTINGS_S, until - time.monotonic())
+    found = findings.check(resolved, findings.PREFLIGHT, island=island, limit_s=limit_s)
+    print_findings([each for each in found if each.severity != "error"])
+    return [
+        Row("settings", "here", str(resolved.path), "fail", each.message, each.remedy)
+        for each in found
+        if each.severity == "error"
+    ]
 
 
 def has_only_hub(config: RunConfig) -> bool:
@@ -147,6 +168,8 @@ def check_hub_host(config: RunConfig, options: PreflightOptions, overrides: Sequ
         step_s=[options.step_s] if options.step_s else (),
         merge_threads=len(os.sched_getaffinity(0)),
     )
+    if is_run_known:
+        print_findings(findings.check(run, findings.HUB_HOST))
     rows = hub_host_rows(scenario, is_run_known)
     show(rows, Console(file=sys.stdout, highlight=False, width=None if sys.stdout.isatty() else WIDTH))
     return 2 if any(row.outcome == "fail" for row in rows) else 0

@@ -27,7 +27,9 @@ Run a command as `{PROGRAM} COMMAND` or as `python -m torchtitan_diloco COMMAND`
   each command says.
 - `--section.key value` overrides a key of the [configuration](config.md).
 - The exit code is 0 on success, 2 for wrong usage or configuration, 75 if the command stopped early and can be resumed, 130
-  if Ctrl-C interrupted it, and 1 for any other failure.
+  if Ctrl-C interrupted it, and 1 for other failures. Two commands also use 3: `hub serve` if another hub has taken over
+  its folder, and `mirror` if another mirror of its folder is running.
+- In a terminal, long lines are broken between words. Commands, paths and the output to a pipe or a file stay whole.
 """
 
 _SPELLINGS = """\

@@ -1,17 +1,21 @@
 """`torchtitan-diloco run`: all islands of one run on this machine, from one command."""
 
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
 
+from torchtitan_diloco.cli import PROGRAM
 from torchtitan_diloco.cli.arguments import Parser, RunFile, shown
+from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.config.parsing.expansion import DUMP_FOLDER, require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.rules import WORLD, broken_relations
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import EXIT_DONE, UserError
+from torchtitan_diloco.launcher.display import say
 from torchtitan_diloco.launcher.launch import Dependencies, Request, launch
 from torchtitan_diloco.launcher.supervisor import DRAIN_LIMIT_S
 from torchtitan_diloco.observe.tape import read_tape, recorded_islands
@@ -99,6 +103,7 @@ def request_of(
         fresh=fresh,
         drain_limit_s=drain_limit_s,
         defaulted=frozenset(resolved.origins) - resolved.written,
+        resolved=resolved,
     )
     if config.semi_sync.traits.per_step and len(set(request.ranks.values())) > 1:
         raise UserError(
@@ -152,4 +157,17 @@ def main(argv: Sequence[str], edges: Dependencies | None = None) -> int:
         fresh=options.fresh,
         drain_limit_s=options.drain_limit,
     )
-    return launch(request, edges or Dependencies())
+    edges = edges or Dependencies()
+    code = launch(request, edges)
+    if code == EXIT_DONE:
+        say(edges.console, _next_step(request))
+    return code
+
+
+def _next_step(request: Request) -> str:
+    """Return the command that exports a finished run's model, or the reason why there is none."""
+    config = request.config
+    if not any(for_island(config, island).checkpoint.enable for island in request.ranks):
+        return "No island has saved the model; set checkpoint.enable = true to export it."
+    command = shlex.join([PROGRAM, "export", str(run_folder(config)), "-o", "model"])
+    return f"Export the model with:\n  {command}"

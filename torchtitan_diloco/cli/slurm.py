@@ -3,7 +3,7 @@
 import socket
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,24 +12,20 @@ import tyro
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
 from torchtitan_diloco.cli.arguments import ISLAND_ID, Also, Parser, RunFile, shown
 from torchtitan_diloco.cli.sources import run_folders
+from torchtitan_diloco.cli.stdio import print_findings
 from torchtitan_diloco.config import dump
 from torchtitan_diloco.config.load import load_config
-from torchtitan_diloco.config.parsing.expansion import SLURM_PATHS, require_expanded, unexpanded
+from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.validation.held_out import held_out_warnings
-from torchtitan_diloco.config.validation.paths import absent_paths
 from torchtitan_diloco.data.reading.checks import (
-    corpus_problems,
-    document_warnings,
-    initial_load_warnings,
     unverified_corpora,
 )
-from torchtitan_diloco.errors import UserError, unwritable
+from torchtitan_diloco.errors import Finding, UserError, unwritable
 from torchtitan_diloco.net.reachability import missing_rendezvous
 from torchtitan_diloco.observe.reading import current_step, read_island, read_state
 from torchtitan_diloco.observe.rollback_requests import has_pending_request
 from torchtitan_diloco.sites.load import Profile, load_site, site_here, site_names
-from torchtitan_diloco.sites.network import broken_at, broken_transport, kind_at, sites_of
+from torchtitan_diloco.sites.network import broken_at, broken_transport, config_at, kind_at, sites_of
 from torchtitan_diloco.slurm import client
 from torchtitan_diloco.slurm.folders import folders_of
 from torchtitan_diloco.slurm.job import Job, job_name
@@ -126,6 +122,7 @@ def main(argv: Sequence[str]) -> int:
 def submit(options: Submit, overrides: Sequence[str]) -> int:
     """Validate and submit an island's jobs, and return the exit code. Raises as `main` does."""
     # These import HTTP clients and NumPy, which would take most of the time of `slurm status`.
+    from torchtitan_diloco import findings
     from torchtitan_diloco.cli.preflight import island_of
     from torchtitan_diloco.cli.run import require_ranks
 
@@ -137,8 +134,6 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
         )
     resolved = load_config(options.file, overrides).with_model()
     run = resolved.config
-    for warning in (*held_out_warnings(run), *initial_load_warnings(run)):
-        warn(warning)
     several = not run.semi_sync.traits.standalone and run.semi_sync.num_islands > 1
     if options.island is None and several and not run.islands:
         last = run.semi_sync.num_islands - 1
@@ -148,7 +143,7 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
     config = island_of(run, options.island, options.site)
     profile = load_site(site_of(options, config), options.file)
     sites = sites_of(run, options.file) | {config.island.id: profile}
-    if broken := list(broken_transport(config, sites)) or list(broken_at(config, profile)):
+    if broken := [*broken_transport(config, sites)] or [*map(Finding.of, broken_at(config, profile))]:
         raise UserError("\n".join(broken))
     job = Job.of_island(config, profile)
     require_expanded(config, script_paths(job))
@@ -161,21 +156,20 @@ def submit(options: Submit, overrides: Sequence[str]) -> int:
         raise UserError(
             f"--chain {options.chain}: with slurm.requeue a single job requeues itself; use only one of the two"
         )
-    for absent in (*absent_paths(config), *unexpanded(config, SLURM_PATHS)):
-        warn(f"{absent}; the jobs will fail if it is also missing on the compute nodes")
-    for warning in (*unverified_corpora(config), *document_warnings(config)):
-        warn(warning)
+    found = findings.check(
+        resolved, findings.DRY_SUBMIT if options.dry_run else findings.SUBMIT, island=config.island.id
+    )
+    # The rest concerns this job at this site, which the run's file need not name.
+    found += unverified_corpora(config)
     kind = kind_at(config, profile)
-    lacks = missing_rendezvous(replace(config, transport=replace(config.transport, kind=kind)))
-    refused = []
-    certain = [*corpus_problems(config), *([lacks] if lacks else [])]
-    for why, sure in [*job.refusals(), *((why, True) for why in certain)]:
-        if sure and not options.dry_run:
-            refused.append(why)
-        else:
-            warn(why)
-    if refused:
-        raise UserError("\n".join(refused))
+    refusals = list(job.refusals())
+    if lacks := missing_rendezvous(config_at(config, profile)):
+        refusals.append((Finding.of(lacks), True))
+    found += [
+        why.with_severity("error" if sure and not options.dry_run else "warning") for why, sure in refusals
+    ]
+    findings.require_no_errors(found)
+    print_findings(found)
     if kind != config.transport.kind:
         warn(
             f'transport.kind = "{kind}" for this island: {profile.name} has no outbound network (docs/guides/spool.md)'

@@ -10,6 +10,8 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TextIO
 
+from torchtitan_diloco.errors import Finding
+
 
 class BestEffortStream:
     """Text stream wrapper that never raises OSError and drops all output after the first failure.
@@ -46,6 +48,12 @@ class BestEffortStream:
             self._lost = True
             # Buffered output would fail again in the flush at exit.
             to_nowhere(self._stream)
+
+
+def print_findings(findings: Iterable[Finding]) -> None:
+    """Print findings to stderr, because stdout may carry a job script or a table."""
+    for finding in findings:
+        print(finding.line, file=sys.stderr)
 
 
 def escape_unencodable_output() -> None:

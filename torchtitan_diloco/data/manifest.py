@@ -12,7 +12,7 @@ import msgspec
 
 from torchtitan_diloco.data.file_progress import FileProgress
 from torchtitan_diloco.data.missing_corpus import remedy
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 
 FORMAT_VERSION = 1
 FILE_NAME = "manifest.json"
@@ -174,7 +174,10 @@ def load_manifest(path: str | Path, *, setting: str = "data.sources.path") -> Ma
         found = _parse(file.read_text(encoding="utf-8"))
         if isinstance(found, int):
             raise UserError(
-                f"{setting}: {path} has format version {found}, this release reads {FORMAT_VERSION}; prepare it again"
+                Finding(
+                    f"{setting}: {path} has format version {found}, this release reads {FORMAT_VERSION}",
+                    "prepare it again",
+                )
             )
         return found
     except OSError as error:
@@ -183,7 +186,7 @@ def load_manifest(path: str | Path, *, setting: str = "data.sources.path") -> Ma
         raise UserError(f"{setting}: no prepared corpus at {path}: {remedy(path)}") from error
     except (ValueError, RecursionError) as error:
         raise UserError(
-            f"{setting}: {file} is damaged ({error}); remove {path} and prepare it again"
+            Finding(f"{setting}: {file} is damaged ({error})", f"remove {path} and prepare it again")
         ) from error
 
 
@@ -235,11 +238,9 @@ def _wrong_sizes(manifest: Manifest, path: Path) -> list[str]:
 
 def _raise_damage(problems: list[str], path: str | Path, setting: str) -> None:
     if problems:
+        message = "\n".join([*problems, f"{setting}: {path} is damaged"])
         raise UserError(
-            "\n".join(
-                [
-                    *problems,
-                    f"{setting}: {path} is damaged; copy these files from another site, or remove it and prepare it again",
-                ]
+            Finding(
+                message, "copy these files from another site, or remove it and prepare it again", key=setting
             )
         )

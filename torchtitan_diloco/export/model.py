@@ -1,6 +1,6 @@
 """Build TorchTitan's state dict from the model, one block at a time."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from copy import deepcopy
 from typing import Any
 
@@ -11,7 +11,6 @@ from torch import nn
 from torchtitan_diloco.checkpoint.commit_marker import broken
 from torchtitan_diloco.checkpoint.dcp_metadata import stored_keys
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.config.schema.titan import ParamGroup
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.export.checkpoints import Anchors, Checkpoint
 from torchtitan_diloco.island import frozen
@@ -19,7 +18,7 @@ from torchtitan_diloco.island.parameters import canonical_tensors
 from torchtitan_diloco.outer.fragments import TensorSpec, fingerprint
 from torchtitan_diloco.semi_sync.partition import partition
 from torchtitan_diloco.titan.model import run_model
-from torchtitan_diloco.titan.param_groups import check_groups, group_numbers
+from torchtitan_diloco.titan.param_groups import group_numbers
 from torchtitan_diloco.titan.tensors import canonical_layout
 from torchtitan_diloco.titan.version import V04
 from torchtitan_diloco.titan.warm_start import unknown_to_hf
@@ -56,9 +55,9 @@ class BlankModel:
             p: [names[id(t.source), t.half] for t in canonical_layout([b])] for p, b in self._blocks()
         }
 
-    def check_groups(self, groups: Sequence[ParamGroup]) -> None:
-        """Raise UserError if the optimizer's parameter groups do not fit the model."""
-        check_groups(groups, group_numbers(groups, [self._model]))
+    def parameter_names(self) -> list[str]:
+        """Return the names that the patterns of parameter groups are searched in."""
+        return list(group_numbers((), [self._model]))
 
     def stored(self, part: Part) -> Part:
         """Return entries of the state dict under the keys of our checkpoints, which are TorchTitan 0.3's."""

@@ -63,7 +63,10 @@ class View:
         self._began = now()
         self._shown = now()
         # No refresh thread: the launcher forks, and children are tied to the thread that forked them.
-        self._live = Live(console=console, auto_refresh=False) if console.is_terminal else None
+        # The live table is transient, because the closing table replaces it.
+        self._live = (
+            Live(console=console, auto_refresh=False, transient=True) if console.is_terminal else None
+        )
 
     def __enter__(self) -> "View":
         if self._live is not None:
@@ -74,7 +77,6 @@ class View:
 
     def __exit__(self, *_: object) -> None:
         if self._live is not None:
-            self._draw()
             self._live.stop()
 
     def tell(self, message: str) -> None:

@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Protocol
 
@@ -12,15 +12,17 @@ import tomli
 import tomli_w
 from rich.console import Console
 
-from torchtitan_diloco.config.load import to_toml
+from torchtitan_diloco import findings
+from torchtitan_diloco.config.load import Resolved, to_toml
 from torchtitan_diloco.config.parsing.expansion import require_expanded
 from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.schema.fields import keys
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.tokenizer import tokenizer_digest
-from torchtitan_diloco.config.validation.held_out import held_out_warnings
+from torchtitan_diloco.config.validation.errors import DEFAULT
 from torchtitan_diloco.config.validation.titan_version import require_supported
-from torchtitan_diloco.data.reading.checks import document_warnings
-from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, UserError
+from torchtitan_diloco.config.validation.warnings import notes
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_FAILED, EXIT_RESUMABLE, Finding, UserError
 from torchtitan_diloco.hub.storage.ownership import folder_of, set_aside
 from torchtitan_diloco.launcher.alerts import LocalAlerts
 from torchtitan_diloco.launcher.checks import (
@@ -69,6 +71,17 @@ class Request:
     drain_limit_s: float = DRAIN_LIMIT_S
     defaulted: frozenset[str] = frozenset()
     """Keys that the user did not set."""
+    resolved: Resolved | None = field(default=None, compare=False, repr=False)
+    """The loaded file that ``config`` comes from."""
+
+    def check(self, purpose: findings.Purpose) -> list[Finding]:
+        """Return the findings about ``config``, which a program may have changed, or built without a file."""
+        if self.resolved is not None:
+            return findings.check(replace(self.resolved, config=self.config), purpose)
+        origins = dict.fromkeys(keys(), DEFAULT)
+        return findings.check(
+            Resolved(self.config, origins, Path(CONFIG), [*notes(self.config, origins)]), purpose
+        )
 
 
 def prepare_data(config: RunConfig, ranks: dict[int, int]) -> DataIdentity:
@@ -146,6 +159,7 @@ def launch(request: Request, edges: Dependencies) -> int:
     config, stop = request.config, edges.stop
     callers_children = own_children()
     stop.check()
+    findings.require_no_errors(request.check(findings.RUN.only_stopping()))
     require_free_port(config)
     require_hub_files(config, request.ranks)
     require_expanded(config, [WEBHOOK])
@@ -189,8 +203,8 @@ def _prepare_folder(
         say(console, decision.why)
         # The hub requires this flag to change the island count, as a guard against stale files. Local islands share one file.
         config.island.amend = True
-    for warning in (*held_out_warnings(config), *document_warnings(config)):
-        say(console, f"warning: {warning}")
+    for finding in request.check(findings.RUN):  # only now are the corpora's sizes and contents known
+        say(console, finding.line, style="yellow")
     config_text = _config_text(request)
     record = run_record(
         name=config.job.name,

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from torchtitan_diloco.config.schema.run import TransportConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.net.tls import client_context
 
 OPERATOR, READER = "operator", "reader"
@@ -107,7 +107,7 @@ def read_secret(path: str) -> str:
 def _read_one(path: str, setting: str, remedy: str) -> str:
     token = read_private(path, setting).strip()
     if not _TOKEN.fullmatch(token):
-        raise UserError(f"{setting}: {path} must hold {_rule()}, on one line and alone; {remedy}")
+        raise UserError(Finding(f"{setting}: {path} must hold {_rule()}, on one line and alone", remedy))
     return token
 
 
@@ -121,12 +121,19 @@ def read_private(path: str, setting: str, holds: str = "the tokens") -> str:
         with open(path, "rb") as file:
             if os.fstat(file.fileno()).st_mode & 0o066:
                 raise UserError(
-                    f"{setting}: users other than its owner may read or write {path}; run `chmod 600 {shlex.quote(path)}`"
+                    Finding(
+                        f"{setting}: users other than its owner may read or write {path}",
+                        f"run `chmod 600 {shlex.quote(path)}`",
+                    )
                 )
             return file.read(_LIMIT).decode()
     except OSError as error:
         raise UserError(
-            f"{setting}: {path} cannot be read ({error.strerror}); correct the path or its permissions"
+            Finding(
+                f"{setting}: {path} cannot be read ({error.strerror})", "correct the path or its permissions"
+            )
         ) from None
     except UnicodeDecodeError:
-        raise UserError(f"{setting}: {path} is not a text file; give the file with {holds}") from None
+        raise UserError(
+            Finding(f"{setting}: {path} is not a text file", f"give the file with {holds}")
+        ) from None

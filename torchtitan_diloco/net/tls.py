@@ -3,7 +3,7 @@
 import ssl
 from pathlib import Path
 
-from torchtitan_diloco.errors import Unanswered, UserError
+from torchtitan_diloco.errors import Finding, Unanswered, UserError
 
 OUT_OF_DATE = {9: "is not valid yet", 10: "has expired"}
 """OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED."""
@@ -14,7 +14,9 @@ def check_certificate(cert: str, key: str) -> None:
     if cert:
         server_context(cert, key)
     elif key:
-        raise UserError("hub.key: a key is of no use without hub.cert; give the certificate as well")
+        raise UserError(
+            Finding("hub.key: a key is of no use without hub.cert", "give the certificate as well")
+        )
 
 
 def server_context(cert: str, key: str) -> ssl.SSLContext:
@@ -35,15 +37,23 @@ def server_context(cert: str, key: str) -> ssl.SSLContext:
     except ssl.SSLError as error:
         named = f"hub.key: {key}" if key else f"hub.cert: {cert}"
         if encrypted:
-            message = f"{named} has a passphrase, which is not supported; remove it with `openssl pkey`"
+            message = Finding(
+                f"{named} has a passphrase, which is not supported", "remove it with `openssl pkey`"
+            )
         elif error.reason == "KEY_VALUES_MISMATCH":
-            message = (
-                f"{named} holds the key of another certificate than {cert}; give the key of that certificate"
+            message = Finding(
+                f"{named} holds the key of another certificate than {cert}",
+                "give the key of that certificate",
             )
         elif not key and "PRIVATE KEY" not in Path(cert).read_text(errors="replace"):
-            message = f"hub.key is empty, and {cert} (hub.cert) holds no key; give the file of its key"
+            message = Finding(
+                f"hub.key is empty, and {cert} (hub.cert) holds no key", "give the file of its key"
+            )
         else:
-            message = f"hub.cert: {cert} and {named} are not a certificate and key ({_reason(error)}); give PEM files"
+            message = Finding(
+                f"hub.cert: {cert} and {named} are not a certificate and key ({_reason(error)})",
+                "give PEM files",
+            )
         raise UserError(message) from None
     return context
 
@@ -57,7 +67,10 @@ def client_context(ca_file: str, setting: str = "transport.ca_file") -> ssl.SSLC
         return ssl.create_default_context(cafile=ca_file)
     except ssl.SSLError as error:
         raise UserError(
-            f"{setting}: {ca_file} holds no certificate ({_reason(error)}); give the PEM file of the hub's authority"
+            Finding(
+                f"{setting}: {ca_file} holds no certificate ({_reason(error)})",
+                "give the PEM file of the hub's authority",
+            )
         ) from None
 
 
@@ -77,9 +90,12 @@ def distrust(
                 )
             checked = ca_file or "the system's authorities"
             return UserError(
-                f"{setting}: the certificate of {url} failed verification against {checked} "
-                f"({error.verify_message}); give the file of the authority that signed the hub's certificate, and "
-                "use an address that the hub's certificate names"
+                Finding(
+                    f"{setting}: the certificate of {url} failed verification against {checked} "
+                    f"({error.verify_message})",
+                    "give the file of the authority that signed the hub's certificate, and "
+                    "use an address that the hub's certificate names",
+                )
             )
         error = error.__cause__ or error.__context__
     return None
@@ -91,7 +107,9 @@ def _require_readable(setting: str, path: str) -> None:
             file.read(1)
     except OSError as error:
         raise UserError(
-            f"{setting}: {path} cannot be read ({error.strerror}); correct the path or its permissions"
+            Finding(
+                f"{setting}: {path} cannot be read ({error.strerror})", "correct the path or its permissions"
+            )
         ) from None
 
 

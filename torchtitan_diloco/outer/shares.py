@@ -4,6 +4,8 @@ import math
 from collections.abc import Sequence
 from typing import Literal
 
+from torchtitan_diloco.errors import Finding
+
 Weight = Literal["tokens", "steps", "equal", "adaptive"]
 
 LEAST_RATIO = 0.5
@@ -51,7 +53,9 @@ def low_weight_warning(
         else "its batch is not the cause, so check whether its deltas arrive late, and check semi_sync.merge.weight "
         "if you set it"
     )
-    return (
+    return Finding(
         f"island {island} has {token_share:.0%} of the merged tokens but only {weight_share:.0%} of the merge weight, "
-        f"so its work hardly counts; {remedy}"
+        f"so its work hardly counts",
+        remedy,
+        key="training.global_batch_size",
     )

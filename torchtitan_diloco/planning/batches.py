@@ -8,7 +8,7 @@ from pathlib import Path
 from torchtitan_diloco.config.schema.outer import merge_weight
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.merging import allows_adaptive
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.shares import low_weight_warning, weights
 from torchtitan_diloco.planning.link import parse_link
 from torchtitan_diloco.planning.scenario import (
@@ -89,7 +89,7 @@ def share_warnings(found: Sequence[Share]) -> Iterator[str]:
             yield warning
 
 
-def adaptive_step_notes(config: RunConfig, found: Sequence[Share]) -> Iterator[str]:
+def adaptive_step_notes(config: RunConfig, found: Sequence[Share]) -> Iterator[Finding]:
     """Suggest the adaptive outer step if the islands are unequal, and the run's other settings suit it."""
     sync = config.semi_sync
     tokens = [each.tokens for each in found]
@@ -99,9 +99,14 @@ def adaptive_step_notes(config: RunConfig, found: Sequence[Share]) -> Iterator[s
         return
     staleness = " and semi_sync.decoupled.max_staleness = 32" if sync.traits.hub_clock else ""
     yield (
-        f"the islands are unequal, with {min(tokens):.0%} to {max(tokens):.0%} of the tokens, and a small island adds "
-        f"little under a fixed outer step; before the run starts, set semi_sync.outer.adaptive = true{staleness}, and "
-        "remove semi_sync.outer.lr and semi_sync.outer.momentum (see docs/guides/methods.md#unequal-islands)"
+        Finding(
+            f"the islands are unequal, with {min(tokens):.0%} to {max(tokens):.0%} of the tokens, and a small island adds "
+            f"little under a fixed outer step",
+            f"before the run starts, set semi_sync.outer.adaptive = true{staleness}, and "
+            "remove semi_sync.outer.lr and semi_sync.outer.momentum (see docs/guides/methods.md#unequal-islands)",
+            severity="note",
+            key="semi_sync.outer.adaptive",
+        )
     )
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.data_assignment import expand
 from torchtitan_diloco.planning.batches import estimated_shares
 from torchtitan_diloco.planning.scenario import DEFAULT_SITE, has_stated_size, tokens_per_step
@@ -177,7 +177,7 @@ def source_lines(uses: Sequence[SourceUse]) -> Iterator[str]:
         yield f"Source {each.path}: {100 * each.share:.3g}% of all tokens, {size}"
 
 
-def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[str]:
+def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[Finding]:
     """Yield one warning for the sources that are repeated more than ``MOST_EPOCHS`` times."""
     repeated = sorted(((each.epochs or 0, each.path) for each in uses), reverse=True)
     named = [f"{path} for {_count(epochs)} epochs" for epochs, path in repeated if epochs > MOST_EPOCHS]
@@ -191,8 +191,11 @@ def epoch_warnings(uses: Sequence[SourceUse]) -> Iterator[str]:
             "one source (a folder or a pattern)"
         )
     yield (
-        f"data.sources: the run repeats {', '.join(named[:_NAMED])}{more}, and data loses its value after about "
-        f"{MOST_EPOCHS}; {remedy}"
+        Finding(
+            f"data.sources: the run repeats {', '.join(named[:_NAMED])}{more}, and data loses its value after about "
+            f"{MOST_EPOCHS}",
+            remedy,
+        )
     )
 
 

@@ -12,6 +12,7 @@ from torchtitan_diloco.checkpoint.disk_space import space_shortage
 from torchtitan_diloco.checkpoint.milestones import FOLDER, milestones
 from torchtitan_diloco.config.folders import island_folder
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.planning.model_size import parameter_count
 from torchtitan_diloco.planning.resources import checkpoint_size, island_milestones
 from torchtitan_diloco.preflight.paths import nearest_there
@@ -48,7 +49,7 @@ def disk_space_probe(config: RunConfig) -> Probe:
         if reserved:
             left, known = max(0, left - reserved), f", after {size(reserved)} for milestones{known}"
         if lacking := space_shortage(folder, one, config.checkpoint.keep_latest_k, int(left)):
-            return [probe.row("fail", lacking.rpartition(";")[0] + known)]
+            return [probe.row("fail", Finding.of(lacking).message + known)]
         return [probe.row("ok", f"{size(left)} left{known}")]
 
     probe = Probe("room", "here", str(folder), remedy, look)

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import httpx
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.net.auth_tokens import read_token
 from torchtitan_diloco.net.http_client import EPOCH, INCARNATION, ISLAND, RUN, as_header, make_client
 from torchtitan_diloco.net.tls import client_context, distrust
@@ -82,12 +82,12 @@ def _check_hub(config: RunConfig, url: str, remedy: str) -> list[Row]:
         ISLAND: str(config.island.id),
         INCARNATION: f"preflight-{os.getpid()}",
     }
-    secret = ""
+    secret: Finding | None = None
     if transport.token_file:
         try:
             headers["authorization"] = f"Bearer {read_token(transport.token_file)}"
         except UserError as error:
-            secret = str(error)
+            secret = Finding.of(error)
     timeout = httpx.Timeout(ANSWER_S, connect=CONNECT_S)
     answer: httpx.Response | None = None
     failure: httpx.TransportError | None = None
@@ -102,7 +102,7 @@ def _check_hub(config: RunConfig, url: str, remedy: str) -> list[Row]:
 
 def _rows(
     config: RunConfig, url: str, remedy: str, stages: Stages, answer: httpx.Response | None,
-    failure: httpx.TransportError | None, secret: str,
+    failure: httpx.TransportError | None, secret: Finding | None,
 ) -> list[Row]:  # fmt: skip
     secure = urlsplit(url).scheme == "https"
     host = urlsplit(url).hostname
@@ -143,8 +143,8 @@ def _rows(
         return give_up()
     add_row("ok", f"connected{beside}")
     if untrusted is not None:
-        seen, _, what = str(untrusted).rpartition("; ")
-        add_row("fail", seen, what)
+        finding = Finding.of(untrusted)
+        add_row("fail", finding.message, finding.remedy)
         return give_up()
     if cut_in_tls and failure is not None:
         silent = isinstance(failure, httpx.TimeoutException)
@@ -186,7 +186,7 @@ def _clock(url: str, answer: httpx.Response) -> Iterator[Row]:
         yield Row("hub: clock", "here", url, "warn", seen, remedy)
 
 
-def _admission(config: RunConfig, answer: httpx.Response, secret: str) -> tuple[str, str, str]:
+def _admission(config: RunConfig, answer: httpx.Response, secret: Finding | None) -> tuple[str, str, str]:
     """Interpret the hub's response as (outcome, observation, remedy)."""
     if not answer.headers.get(EPOCH, "").isdigit():
         return (
@@ -204,8 +204,7 @@ def _admission(config: RunConfig, answer: httpx.Response, secret: str) -> tuple[
             "use the same version here and at the hub",
         )
     if secret:
-        seen, _, what = secret.rpartition("; ")
-        return "fail", seen, what
+        return "fail", secret.message, secret.remedy
     if kind == "stranger":
         return "ok", f"island {config.island.id} of run {config.job.name} is accepted", ""
     if kind == "forbidden":

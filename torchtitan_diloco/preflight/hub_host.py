@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.hub.storage.ownership import STATE, folder_of
 from torchtitan_diloco.outer.merge.cost import merge_s
 from torchtitan_diloco.planning import resources
@@ -129,8 +129,8 @@ def _certificate(config: RunConfig) -> list[Row]:
     try:
         check_certificate(config.syncer.cert, config.syncer.key)
     except UserError as error:
-        seen, _, remedy = str(error).rpartition("; ")
-        return [_row("certificate", config.syncer.cert, seen, "warn", remedy)]
+        finding = Finding.of(error)
+        return [_row("certificate", config.syncer.cert, finding.message, "warn", finding.remedy)]
     return []
 
 

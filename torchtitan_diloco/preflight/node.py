@@ -59,8 +59,7 @@ def node_probes(config: RunConfig, first: bool = True) -> list[Probe]:
 def _versions() -> Probe:
     found = {name: installed(name) for name in ("torchtitan", "torch")}
     rows = version_rows(found, sys.executable, has_allocated_gpus())
-    tested = Row("versions", "here", sys.executable, "ok", "the tested pair of TorchTitan and PyTorch")
-    return Probe("versions", "here", sys.executable, "", lambda until: rows or [tested])
+    return Probe("versions", "here", sys.executable, "", lambda until: rows)
 
 
 def defect(rows: Sequence[Row]) -> str:

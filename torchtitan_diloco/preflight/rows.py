@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 
 Outcome = Literal["ok", "warn", "fail"]
 Way = Literal["out", "in", "here"]
@@ -51,6 +51,10 @@ class Probe:
         advice = self.remedy if remedy is None else remedy
         return Row(self.name, self.way, self.place, outcome, seen, "" if outcome == "ok" else advice)
 
+    def row_of(self, outcome: Outcome, finding: Finding) -> Row:
+        """Build the row of a finding, with this probe's remedy if the finding has none."""
+        return self.row(outcome, finding.message, finding.remedy or None)
+
 
 def look(probes: Sequence[Probe], until: float, began: float | None = None) -> list[Row]:
     """Run the probes concurrently and return their rows in order. A probe that misses the deadline fails."""
@@ -62,8 +66,7 @@ def look(probes: Sequence[Probe], until: float, began: float | None = None) -> l
         try:
             found[number] = probe.look(until)
         except UserError as error:
-            seen, _, remedy = str(error).rpartition("; ")
-            found[number] = [probe.row("fail", seen or str(error), remedy if seen else None)]
+            found[number] = [probe.row_of("fail", Finding.of(error))]
         except BaseException as error:  # noqa: BLE001 - raised below
             defects.append(error)
 
@@ -79,7 +82,7 @@ def look(probes: Sequence[Probe], until: float, began: float | None = None) -> l
     if defects:
         raise defects[0]
     late = f"no answer within {until - began:.0f} s"
-    rows = (found.get(number) or [probe.row("fail", late)] for number, probe in enumerate(probes))
+    rows = (found.get(number, [probe.row("fail", late)]) for number, probe in enumerate(probes))
     return [row for each in rows for row in each]
 
 

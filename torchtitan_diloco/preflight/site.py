@@ -40,15 +40,8 @@ def _job(job: Job) -> Probe:
     """Check the job against the profile's limits, then with Slurm."""
 
     def asked(until: float) -> list[Row]:
-        if refusals := [(*why.rpartition("; "), sure) for why, sure in job.refusals()]:
-            return [
-                slurm.row(
-                    "fail" if sure else "warn",
-                    seen or what,
-                    what if seen else "see [slurm] in docs/reference/config.md",
-                )
-                for seen, _, what, sure in refusals
-            ]
+        if refusals := list(job.refusals()):
+            return [slurm.row_of("fail" if sure else "warn", why) for why, sure in refusals]
         options = directives(job)
         try:
             seen = try_out("\n".join(["#!/bin/bash", *(f"#SBATCH {o}" for o in options), ""]))
@@ -65,8 +58,8 @@ def _exchange(config: RunConfig, run: RunConfig, profile: Profile, near: Path) -
     sites = {**sites_of(run, near), config.island.id: profile}
 
     def joins(until: float) -> list[Row]:
-        if problems := [sentence.rpartition("; ") for sentence in broken_transport(run, sites)]:
-            return [transport.row("fail", why, what) for why, _, what in problems]
+        if problems := list(broken_transport(run, sites)):
+            return [transport.row_of("fail", problem) for problem in problems]
         if broken := list(broken_at(config, profile)):
             return [transport.row("fail", why, "correct that setting for this island") for why in broken]
         if lacks := missing_rendezvous(replace(config, transport=replace(config.transport, kind=kind))):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.net.reachability import needs_lighthouse
 from torchtitan_diloco.preflight.rows import Probe, Row
 from torchtitan_diloco.preflight.toolchain import INSTALL_TRITON
@@ -126,8 +127,8 @@ def version_rows(found: dict[str, Any], place: str, has_gpus: bool) -> list[Row]
     """Return a row unless the versions of "torchtitan" and "torch" in ``found`` are the tested pair."""
     versions = found.get("torchtitan", ""), found["torch"]
     if problem := pair_problem(*versions):
-        seen, _, remedy = problem.partition("; ")
-        return [Row("versions", "here", place, "fail", seen, remedy)]
+        finding = Finding.of(problem)
+        return [Row("versions", "here", place, "fail", finding.message, finding.remedy)]
     if not (note := untested_note(*versions)):
         return []
     if not has_gpus:

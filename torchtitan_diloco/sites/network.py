@@ -8,6 +8,7 @@ from torchtitan_diloco.config.schema.diloco import MirrorConfig
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.config.validation.rules import broken_relations
+from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.sites.load import Profile, load_site, site_names
 
 
@@ -40,7 +41,7 @@ def broken_at(config: RunConfig, site: Profile) -> Iterator[str]:
             yield f"{keys[0]}: {message} ({site.name} has no outbound network, so this island uses a spool)"
 
 
-def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterator[str]:
+def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterator[Finding]:
     """Yield each reason why islands at these sites cannot communicate. Islands at one site can always connect."""
     method, kind = config.semi_sync.method, config.transport.kind
     if method_traits(method).standalone:
@@ -58,15 +59,20 @@ def broken_transport(config: RunConfig, sites: Mapping[int, Profile]) -> Iterato
         )
         instead = '"diloco" with transport.kind = "hub"' if method_traits(method).per_step else '"hub"'
         yield (
-            f"{what} needs nodes that reach one another, but the nodes of {_named(apart)} accept no connections from "
-            f"outside; use {instead}, which needs only outbound connections"
+            Finding(
+                f"{what} needs nodes that reach one another, but the nodes of {_named(apart)} accept no connections from "
+                f"outside",
+                f"use {instead}, which needs only outbound connections",
+            )
         )
     files = {i: site.name for i, site in sites.items() if kind_at(config, site) != kind}
     if files and not config.transport.dir:
         yield (
-            f"transport.dir is empty, and {_named(files)} reaches no hub, since the site has no outbound network; "
-            "set transport.dir to a folder at that site, through which the island exchanges files with the hub "
-            "(docs/guides/spool.md)"
+            Finding(
+                f"transport.dir is empty, and {_named(files)} reaches no hub, since the site has no outbound network",
+                "set transport.dir to a folder at that site, through which the island exchanges files with the hub "
+                "(docs/guides/spool.md)",
+            )
         )
 
 

@@ -7,7 +7,7 @@ import subprocess
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 
 LONGEST_S = 120.0
 """A busy controller may take a minute to answer."""
@@ -109,14 +109,21 @@ def _call(
         )
     except FileNotFoundError:
         raise UserError(
-            f"{command[0]} is not found; run this on a login node of the site, or `slurm submit --dry-run` anywhere"
+            Finding(
+                f"{command[0]} is not found",
+                "run this on a login node of the site, or `slurm submit --dry-run` anywhere",
+            )
         ) from None
     except subprocess.TimeoutExpired:
-        raise UserError(f"{command[0]} did not respond within {LONGEST_S:g} s; try again later") from None
+        raise UserError(
+            Finding(f"{command[0]} did not respond within {LONGEST_S:g} s", "try again later")
+        ) from None
     if done.returncode != 0:
         message = " ".join(done.stderr.split()) or f"exit code {done.returncode}"
         if AWAY.search(message):
-            raise UserError(f"{command[0]} cannot reach Slurm ({message}); try again later, or ask the site")
+            raise UserError(
+                Finding(f"{command[0]} cannot reach Slurm ({message})", "try again later, or ask the site")
+            )
         raise Refused(
             f"{command[0]} failed: {message.removeprefix(f'{command[0]}: ').removeprefix('error: ')}"
         )

@@ -11,6 +11,7 @@ from torchtitan_diloco.config.folders import run_folder
 from torchtitan_diloco.config.parsing.times import seconds
 from torchtitan_diloco.config.schema.fields import kinds
 from torchtitan_diloco.config.schema.run import RunConfig, SlurmConfig
+from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.sites.load import Profile
 from torchtitan_diloco.sites.schema import Queue, Site
 from torchtitan_diloco.slurm.restarts import node_counts
@@ -71,30 +72,42 @@ class Job:
         """The walltime to request, or "" if neither the run nor the profile sets one."""
         return self.wanted.time or _longest(self._fitting())
 
-    def refusals(self) -> Iterator[tuple[str, bool]]:
+    def refusals(self) -> Iterator[tuple[Finding, bool]]:
         """Yield (message, is certain) for each reason why the site would reject or never start the job."""
         name, sure = self.profile.name, self.profile.sure
         if self.site.account_required and not self.account:
             yield (
-                f"slurm.account is empty, and {name} requires an account; set it to your project",
+                Finding(f"slurm.account is empty, and {name} requires an account", "set it to your project"),
                 sure("account_required"),
             )
         if self.wanted.image and self.site.container == "none":
             *most, last = (f'"{kind}"' for kind in kinds(Site)["container"].choices if kind != "none")
             yield (
-                f"slurm.image: the profile of {name} specifies no container runtime; set container in "
-                f"sites/{name}.toml, beside the run's file, to {', '.join(most)} or {last}, or leave slurm.image out",
+                Finding(
+                    f"slurm.image: the profile of {name} specifies no container runtime",
+                    f"set container in sites/{name}.toml, beside the run's file, "
+                    f"to {', '.join(most)} or {last}, or leave slurm.image out",
+                ),
                 True,
             )
         if self.wanted.requeue and self.site.requeue is False:
             yield (
-                f"slurm.requeue: jobs cannot requeue themselves on {name}; submit a --chain instead",
+                Finding(
+                    f"slurm.requeue: jobs cannot requeue themselves on {name}", "submit a --chain instead"
+                ),
                 sure("requeue"),
             )
         if self.site.queues and not self._named():
-            yield f"{self._place()} is not in the site's profile, so its limits are not known", False
+            yield (
+                Finding(
+                    f"{self._place()} is not in the site's profile, so its limits are not known",
+                    "check slurm.partition and slurm.qos",
+                    key="slurm.partition",
+                ),
+                False,
+            )
         elif why := self._beyond_limits():
-            yield f"{why} that a job gets in {self._place()}{self._instead()}", sure("queues")
+            yield Finding(f"{why} that a job gets in {self._place()}", self._instead()), sure("queues")
 
     def _beyond_limits(self) -> str:
         """Return a clause naming the exceeded limit, or "" if there is none."""
@@ -114,13 +127,13 @@ class Job:
         return f"{where} on {self.profile.name} ({self.profile.origins['queues']})"
 
     def _instead(self) -> str:
-        """Return a clause suggesting a queue that fits the job."""
+        """Return a remedy, which names a queue that fits the job if there is one."""
         wanted_s = seconds(self.wanted.time) or 0
         for queue in filter(self._fits, self.site.queues):
             if not queue.max_time or wanted_s <= (seconds(queue.max_time) or 0):
                 places = {"slurm.partition": queue.partition, "slurm.qos": queue.qos}
-                return "; use " + " and ".join(f'{key} = "{name}"' for key, name in places.items() if name)
-        return "; ask for less"
+                return "use " + " and ".join(f'{key} = "{name}"' for key, name in places.items() if name)
+        return "ask for less"
 
     def _named(self) -> list[Queue]:
         """Return the profile's queues for the chosen partition and QoS."""

@@ -16,6 +16,7 @@ from torch import nn
 
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.titan import OptimizerConfig, ParamGroup
+from torchtitan_diloco.config.validation.param_groups import SETTING, first_match, group_findings, listed
 from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.titan.api import OptimizersContainer
 from torchtitan_diloco.titan.sections import config_class
@@ -23,8 +24,6 @@ from torchtitan_diloco.titan.tensors import canonical_layout
 from torchtitan_diloco.titan.version import V04
 
 logger = logging.getLogger(__name__)
-
-SETTING = "optimizer.param_groups"
 
 
 class GroupedOptimizers(OptimizersContainer):
@@ -58,7 +57,7 @@ class GroupedOptimizers(OptimizersContainer):
 def group_numbers(groups: Sequence[ParamGroup], model_parts: Sequence[nn.Module]) -> dict[str, int | None]:
     """Return the first matching group of each parameter, by canonical name; None if none matches."""
     return {
-        tensor.name: next((i for i, one in enumerate(groups) if re.search(one.pattern, tensor.name)), None)
+        tensor.name: first_match(groups, tensor.name)
         for tensor in canonical_layout(model_parts)
         if isinstance(tensor.source, nn.Parameter)
     }
@@ -66,23 +65,12 @@ def group_numbers(groups: Sequence[ParamGroup], model_parts: Sequence[nn.Module]
 
 def check_groups(groups: Sequence[ParamGroup], numbers: dict[str, int | None]) -> None:
     """Log the groups, given the `group_numbers` of the whole model. Raises UserError if they do not fit the model."""
-    for gate in (name for name in numbers if ".w1" in name):
-        if numbers.get(up := gate.replace(".w1", ".w3"), numbers[gate]) != numbers[gate]:
-            raise UserError(
-                f"{SETTING}: {gate} and {up} are one tensor in TorchTitan 0.4; match both or neither"
-            )
-    for i, group in enumerate(groups):
+    for finding in group_findings(groups, numbers):
+        if finding.severity == "error":
+            raise UserError(finding)
+    for i in range(len(groups)):
         members = [name for name, number in numbers.items() if number == i]
-        if not members:
-            raise UserError(
-                f'{SETTING}[{i}].pattern: "{group.pattern}" matches no parameter that an earlier group has '
-                f"not taken; the names are {_listed(list(numbers))}"
-            )
-        logger.info("%s[%d] has %d tensors: %s", SETTING, i, len(members), _listed(members))
-
-
-def _listed(names: Sequence[str]) -> str:
-    return ", ".join(dict.fromkeys(re.sub(r"\.\d+\.", ".N.", name) for name in names))
+        logger.info("%s[%d] has %d tensors: %s", SETTING, i, len(members), listed(members))
 
 
 def _for_part(config: Any, part: nn.Module) -> Any:

@@ -4,7 +4,7 @@ import importlib.metadata
 import re
 from pathlib import Path
 
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 
 INSTALL_03 = 'pip install "torchtitan==0.3.*"'
 INSTALL_04 = 'pip install "torchtitan==0.4.*" "torch==2.16.*"'
@@ -35,12 +35,15 @@ def pair_problem(torchtitan: str, torch: str) -> str:
         return ""
     minimum = MINIMUM_TORCH.get(_series(torchtitan))
     if minimum is None:
-        return f"TorchTitan {torchtitan} is not supported; run `{INSTALL_03}` or `{INSTALL_04}`"
+        return Finding(f"TorchTitan {torchtitan} is not supported", f"run `{INSTALL_03}` or `{INSTALL_04}`")
     if _series(torch) >= minimum:
         return ""
     keep = f", or keep this torch with `{INSTALL_03}`" if _series(torch) >= MINIMUM_TORCH[0, 3] else ""
     wanted = tested_pair()["torch"] if _series(torchtitan) == (0, 3) else "2.16"
-    return f'TorchTitan {torchtitan} does not work with torch {torch}; run `pip install "torch=={wanted}.*"`{keep}'
+    return Finding(
+        f"TorchTitan {torchtitan} does not work with torch {torch}",
+        f'run `pip install "torch=={wanted}.*"`{keep}',
+    )
 
 
 def tested_pair() -> dict[str, str]:
@@ -68,4 +71,4 @@ def require_supported_pair() -> None:
 
 def needs_03(setting: str, remedy: str) -> str:
     """Return the error message for a setting that only TorchTitan 0.3 supports."""
-    return f"{setting}: not supported with TorchTitan 0.4; {remedy}, or run `{INSTALL_03}`"
+    return Finding(f"{setting}: not supported with TorchTitan 0.4", f"{remedy}, or run `{INSTALL_03}`")

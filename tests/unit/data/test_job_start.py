@@ -172,7 +172,7 @@ def test_submit_reports_unverified_and_mismatched_corpora(
 ) -> None:
     submit = ["slurm", "submit", "--site", "leonardo", "--dry-run", run_file]
     assert dispatch(submit) == 0
-    assert str(corpus) not in capsys.readouterr().err
+    assert "data verify" not in capsys.readouterr().err
     shutil.copystat(__file__, corpus / "data-00000.arrow")
     assert dispatch([*submit, "--training.seq_len", "16"]) == 0
     warnings = capsys.readouterr().err

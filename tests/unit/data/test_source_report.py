@@ -73,7 +73,7 @@ def test_a_small_shard_with_an_equal_share_is_reported(run_file, capsys):
     assert json.loads(capsys.readouterr().out)["sources"][1]["epochs"] == pytest.approx(5)
 
     shown = validated(capsys, run_file({"web/*.bin": 1}))
-    assert "100% of all tokens, 0.2 epochs" in shown and "warning" not in shown
+    assert "100% of all tokens, 0.2 epochs" in shown and "warning: data" not in shown
 
 
 def test_epochs_follow_weights_the_budget_and_the_held_out_share(run_file):

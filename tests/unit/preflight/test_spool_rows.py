@@ -9,7 +9,7 @@ import pytest
 
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco.config.schema.run import RunConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.preflight.network import network_rows
 from torchtitan_diloco.preflight.rows import Probe, Row, look
 from torchtitan_diloco.standalone.mirror import record_outage
@@ -61,7 +61,7 @@ def test_a_folder_that_cannot_be_fails_with_the_setting(tmp_path: Path) -> None:
 
 def test_a_probe_that_hangs_or_refuses_is_a_row_and_holds_up_nobody() -> None:
     def refuse(until: float) -> list[Row]:
-        raise UserError("transport.ca_file: it is no certificate; give one")
+        raise UserError(Finding("transport.ca_file: it is no certificate", "give one"))
 
     released = threading.Event()
     hang = Probe("a", "out", "x", "open it", lambda until: released.wait() and [])

@@ -13,6 +13,10 @@ from torchtitan_diloco.slurm.job import job_name
 
 RUN = '[model]\nname = "qwen3"\nflavor = "14B"\n[transport]\nkind = "hub"\nurls = ["https://hub.test"]\ndir = "spool"\n'
 Call = Callable[..., tuple[int, str, str]]
+OF_THE_MINIMAL_FILE = re.compile(
+    r"^(note: |warning: (checkpoint.enable|lr_scheduler.warmup_steps|semi_sync.sync_every)).*\n", re.MULTILINE
+)
+"""The findings that every command prints about RUN; see tests/unit/cli/test_findings.py."""
 
 
 @pytest.fixture
@@ -41,7 +45,8 @@ def slurm(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captur
 
     def slurm(*arguments: str) -> tuple[int, str, str]:
         code = dispatch(["slurm", *arguments])
-        return code, *capsys.readouterr()
+        out, err = capsys.readouterr()
+        return code, out, OF_THE_MINIMAL_FILE.sub("", err)
 
     return slurm
 

@@ -16,6 +16,7 @@ from torchtitan_diloco.config.schema.diloco import MirrorConfig
 from torchtitan_diloco.config.schema.fields import display_name, get, put
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig
 from torchtitan_diloco.config.validation.errors import ConfigError, without_secrets
+from torchtitan_diloco.errors import Finding
 
 DUMP_FOLDER = "job.dump_folder"
 ISLAND_OUTPUTS = (
@@ -90,9 +91,10 @@ def expand_paths(config: RunConfig) -> Expansion:
         if expanded == path and not isinstance(expanded, Unexpanded):
             return path
         if _exists_literally(key, path, Path(dump_folder) / config.job.name):
-            note = (
-                f'{display_name(key)}: "{path}" exists under this literal name and is not expanded; move it to use '
-                "the expanded path"
+            note = Finding(
+                f'{display_name(key)}: "{path}" exists under this literal name and is not expanded',
+                "move it to use the expanded path",
+                severity="note",
             )
             if note not in result.notes:
                 result.notes.append(note)

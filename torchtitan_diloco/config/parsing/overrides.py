@@ -1,6 +1,8 @@
 """Command-line settings: ``--section.key value``, ``--section.key=value``, ``--flag``, ``--no-section.flag``."""
 
 import json
+import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, is_dataclass
 from typing import Any
@@ -84,7 +86,10 @@ def parse_overrides(argv: Sequence[str]) -> Iterator[Override]:
         token = argv[index]
         index += 1
         if not token.startswith("--") or token == "--":
-            yield Override(token, mistake="unexpected argument; settings are written --section.key value")
+            remedy = (
+                f"write --{token}" if is_bare_setting(token) else "settings are written --section.key value"
+            )
+            yield Override(token, mistake=f"unexpected argument; {remedy}")
             continue
         name, equals, value = token[2:].partition("=")
         key, negated = _resolve(name)
@@ -107,6 +112,11 @@ def parse_overrides(argv: Sequence[str]) -> Iterator[Override]:
             yield Override(key, str(following))
         else:
             yield Override(key, mistake="a value is missing")
+
+
+def is_bare_setting(word: str) -> bool:
+    """Return whether an argument is a setting without its dashes, as torchtune and Hydra write it: training.steps=10."""
+    return bool(re.match(r"\w+(\.[\w-]+)+=", word)) and not os.path.exists(word)
 
 
 def _resolve(name: str) -> tuple[str, bool]:

@@ -17,6 +17,8 @@ from torchtitan_diloco.outer.plugin_options import TABLES
 _CLOSE_ENOUGH = 0.7
 _SAME_SECTION = 0.15
 """Bonus of a near miss in the section it was written in over the same name elsewhere."""
+_OTHER_TRAINERS = {"learning_rate": "lr", "max_steps": "steps"}
+"""Hugging Face's names of common settings."""
 
 
 def _likeness(a: str, b: str) -> float:
@@ -40,6 +42,14 @@ def _top_sections() -> str:
     return ", ".join(display_name(section) for section in sections() if "." not in section)
 
 
+def keys_named(name: str) -> list[str]:
+    """Return up to three keys that a name without a section may mean, such as "lr" or "batch-size"."""
+    name = _plain(name)
+    name = _OTHER_TRAINERS.get(name, name)
+    exact = [key for key in keys() if key.endswith(f".{name}")]
+    return [display_name(key) for key in exact or [key for key in keys() if key.endswith(f"_{name}")]][:3]
+
+
 def unknown_key(path: str, options: Iterable[str] = ()) -> str:
     """Return the error message for an unknown dotted key, with suggestions.
 
@@ -59,7 +69,7 @@ def unknown_key(path: str, options: Iterable[str] = ()) -> str:
         else:
             bonus = 0.0
         scored.append((_likeness(leaf, its_leaf) + bonus, display_name(name)))
-    best = list(dict.fromkeys(_best(scored)))
+    best = keys_named(path) if path in _OTHER_TRAINERS else list(dict.fromkeys(_best(scored)))
     if best:
         elsewhere = not best[0].startswith(f"{section}.")
         return f"unknown key{hint * elsewhere}; did you mean {' or '.join(best)}?"

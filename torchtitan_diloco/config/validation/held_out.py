@@ -5,12 +5,13 @@ from contextlib import suppress
 
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import RunConfig, ValidationConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 
-_CONSEQUENCE = "so its loss is not a held-out loss; use a separate corpus, or data.held_out"
+_CONSEQUENCE = "so its loss is not a held-out loss"
+_REMEDY = "use a separate corpus, or data.held_out"
 
 
-def held_out_warnings(config: RunConfig) -> list[str]:
+def held_out_warnings(config: RunConfig) -> list[Finding]:
     """Return a warning for each validation set that any island trains on, and if the islands' samples differ."""
     found = []
     for own in _islands(config):
@@ -21,11 +22,16 @@ def held_out_warnings(config: RunConfig) -> list[str]:
             found += overlap_warnings(config, validation.dataset_path, "validation.dataset_path")
         paths = {path and os.path.realpath(path) for path in (training.dataset_path, validation.dataset_path)}
         if not own.data.sources and training.dataset == validation.dataset and len(paths) == 1:
-            found.append(f'validation.dataset: "{training.dataset}" is also training.dataset, {_CONSEQUENCE}')
+            found.append(
+                Finding(
+                    f'validation.dataset: "{training.dataset}" is also training.dataset, {_CONSEQUENCE}',
+                    _REMEDY,
+                )
+            )
     return [*dict.fromkeys(found), *_different_samples(config)]
 
 
-def _different_samples(config: RunConfig) -> list[str]:
+def _different_samples(config: RunConfig) -> list[Finding]:
     """Compare the islands' tables. Paths differ between sites, so `status` compares the data itself."""
     sizes, data, own_sources = {}, set(), set()
     for table, own in zip(config.islands, _islands(config), strict=False):
@@ -46,24 +52,28 @@ def _different_samples(config: RunConfig) -> list[str]:
     consequence = "so their held-out losses are not comparable"
     if len(data) > 1 or (config.data.held_out and len(own_sources) > 1):
         return [
-            f"validation.dataset_path: the islands validate on different data, {consequence}; give all of them the "
-            "same corpus"
+            Finding(
+                f"validation.dataset_path: the islands validate on different data, {consequence}",
+                "give all of them the same corpus",
+            )
         ]
     if len(set(sizes.values())) > 1:
         listed = ", ".join(f"island {island}: {size}" for island, size in sizes.items())
         return [
-            f"validation.sequences: the islands validate on different numbers of sequences ({listed}), {consequence}; "
-            "set it for the whole run, instead of validation.steps"
+            Finding(
+                f"validation.sequences: the islands validate on different numbers of sequences ({listed}), {consequence}",
+                "set it for the whole run, instead of validation.steps",
+            )
         ]
     return []
 
 
-def overlap_warnings(config: RunConfig, corpus: str, setting: str) -> list[str]:
+def overlap_warnings(config: RunConfig, corpus: str, setting: str) -> list[Finding]:
     """Return a warning for each source that is ``corpus``, is a copy of it, or has an input file in common with it."""
     marks = _marks(corpus)
     paths = dict.fromkeys(source.path for own in _islands(config) for source in own.data.sources)
     return [
-        f"{setting}: {corpus} holds data of the training source {path}, {_CONSEQUENCE}"
+        Finding(f"{setting}: {corpus} holds data of the training source {path}, {_CONSEQUENCE}", _REMEDY)
         for path in paths
         if marks & _marks(path)
     ]

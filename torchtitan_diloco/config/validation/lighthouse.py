@@ -5,57 +5,84 @@ from collections.abc import Iterator
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.timeouts import HUB_ONLY, commits_among_peers
+from torchtitan_diloco.errors import Finding
 
 
-def membership_notes(config: RunConfig) -> Iterator[str]:
+def membership_notes(config: RunConfig) -> Iterator[Finding]:
     sync = config.semi_sync
     hub_keeps_history = config.transport.traits.uses_hub and sync.traits.shared_anchor
     if config.island.found_after_s is not None and not hub_keeps_history:
-        yield "island.found_after_s: has an effect only if a hub merges the run; see lighthouse.patience_s"
+        yield Finding(
+            "island.found_after_s: has an effect only if a hub merges the run", "see lighthouse.patience_s"
+        )
     if commits_among_peers(config):
         yield from _notes_among_peers(config)
         return
     if config.lighthouse.first_island is not None:
-        yield 'lighthouse.first_island: has an effect only with "diloco" or "local_sgd" over gloo; see semi_sync.found'
+        yield Finding(
+            'lighthouse.first_island: has an effect only with "diloco" or "local_sgd" over gloo',
+            "see semi_sync.found",
+        )
     if sync.found == "any" and sync.num_islands > 1 and not hub_keeps_history:
         yield (
-            'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone, '
-            "unless an absent island is known to be ahead; if islands still end up training separately, only the "
-            "longer history is kept"
+            Finding(
+                'semi_sync.found = "any": an island with no peers after lighthouse.patience_s bootstraps the run alone, '
+                "unless an absent island is known to be ahead; if islands still end up training separately, only the "
+                "longer history is kept",
+                'use "wait_all" to rule that out',
+                severity="note",
+            )
         )
     if sync.traits.standalone or not config.transport.traits.uses_hub:
         yield from (
-            f"{key}: has no effect, because this run uses no hub" for key in HUB_ONLY if get(config, key)
+            Finding(f"{key}: has no effect, because this run uses no hub", "remove it")
+            for key in HUB_ONLY
+            if get(config, key)
         )
     elif config.island.unmerged_timeout_s and sync.traits.gossip:
-        yield "island.unmerged_timeout_s: has no effect with gossip; set island.offline_timeout_s"
+        yield Finding("island.unmerged_timeout_s: has no effect with gossip", "set island.offline_timeout_s")
 
 
-def _notes_among_peers(config: RunConfig) -> Iterator[str]:
+def _notes_among_peers(config: RunConfig) -> Iterator[Finding]:
     sync = config.semi_sync
     first = config.lighthouse.first_island
     if config.island.offline_timeout_s:
-        yield "island.offline_timeout_s: has no effect, because this run uses no hub"
+        yield Finding("island.offline_timeout_s: has no effect, because this run uses no hub", "remove it")
     if first is not None and first not in ([each.id for each in config.islands] or range(sync.num_islands)):
-        yield f"lighthouse.first_island ({first}) is not one of this file's islands, and a new run waits for that island"
+        yield Finding(
+            f"lighthouse.first_island ({first}) is not one of this file's islands, and a new run waits for that island",
+            "give the id of an island",
+        )
     if sync.num_islands == 1:
         return
     is_queued = config.slurm.nodes or config.slurm.time or any(each.site for each in config.islands)
     if first is not None and sync.found != "wait_all":
-        yield "semi_sync.found: has no effect with lighthouse.first_island, except under `run`"
+        yield Finding(
+            "semi_sync.found: has no effect with lighthouse.first_island, except under `run`", "remove it"
+        )
     elif sync.found == "any":
         yield (
-            'semi_sync.found = "any": after a restart of the Lighthouse, an island that has never joined can start a '
-            "second model while the others are queued, and only the longer history is kept; "
-            "set lighthouse.first_island instead"
+            Finding(
+                'semi_sync.found = "any": after a restart of the Lighthouse, an island that has never joined can start a '
+                "second model while the others are queued, and only the longer history is kept",
+                "set lighthouse.first_island instead",
+            )
         )
     elif first is None and is_queued:
         yield (
-            "lighthouse.first_island is not set, so a new run starts only if several sites leave their queues within "
-            "lighthouse.patience_s; set it to the island with the shortest queue"
+            Finding(
+                "lighthouse.first_island is not set, so a new run starts only if several sites leave their queues within "
+                "lighthouse.patience_s",
+                "set it to the island with the shortest queue",
+                severity="note",
+            )
         )
     if is_queued and not config.island.unmerged_timeout_s:
         yield (
-            "island.unmerged_timeout_s is not set, so an island that hangs while it saves holds up the others until "
-            "its walltime; set it to 1800, or to more than a compilation or a save takes"
+            Finding(
+                "island.unmerged_timeout_s is not set, so an island that hangs while it saves holds up the others until "
+                "its walltime",
+                "set it to 1800, or to more than a compilation or a save takes",
+                severity="note",
+            )
         )

@@ -6,6 +6,7 @@ from dataclasses import replace
 from torchtitan_diloco.config.schema.fields import get
 from torchtitan_diloco.config.schema.outer import OuterConfig
 from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.adaptive import SETTING as ADAPTIVE
 from torchtitan_diloco.outer.optim.registry import OPTIONAL_KEYS, readers_of
 from torchtitan_diloco.outer.registry import OUTER, SHIPPED
@@ -98,13 +99,13 @@ def broken_merging(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
         )
 
 
-def merging_notes(config: RunConfig) -> Iterator[str]:
+def merging_notes(config: RunConfig) -> Iterator[Finding]:
     """Yield notes on settings that have no effect or are likely to diverge."""
     sync, rules, defaults = config.semi_sync, _rules(config), RunConfig()
     if sync.traits.standalone:
         return
     for key, readers in _unread_keys(config):
-        yield f"semi_sync.outer.{key}: has no effect without {OUTER} = {readers}"
+        yield Finding(f"semi_sync.outer.{key}: has no effect without {OUTER} = {readers}", "remove it")
     needs = {
         "merge.ties_density": ("ties" in rules, 'the merge rule "ties"'),
         "merge.dare_drop": ("dare" in rules, 'the merge rule "dare"'),
@@ -118,20 +119,28 @@ def merging_notes(config: RunConfig) -> Iterator[str]:
     for name, (used, needed) in needs.items():
         key = f"semi_sync.{name}"
         if not used and get(config, key) != get(defaults, key):
-            yield f"{key}: has no effect without {needed}"
+            yield Finding(f"{key}: has no effect without {needed}", "remove it")
     if sync.outer.name == "adamw" and sync.outer.lr > 0.1 and sync.outer.eps < 0.01:
         yield (
-            f'semi_sync.outer.lr = {sync.outer.lr:g}: "adamw" moves every parameter by about this much per round, so '
-            "training is likely to diverge; start from a small multiple of optimizer.lr"
+            Finding(
+                f'semi_sync.outer.lr = {sync.outer.lr:g}: "adamw" moves every parameter by about this much per round, so '
+                "training is likely to diverge",
+                "start from a small multiple of optimizer.lr",
+            )
         )
 
 
-def merging_warnings(config: RunConfig, parameters: float) -> Iterator[str]:
+def merging_warnings(config: RunConfig, parameters: float) -> Iterator[Finding]:
     """Warn if Iso-C would run on a CPU for a model with this many parameters."""
     if "iso_c" not in _rules(config) or parameters < LARGE_FOR_ISO_C:
         return
     cost = f'semi_sync.merge: "iso_c" computes an SVD of each matrix of this {parameters / 1e9:g}B model in every round'
     if config.semi_sync.merge.device == "cpu":
-        yield f'{cost}, which takes minutes to hours on a CPU; set semi_sync.merge.device = "auto", or use "iso_c_fast"'
+        yield Finding(
+            f"{cost}, which takes minutes to hours on a CPU",
+            'set semi_sync.merge.device = "auto", or use "iso_c_fast"',
+        )
     elif config.transport.traits.uses_hub:
-        yield f"{cost}, on a CPU unless the hub or its workers have a GPU"
+        yield Finding(
+            f"{cost}, on a CPU unless the hub or its workers have a GPU", 'give them one, or use "iso_c_fast"'
+        )

@@ -7,7 +7,7 @@ from pathlib import Path
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.schema.shape import Shape
 from torchtitan_diloco.config.tokenizer import tokenizer_folder
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 
 
 def broken_muon(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
@@ -29,21 +29,31 @@ def broken_muon(config: RunConfig) -> Iterator[tuple[tuple[str, ...], str]]:
             )
 
 
-def shape_problems(config: RunConfig, shape: Shape) -> Iterator[str]:
+def shape_problems(config: RunConfig, shape: Shape) -> Iterator[Finding]:
     """Yield a message for each of an island's settings that does not fit the model."""
     if (needed := _tokenizer_size(config.model.hf_assets_path)) > shape.vocab_size and not _only_token_files(
         config
     ):
         yield (
-            f"model.vocab_size: the model's vocabulary has {shape.vocab_size} entries, but the tokenizer "
-            f"{config.model.hf_assets_path} has {needed}; set it to at least as many"
+            Finding(
+                f"model.vocab_size: the model's vocabulary has {shape.vocab_size} entries, but the tokenizer "
+                f"{config.model.hf_assets_path} has {needed}",
+                "set it to at least as many",
+            )
         )
     if 0 < shape.max_seq_len < config.training.seq_len:
-        yield f"training.seq_len: exceeds the model's context length; set it to at most {shape.max_seq_len}"
+        yield Finding(
+            "training.seq_len: exceeds the model's context length", f"set it to at most {shape.max_seq_len}"
+        )
     if shape.tie_embeddings and config.parallelism.pipeline_parallel_degree > 1:
-        yield "parallelism.pipeline_parallel_degree: must be 1 for a model with tied embeddings"
+        yield Finding(
+            "parallelism.pipeline_parallel_degree: must be 1 for a model with tied embeddings", "set it to 1"
+        )
     if (heads := shape.n_kv_heads or shape.n_heads) % config.parallelism.tensor_parallel_degree:
-        yield f"parallelism.tensor_parallel_degree: must divide the model's {heads} key/value heads"
+        yield Finding(
+            f"parallelism.tensor_parallel_degree: must divide the model's {heads} key/value heads",
+            "choose a divisor",
+        )
 
 
 def _only_token_files(config: RunConfig) -> bool:

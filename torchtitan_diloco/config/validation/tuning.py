@@ -1,6 +1,7 @@
 """Warnings about settings that raised the held-out loss in the quality study (docs/measurements.md)."""
 
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
+from torchtitan_diloco.errors import Finding
 
 HARMFUL_MOMENTUM = ((5, 0.8), (20, 0.9))
 """Pairs of a sync interval and the lowest outer momentum that was harmful at it, with both 2 and 8 islands."""
@@ -18,19 +19,26 @@ ADAPTIVE_MOMENTUM = 0.7
 """Above this, three equal islands have a momentum of more than 0.9 under the adaptive outer step."""
 
 
-def tuning_notes(config: SemiSyncConfig) -> list[str]:
+def tuning_notes(config: SemiSyncConfig) -> list[Finding]:
     """Warn about too much outer momentum or too high a rate. The evidence covers outer SGD on the mean and on RDA."""
     outer, traits = config.outer, config.traits
     if outer.adaptive and config.merge.method == "rda":
         return [
-            'semi_sync.merge.method = "rda" raised a small model\'s held-out loss under semi_sync.outer.adaptive; use '
-            '"mean" (see docs/guides/methods.md#unequal-islands)'
+            Finding(
+                'semi_sync.merge.method = "rda" raised a small model\'s held-out loss under semi_sync.outer.adaptive',
+                'use "mean" (see docs/guides/methods.md#unequal-islands)',
+                severity="note",
+            )
         ]
     if outer.adaptive and outer.momentum > ADAPTIVE_MOMENTUM:
         return [
-            f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.outer.adaptive, which raises it "
-            "further for several islands; remove it and semi_sync.outer.lr to get the adaptive outer step's defaults "
-            "(see docs/guides/methods.md#unequal-islands)"
+            Finding(
+                f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.outer.adaptive, which raises it "
+                "further for several islands",
+                "remove it and semi_sync.outer.lr to get the adaptive outer step's defaults "
+                "(see docs/guides/methods.md#unequal-islands)",
+                severity="note",
+            )
         ]
     if not traits.outer_loop or traits.plain_average or config.num_islands == 1:
         return []
@@ -40,13 +48,21 @@ def tuning_notes(config: SemiSyncConfig) -> list[str]:
         harmful.append(HARMFUL_AT_LOW_LR)
     if any(config.sync_every <= h and outer.momentum >= m for h, m in harmful):
         return [
-            f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.sync_every = {config.sync_every}: "
-            "such settings raised a small model's held-out loss; try 0.5 with semi_sync.outer.lr = 0.7, "
-            "or sync less often (see docs/guides/methods.md#settings-to-start-with)"
+            Finding(
+                f"semi_sync.outer.momentum = {outer.momentum:g} is high for semi_sync.sync_every = {config.sync_every}: "
+                "such settings raised a small model's held-out loss",
+                "try 0.5 with semi_sync.outer.lr = 0.7, "
+                "or sync less often (see docs/guides/methods.md#settings-to-start-with)",
+                severity="note",
+            )
         ]
     if studied and traits.gossip and config.gossip.mix2 == "none" and outer.momentum >= GOSSIP_MOMENTUM:
         return [
-            f'semi_sync.outer.lr = {outer.lr:g} is high for semi_sync.gossip.mix2 = "none": '
-            "such settings raised a small model's held-out loss; try 0.5 (see docs/guides/methods.md#settings-to-start-with)"
+            Finding(
+                f'semi_sync.outer.lr = {outer.lr:g} is high for semi_sync.gossip.mix2 = "none": '
+                "such settings raised a small model's held-out loss",
+                "try 0.5 (see docs/guides/methods.md#settings-to-start-with)",
+                severity="note",
+            )
         ]
     return []

@@ -13,6 +13,7 @@ from torchtitan_diloco.config.validation.held_out import held_out_warnings
 from torchtitan_diloco.config.validation.lighthouse import membership_notes
 from torchtitan_diloco.config.validation.merging import merging_notes
 from torchtitan_diloco.config.validation.tuning import tuning_notes
+from torchtitan_diloco.errors import Finding
 
 _MODEL_OF_BASE = ("model.name", "model.flavor", "parallelism.expert_parallel_comm_backend")
 
@@ -52,60 +53,98 @@ _OF_ITS_LOADER = (
 )
 
 
-def _expert_notes(config: RunConfig) -> list[str]:
+def _expert_notes(config: RunConfig) -> list[Finding]:
     model = config.model
     if not model.expert_bias:
-        return ["model.expert_bias = false: no routing bias balances the load of the experts"]
+        return [
+            Finding(
+                "model.expert_bias = false: no routing bias balances the load of the experts",
+                "watch their load, or set it to true",
+                severity="note",
+            )
+        ]
     shape = flavor_shape(model.name, model.flavor) if model.name in ("qwen3", "gpt_oss") else None
     if shape is None or not shape.experts:
         return []
     return [
-        f"model.expert_bias: Hugging Face's {model.name} has no routing bias, so `export --format hf` will change the "
-        "model's outputs; set it to false to train without one"
+        Finding(
+            f"model.expert_bias: Hugging Face's {model.name} has no routing bias, so `export --format hf` will change the "
+            "model's outputs",
+            "set it to false to train without one",
+            severity="note",
+        )
     ]
 
 
-def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
-    """Return the notes for a configuration; ``origins`` as in `Resolved`."""
+def notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding]:
+    """Return the warnings and notes for a configuration; ``origins`` as in `Resolved`."""
+    return [*setting_notes(config, origins), *held_out_warnings(config)]
+
+
+def setting_notes(config: RunConfig, origins: Mapping[str, str]) -> list[Finding]:
+    """Return those `notes` that follow from one island's settings alone."""
     c = config
     found = []
     if c.activation_checkpoint.mode == "selective" and origins["activation_checkpoint.mode"] == DEFAULT:
         found.append(
-            'activation_checkpoint.mode = "selective" works per operation in TorchTitan 0.3 '
-            "(v0.2's default was every second layer)"
+            Finding(
+                'activation_checkpoint.mode = "selective" works per operation in TorchTitan 0.3 '
+                "(v0.2's default was every second layer)",
+                "write the mode in the file to confirm it",
+                severity="note",
+            )
         )
     if c.training.dtype == "bfloat16":
         found.append(
-            'training.dtype = "bfloat16": updates that are small relative to a weight are rounded away, and the '
-            'weights of norm layers may never change; "float32" with training.mixed_precision_param = "bfloat16" '
-            "computes as fast and keeps those updates"
+            Finding(
+                'training.dtype = "bfloat16": updates that are small relative to a weight are rounded away, and the '
+                "weights of norm layers may never change",
+                '"float32" with training.mixed_precision_param = "bfloat16" '
+                "computes as fast and keeps those updates",
+            )
         )
     if c.training.tokens and origins["training.steps"] == COMMAND_LINE != origins["training.tokens"]:
         found.append(
-            f"training.steps only sets the learning-rate schedule, and the run ends after training.tokens "
-            f"({c.training.tokens:,}); for a run of {c.training.steps} steps, add --training.tokens none"
+            Finding(
+                f"training.steps only sets the learning-rate schedule, and the run ends after training.tokens "
+                f"({c.training.tokens:,})",
+                f"for a run of {c.training.steps} steps, add --training.tokens none",
+            )
         )
     total = c.lr_scheduler.total_steps or c.training.steps
     if c.lr_scheduler.warmup_steps >= total:
         found.append(
-            f"lr_scheduler.warmup_steps ({c.lr_scheduler.warmup_steps}) covers all {total} steps: TorchTitan "
-            f"shortens the warm-up to {total} and the learning rate never decays"
+            Finding(
+                f"lr_scheduler.warmup_steps ({c.lr_scheduler.warmup_steps}) covers all {total} steps: TorchTitan "
+                f"shortens the warm-up to {total} and the learning rate never decays",
+                "lower it",
+            )
         )
     written = [key for key in _OF_ITS_LOADER if not origins[key].startswith((DEFAULT, "base "))]
     if c.data.sources and written:
         found.append(
-            f"{' and '.join(written)}: not used, because [[data.sources]] is given; its loader reads in the trainer's own "
-            "process"
+            Finding(
+                f"{' and '.join(written)}: not used, because [[data.sources]] is given; its loader reads in "
+                "the trainer's own process",
+                "remove what is not used",
+            )
         )
     if c.data.sources and c.validation.enable and not (c.data.held_out or c.validation.dataset_path):
         found.append(
-            f'validation.dataset = "{c.validation.dataset}" is read by TorchTitan\'s own loader, which may download it; '
-            "to validate on your own data, set data.held_out or validation.dataset_path"
+            Finding(
+                f'validation.dataset = "{c.validation.dataset}" is read by TorchTitan\'s own loader, which may download it',
+                "to validate on your own data, set data.held_out or validation.dataset_path",
+                severity="note",
+            )
         )
     if not c.data.sources and c.training.dataset != "chat":  # [[data.sources]] cannot hold conversations
         found.append(
-            f'training.dataset = "{c.training.dataset}" is read by TorchTitan\'s own loader, which keeps no ledger '
-            "of the samples that were trained on; use [[data.sources]] to get one"
+            Finding(
+                f'training.dataset = "{c.training.dataset}" is read by TorchTitan\'s own loader, which keeps no ledger '
+                "of the samples that were trained on",
+                "use [[data.sources]] to get one",
+                severity="note",
+            )
         )
     if c.job.base:
         base = base_values(c.job.base)
@@ -113,57 +152,89 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
         changed += [f"model.{key}" for key in custom_keys(c.model)]
         if changed or c.model.converters:
             found.append(
-                f'job.base = "{c.job.base}" is of another model (see '
-                f"{', '.join(changed or ['model.converters'])}): its attention, conversions and loss are not used, "
-                "but its other settings apply"
+                Finding(
+                    f'job.base = "{c.job.base}" is of another model (see '
+                    f"{', '.join(changed or ['model.converters'])}): its attention, conversions and loss are not used, "
+                    "but its other settings apply",
+                    "choose a base of this model to use them",
+                    severity="note",
+                )
             )
     if c.semi_sync.method in _OUTER_IS_NOT_USED and any(
         not origin.startswith(DEFAULT) for k, origin in origins.items() if k.startswith("semi_sync.outer.")
     ):
         found.append(
-            f'semi_sync.method = "{c.semi_sync.method}": [semi_sync.outer] is not used, because '
-            + _OUTER_IS_NOT_USED[c.semi_sync.method]
+            Finding(
+                f'semi_sync.method = "{c.semi_sync.method}": [semi_sync.outer] is not used, because '
+                + _OUTER_IS_NOT_USED[c.semi_sync.method],
+                "remove that table",
+                key="semi_sync.outer",
+            )
         )
     if note := graphs_off_note(c):
-        found.append(note)
+        found.append(Finding(note, "set training.disable_cuda_graphs = true"))
     if c.semi_sync.traits.per_step:
         if c.semi_sync.merge.weight != "equal" and not origins["semi_sync.merge.weight"].startswith(DEFAULT):
             found.append(
-                'semi_sync.merge.weight: has no effect with semi_sync.method = "sync", where all islands have equal '
-                "weight"
+                Finding(
+                    'semi_sync.merge.weight: has no effect with semi_sync.method = "sync", where all islands have equal '
+                    "weight",
+                    "remove it",
+                )
             )
         found += [
-            f'{key}: has no effect with semi_sync.method = "sync", which exchanges no deltas'
+            Finding(
+                f'{key}: has no effect with semi_sync.method = "sync", which exchanges no deltas', "remove it"
+            )
             for key, origin in origins.items()
             if "semi_sync.guard." in key and not origin.startswith(DEFAULT)
         ]
         if any(key.startswith("islands[") and key.endswith(".semi_sync.sync_every") for key in origins):
             found.append(
-                '[[islands]] semi_sync.sync_every: has no effect with semi_sync.method = "sync", which averages in every step'
+                Finding(
+                    '[[islands]] semi_sync.sync_every: has no effect with semi_sync.method = "sync", which '
+                    "averages in every step",
+                    "remove it",
+                    key="semi_sync.sync_every",
+                )
             )
         elif c.island.own_sync_every is not None:
             found.append(
-                'island.own_sync_every: has no effect with semi_sync.method = "sync", which averages in every step'
+                Finding(
+                    'island.own_sync_every: has no effect with semi_sync.method = "sync", which averages in every step',
+                    "remove it",
+                )
             )
     elif (
         not (c.semi_sync.traits.standalone or c.training.tokens or c.training.cooldown_tokens)
         and c.semi_sync.sync_every > c.training.steps
     ):
         found.append(
-            f"semi_sync.sync_every ({c.semi_sync.sync_every}) is more than training.steps ({c.training.steps}): "
-            "the islands exchange only once, at the last step"
+            Finding(
+                f"semi_sync.sync_every ({c.semi_sync.sync_every}) is more than training.steps ({c.training.steps}): "
+                "the islands exchange only once, at the last step",
+                "lower it",
+            )
         )
     if c.semi_sync.traits.has_slots:
         found += [
-            note.format(key, *(get(c, k) for k in also))
+            Finding(note.format(key, *(get(c, k) for k in also)), "remove it")
             for key, also, useless, note in _USELESS
             if not origins[key].startswith(DEFAULT) and useless(get(c, key), *(get(c, k) for k in also))
         ]
     if c.semi_sync.traits.standalone and c.semi_sync.num_islands > 1:
-        found.append(f'semi_sync.method = "none": the {c.semi_sync.num_islands} islands train on their own')
+        found.append(
+            Finding(
+                f'semi_sync.method = "none": the {c.semi_sync.num_islands} islands train on their own',
+                'use "diloco" to train one model',
+                severity="note",
+            )
+        )
     if c.semi_sync.traits.standalone:
         found += [
-            f'{key}: has no effect with semi_sync.method = "none", which exchanges nothing'
+            Finding(
+                f'{key}: has no effect with semi_sync.method = "none", which exchanges nothing', "remove it"
+            )
             for key, origin in origins.items()
             if key.startswith("semi_sync.")
             and key not in _WITHOUT_EXCHANGE
@@ -172,36 +243,65 @@ def notes(config: RunConfig, origins: Mapping[str, str]) -> list[str]:
     fixed_shards = c.semi_sync.fragments > 1 or c.semi_sync.overlap or c.semi_sync.traits.hub_clock
     if c.data.sources and not c.data.shared and fixed_shards and c.data.assignment != "elastic":
         found.append(
-            'data.shared = false: with semi_sync.fragments above 1, an overlap or method "decoupled", shards are '
-            f"never reassigned, so an island reads only one shard in {c.semi_sync.num_islands} "
-            '(semi_sync.num_islands), even of a source that no other island has; set data.assignment = "elastic" to '
-            "read all shards"
+            Finding(
+                'data.shared = false: with semi_sync.fragments above 1, an overlap or method "decoupled", shards are '
+                f"never reassigned, so an island reads only one shard in {c.semi_sync.num_islands} "
+                "(semi_sync.num_islands), even of a source that no other island has",
+                'set data.assignment = "elastic" to read all shards',
+            )
         )
     found += membership_notes(c)
     if c.checkpoint.enable and 0 < c.milestones.interval < c.checkpoint.interval:
         found.append(
-            f"milestones.interval ({c.milestones.interval}) is less than checkpoint.interval ({c.checkpoint.interval}): "
-            "an island keeps at most one milestone for each checkpoint"
+            Finding(
+                f"milestones.interval ({c.milestones.interval}) is less than checkpoint.interval ({c.checkpoint.interval}): "
+                "an island keeps at most one milestone for each checkpoint",
+                "raise it",
+            )
         )
     if not c.milestones.interval and not origins["milestones.keep"].startswith(DEFAULT):
-        found.append("milestones.keep: has no effect without milestones.interval")
+        found.append(Finding("milestones.keep: has no effect without milestones.interval", "remove it"))
     if any("://" in word for word in c.alerts.command):
         found.append(
-            "alerts.command: holds a URL, which is copied with the configuration; if it is a secret, move it into a script"
+            Finding(
+                "alerts.command: holds a URL, which is copied with the configuration",
+                "if it is a secret, move it into a script",
+            )
         )
     if c.alerts.has_receiver and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
-        found.append("[alerts]: this run has no hub, so alerts are sent only if `run` starts it")
+        found.append(
+            Finding(
+                "[alerts]: this run has no hub, so alerts are sent only if `run` starts it",
+                "use a hub to get alerts from a cluster",
+                key="alerts",
+                severity="note",
+            )
+        )
     if c.alerts.ping_file and (c.semi_sync.traits.standalone or not c.transport.traits.uses_hub):
-        found.append("alerts.ping_file: has no effect unless `hub serve` reads this file")
-    found += held_out_warnings(c)
+        found.append(
+            Finding(
+                "alerts.ping_file: has no effect unless `hub serve` reads this file",
+                "set it in the hub's file",
+                severity="note",
+            )
+        )
     found += _expert_notes(c)
     found += merging_notes(c)
     found += codec_notes(c)
     found += tuning_notes(c.semi_sync)
     if not c.checkpoint.enable:
-        found.append("checkpoint.enable = false: a stopped run cannot be continued")
+        found.append(
+            Finding(
+                "checkpoint.enable = false: a stopped run cannot be continued, and the trained model is not saved",
+                "set checkpoint.enable = true",
+            )
+        )
     elif c.checkpoint.last_save_model_only:
         found.append(
-            "checkpoint.last_save_model_only = true: a finished run cannot be continued from its last checkpoint"
+            Finding(
+                "checkpoint.last_save_model_only = true: a finished run cannot be continued from its last checkpoint",
+                "set it to false if you may train further",
+                severity="note",
+            )
         )
     return found

@@ -10,7 +10,7 @@ from torchtitan_diloco.data.preparing.inputs import matches
 from torchtitan_diloco.data.preparing.sources import named_files, source_name
 from torchtitan_diloco.data.preparing.tokenizer import tokenizer_sha256
 from torchtitan_diloco.data.stamp import source_stamp
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -27,8 +27,10 @@ def check_seq_len(manifest: Manifest, path: str | Path, seq_len: int) -> None:
     """Raise UserError unless the corpus was made for this sequence length."""
     if manifest.seq_len != seq_len:
         raise UserError(
-            f"{Settings().seq_len}: is {seq_len}, but the corpus {path} was prepared for {manifest.seq_len}; set it "
-            f"to {manifest.seq_len}, or prepare the corpus again in another folder"
+            Finding(
+                f"{Settings().seq_len}: is {seq_len}, but the corpus {path} was prepared for {manifest.seq_len}",
+                f"set it to {manifest.seq_len}, or prepare the corpus again in another folder",
+            )
         )
 
 
@@ -37,9 +39,11 @@ def check_fits(manifest: Manifest, path: str | Path, tokenizer_dir: str | Path, 
     check_seq_len(manifest, path, seq_len)
     if manifest.tokenizer.sha256 != tokenizer_sha256(assets.resolve(tokenizer_dir)):
         raise UserError(
-            f"{Settings().tokenizer}: the tokenizer {tokenizer_dir} is not the one that the corpus {path} was "
-            f"prepared with ({manifest.tokenizer.path}); use that tokenizer, or prepare the corpus again in another "
-            "folder"
+            Finding(
+                f"{Settings().tokenizer}: the tokenizer {tokenizer_dir} is not the one that the corpus {path} was "
+                f"prepared with ({manifest.tokenizer.path})",
+                "use that tokenizer, or prepare the corpus again in another folder",
+            )
         )
 
 

@@ -8,10 +8,13 @@ from pathlib import Path
 
 from torchtitan_diloco import assets
 from torchtitan_diloco.checkpoint.cooldown import with_cooldown
+from torchtitan_diloco.config.dump import shown
 from torchtitan_diloco.config.parsing.islands import for_island
 from torchtitan_diloco.config.schema.run import DataSource, RunConfig, ValidationConfig
 from torchtitan_diloco.data.manifest import FILE_NAME, load_manifest
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
+
+_TEXT_SUFFIXES = frozenset({".txt", ".jsonl", ".parquet"})
 
 
 def corpus_problems(config: RunConfig) -> Iterator[str]:
@@ -21,7 +24,7 @@ def corpus_problems(config: RunConfig) -> Iterator[str]:
         try:
             _check_token_files(config, path, setting)
         except UserError as error:
-            yield str(error)
+            yield Finding.of(error)
     for setting, path in _corpora(config):
         if not os.access(Path(path, FILE_NAME), os.R_OK):
             continue
@@ -37,7 +40,32 @@ def corpus_problems(config: RunConfig) -> Iterator[str]:
             else:
                 check_seq_len(manifest, path, seq_len)
         except UserError as error:
-            yield str(error)
+            yield Finding.of(error)
+
+
+def unprepared_sources(config: RunConfig) -> Iterator[Finding]:
+    """Yield a finding for each source that exists here, but is neither a prepared corpus nor token files."""
+    for i, source in enumerate(config.data.sources):
+        path = source.path
+        if source.prepare_from or not os.access(path, os.R_OK) or os.path.lexists(Path(path, FILE_NAME)):
+            continue
+        from torchtitan_diloco.data.tokens.listing import is_token_source  # slow: imports NumPy
+
+        if is_token_source(path) or is_retired(config, source):
+            continue
+        start = f"data.sources[{i}].path: no prepared corpus at {path}"
+        remedy = f"set prepare_from = {shown(path)} and give a new folder as path, or run `torchtitan-diloco data prepare`"
+        if os.path.isfile(path) or _holds_only_text(Path(path)):
+            yield Finding(f"{start}, which holds raw data", remedy, severity="error")
+        else:  # a job may be queued while its corpus is being copied
+            yield Finding(
+                f"{start}, which has no {FILE_NAME}", f"finish copying it or, for raw data, {remedy}"
+            )
+
+
+def _holds_only_text(folder: Path) -> bool:
+    entries = list(folder.glob("*"))
+    return bool(entries) and all(_TEXT_SUFFIXES.intersection(entry.suffixes) for entry in entries)
 
 
 def _check_token_files(config: RunConfig, path: str, setting: str) -> None:
@@ -63,7 +91,7 @@ def _refuses_suspects(config: RunConfig, path: str) -> bool:
 
 def document_warnings(config: RunConfig) -> list[str]:
     """Return the warnings about the contents of an island's token files, and how their documents begin and end."""
-    found = list(_absent_but_needed(config))
+    found: list[str] = list(_absent_but_needed(config))
     if not (sources := list(_token_sources(config))):
         return found
     from torchtitan_diloco.data.reading.framing import framing_warnings  # slow: imports Arrow
@@ -83,7 +111,7 @@ def document_warnings(config: RunConfig) -> list[str]:
     return [*found, *framing_warnings(config)]
 
 
-def _absent_but_needed(config: RunConfig) -> Iterator[str]:
+def _absent_but_needed(config: RunConfig) -> Iterator[Finding]:
     for i, source in enumerate(config.data.sources):
         if source.weight or source.prepare_from:
             continue
@@ -91,8 +119,11 @@ def _absent_but_needed(config: RunConfig) -> Iterator[str]:
 
         if not (is_present(source.path) or is_retired(config, source)):
             yield (
-                f"data.sources[{i}].path: {source.path} does not exist, and is needed despite its weight of 0, because "
-                "no checkpoint here records it; copy it, or remove its table in a new run or a branch"
+                Finding(
+                    f"data.sources[{i}].path: {source.path} does not exist, and is needed despite its weight of 0, because "
+                    "no checkpoint here records it",
+                    "copy it, or remove its table in a new run or a branch",
+                )
             )
 
 
@@ -105,7 +136,7 @@ def is_retired(config: RunConfig, source: DataSource) -> bool:
     return source.path in retired_sources(config)
 
 
-def unverified_corpora(config: RunConfig) -> Iterator[str]:
+def unverified_corpora(config: RunConfig) -> Iterator[Finding]:
     """Yield a warning for each corpus that the first job would have to read in full."""
     for setting, path in _corpora(config):
         from torchtitan_diloco.data.reading.samples import is_verified  # slow: imports Arrow
@@ -113,8 +144,10 @@ def unverified_corpora(config: RunConfig) -> Iterator[str]:
         with suppress(UserError, OSError):  # absent or incomplete: it may still be in transfer
             if not is_verified(path):
                 yield (
-                    f"{setting}: {path} has not been verified here, so the first job will read all of it; "
-                    f"run `torchtitan-diloco data verify {shlex.quote(path)}` first"
+                    Finding(
+                        f"{setting}: {path} has not been verified here, so the first job will read all of it",
+                        f"run `torchtitan-diloco data verify {shlex.quote(path)}` first",
+                    )
                 )
 
 

@@ -22,7 +22,7 @@ from torchtitan_diloco.data.tokens.reader import MappedFile, TokenCorpus
 from torchtitan_diloco.data.tokens.source import described_files
 from torchtitan_diloco.data.tokens.text import decoded
 from torchtitan_diloco.data.tokens.vocabulary import Vocabulary, vocabulary_of
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 
 IGNORED = -100
 """The label of padding, which PyTorch's and TorchTitan's losses skip."""
@@ -105,7 +105,7 @@ def trains_with_bos(config: RunConfig) -> bool | None:
     return sum(shares[number] for number in found if found[number].has_bos) >= 0.5
 
 
-def framing_warnings(config: RunConfig) -> Iterator[str]:
+def framing_warnings(config: RunConfig) -> Iterator[Finding]:
     """Yield a warning for each source without an end token, and for differences in the use of BOS."""
     sources = config.data.sources
     if not any(map(reads_token_files, sources)):
@@ -122,31 +122,48 @@ def framing_warnings(config: RunConfig) -> Iterator[str]:
             and end not in vocabulary.special_ids
         ):
             yield (
-                f"{start} end with the id {end}, which is ordinary text for this tokenizer ({decoded([end], vocabulary)}), "
-                "so they were made with another tokenizer or without an end token; check model.hf_assets_path"
+                Finding(
+                    f"{start} end with the id {end}, which is ordinary text for this tokenizer "
+                    f"({decoded([end], vocabulary)}), "
+                    "so they were made with another tokenizer or without an end token",
+                    "check model.hf_assets_path",
+                )
             )
         elif framing.eos < RARE and end is not None:
             yield (
-                f"{start} end with the id {framing.usual_end}, which is not the tokenizer's EOS, so generation would "
-                "not stop there; make that token the eos_token in tokenizer_config.json"
+                Finding(
+                    f"{start} end with the id {framing.usual_end}, which is not the tokenizer's EOS, so generation would "
+                    "not stop there",
+                    "make that token the eos_token in tokenizer_config.json",
+                )
             )
         elif framing.eos < RARE:
             yield (
-                f"{start} do not end with the tokenizer's EOS, so the model will not learn to end a text; tokenize "
-                "them with an end token (--append-eod in Megatron-LM, eos_token in datatrove)"
+                Finding(
+                    f"{start} do not end with the tokenizer's EOS, so the model will not learn to end a text",
+                    "tokenize them with an end token (--append-eod in Megatron-LM, eos_token in datatrove)",
+                )
             )
         if framing.inner_ends > RARE:
             yield (
-                f"{start} contain EOS: {framing.inner_ends:.0%} of these tokens end no document of the .csv.gz tables, "
-                "and attention restarts after each; to avoid that, use a format with an index"
+                Finding(
+                    f"{start} contain EOS: {framing.inner_ends:.0%} of these tokens end no document of the .csv.gz tables, "
+                    "and attention restarts after each",
+                    "to avoid that, use a format with an index",
+                )
             )
         if RARE <= framing.bos <= 1 - RARE:
-            yield f"{start} differ: about {framing.bos:.0%} of them begin with BOS; tokenize all files alike"
+            yield Finding(
+                f"{start} differ: about {framing.bos:.0%} of them begin with BOS", "tokenize all files alike"
+            )
     examples = {framing.has_bos: sources[number].path for number, framing in found.items()}
     if len(examples) > 1:
         yield (
-            f"data.sources: documents begin with BOS in {examples[True]}, but not in {examples[False]}; `export` and "
-            "`eval` follow the sources with the larger share"
+            Finding(
+                f"data.sources: documents begin with BOS in {examples[True]}, but not in {examples[False]}; `export` and "
+                "`eval` follow the sources with the larger share",
+                "tokenize all sources alike",
+            )
         )
 
 

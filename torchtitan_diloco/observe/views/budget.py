@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.observe.summary.model import Run, Summary
 from torchtitan_diloco.observe.views.shares import RecentMerges
 from torchtitan_diloco.observe.views.states import advancing
@@ -77,7 +78,7 @@ def progress_text(status: Row) -> str:
     return f"{text}, about {duration(status['time_left_s'])} left" if status["time_left_s"] else text
 
 
-def minor_clock(paces: Mapping[int, tuple[float, int]]) -> Iterator[str]:
+def minor_clock(paces: Mapping[int, tuple[float, int]]) -> Iterator[Finding]:
     """Warn if the island with the shortest step, which drives a hub's clock, trains fewer tokens than a slower one.
 
     Args:
@@ -89,9 +90,12 @@ def minor_clock(paces: Mapping[int, tuple[float, int]]) -> Iterator[str]:
     fast, large = min(rates, key=lambda i: paces[i][0]), max(rates, key=rates.__getitem__)
     if (ratio := paces[fast][0] / paces[large][0]) < FASTER:
         yield (
-            f"island {fast} trains {rates[fast] / sum(rates.values()):.0%} of the tokens, but its short steps use up "
-            f"training.steps and the learning-rate schedule, so island {large} makes only {ratio:.0%} of those steps; "
-            "set training.tokens to train to a token budget"
+            Finding(
+                f"island {fast} trains {rates[fast] / sum(rates.values()):.0%} of the tokens, but its short steps use up "
+                f"training.steps and the learning-rate schedule, so island {large} makes only {ratio:.0%} of those steps",
+                "set training.tokens to train to a token budget",
+                key="training.tokens",
+            )
         )
 
 

@@ -49,7 +49,7 @@ def notes(tmp_path: Path, text: str) -> list[str]:
 @pytest.mark.parametrize("name", NO_EFFECT)
 def test_a_setting_without_an_effect_is_remarked_upon(name: str, tmp_path: Path) -> None:
     text, note = NO_EFFECT[name]
-    assert notes(tmp_path, text) == [note]
+    assert notes(tmp_path, text) == [f"{note}; remove it"]
 
 
 def test_the_same_settings_with_an_effect_are_not(tmp_path: Path) -> None:

@@ -1,0 +1,195 @@
+"""Every command that reads a run's file gives the same findings about it."""
+
+import json
+import re
+import sys
+import threading
+import time
+from copy import deepcopy
+from pathlib import Path
+
+import pytest
+
+from tests.helpers import tiny
+from tests.helpers.timeouts import HANG_S
+from torchtitan_diloco import findings, train
+from torchtitan_diloco.cli import dispatch, preflight
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.errors import Finding, UserError
+from torchtitan_diloco.findings import checks
+from torchtitan_diloco.launcher import launch
+from torchtitan_diloco.observe.events import INCARNATION
+from torchtitan_diloco.preflight.rows import Probe, look
+
+SOUND = """
+model = { name = "llama3", n_layers = 1, dim = 32, n_heads = 2, ffn_dim = 64 }
+training = { seq_len = 32, local_batch_size = 1, steps = 4 }
+lr_scheduler.warmup_steps = 1
+activation_checkpoint.mode = "none"
+checkpoint.enable = true
+optimizer.param_groups = [{ pattern = "tok_embeddings|norm", weight_decay = 0.0 }]
+semi_sync = { num_islands = 1, sync_every = 2 }
+data.sources = [{ path = "corpus", prepare_from = "text.txt" }]
+transport = { kind = "hub", urls = ["https://127.0.0.1:29520"] }
+hub = { bind = "127.0.0.1:29520", cert = "hub.pem", key = "hub.key", tokens = "tokens.toml" }
+"""
+COMMANDS = {
+    "validate": "validate run.toml",
+    "plan": "plan run.toml --wan 1Gbit,1ms",
+    "hub init": "hub init run.toml",
+    "slurm submit": "slurm submit run.toml --site cloud --dry-run",
+    "preflight": "preflight run.toml --site cloud",
+    "run": "run run.toml --transport.urls []",
+}
+RISKY = {
+    "checkpoint.enable": ("checkpoint.enable = true", ""),
+    "lr_scheduler.warmup_steps": ("warmup_steps = 1", "warmup_steps = 9"),
+    "optimizer.param_groups[0].pattern": ("tok_embeddings", "embed_tokens"),
+    "semi_sync.codec.error_decay": ("sync_every = 2", "sync_every = 2, codec.error_decay = 0.5"),
+    "activation_checkpoint.mode": ('activation_checkpoint.mode = "none"', ""),
+}
+FATAL = {
+    "data.sources[0].path": ('path = "corpus", prepare_from', "path"),
+    "optimizer.param_groups[0].pattern": ("tok_embeddings|norm", "embed_tokens"),
+}
+
+
+@pytest.fixture(autouse=True)
+def without_training(tmp_path, monkeypatch):
+    """Let each command run until it would train, or probe the site."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(launch, "_supervise", lambda *arguments: 0)
+    monkeypatch.setattr(preflight, "site_rows", lambda *arguments: [])
+    monkeypatch.setattr(preflight, "LEAST_S", HANG_S)
+    monkeypatch.setattr(train, "train", lambda *arguments: None)
+    monkeypatch.setattr(train, "die_with_parent", lambda: None)
+    monkeypatch.setattr(train, "end", sys.exit)
+    monkeypatch.setenv(INCARNATION, "first")
+    Path("text.txt").write_text("".join(f"Line {i} of a small corpus.\n\n" for i in range(300)))
+
+
+def written(*edits, more=""):
+    text = SOUND
+    for old, new in edits:
+        text = text.replace(old, new)
+    Path("run.toml").write_text(text + more)
+    return load_config("run.toml")
+
+
+def printed_findings(capsys):
+    """Return the lines about a setting. `plan` also warns of its own predictions."""
+    return re.findall(r"^(?:warning|note): \w+\.\w.*", "".join(capsys.readouterr()), re.MULTILINE)
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("faults", [{}, RISKY], ids=["sound", "risky"])
+def test_every_command_prints_the_same_warnings_and_goes_on(faults, capsys):
+    found = findings.check(written(*faults.values()))
+    assert sorted(each.key for each in found) == sorted(faults)
+    assert all(each.remedy for each in found)
+    expected = [each.line for each in found]
+    for name, command in COMMANDS.items():
+        assert dispatch(command.split()) == 0, name
+        assert printed_findings(capsys) == expected, name
+    with tiny.single_rank(), pytest.raises(SystemExit, match=r"^0$"):
+        train.main(["--job.config_file", "run.toml"])
+    assert printed_findings(capsys) == expected
+
+
+@pytest.mark.parametrize("key", FATAL)
+def test_every_command_names_a_fatal_fault_and_those_that_lead_to_training_stop(key, capsys):
+    resolved = written(FATAL[key])
+    (error,) = findings.check(resolved)
+    assert (error.severity, error.key) == ("error", key) and error.remedy
+    for name, command in COMMANDS.items():
+        assert dispatch(command.split()) == (0 if name in ("plan", "hub init") else 2), name
+        assert error in "".join(capsys.readouterr()), name
+    assert [each.line for each in findings.check(resolved, findings.TRAINER)] == [f"warning: {error}"]
+
+
+def test_plan_has_the_findings_in_its_json(capsys):
+    written(RISKY["checkpoint.enable"])
+    assert dispatch([*COMMANDS["plan"].split(), "--json"]) == 0
+    (found,) = json.loads("".join(capsys.readouterr()))["findings"]
+    assert (found["severity"], found["remedy"]) == ("warning", "set checkpoint.enable = true")
+
+
+def test_run_ends_with_the_export_command_if_it_has_saved_a_model(capsys):
+    written()
+    assert dispatch([*COMMANDS["run"].split(), "--job.dump_folder", "my runs"]) == 0
+    assert capsys.readouterr().out.endswith("\n  torchtitan-diloco export 'my runs/run' -o model\n")
+    assert dispatch([*COMMANDS["run"].split(), "--checkpoint.enable", "false"]) == 0
+    assert "No island has saved the model" in capsys.readouterr().out
+
+
+def test_only_rank_0_checks(monkeypatch, capsys):
+    resolved = written(RISKY["checkpoint.enable"])
+    for rank in range(64):
+        monkeypatch.setenv("RANK", str(rank))
+        train.say_findings(resolved)
+    assert len(printed_findings(capsys)) == 1
+
+
+def test_a_check_that_fails_or_hangs_stops_no_job(monkeypatch):
+    resolved = written()
+    monkeypatch.setattr(checks, "document_warnings", lambda view: 1 / 0)
+    (found,) = findings.check(resolved, findings.TRAINER)
+    assert found.severity == "warning" and "ZeroDivisionError" in found
+    with pytest.raises(ZeroDivisionError):
+        findings.check(resolved)
+    released = threading.Event()
+    monkeypatch.setattr(checks, "ALL", [lambda run: released.wait(HANG_S) and ()])
+    (found,) = findings.check(resolved, findings.TRAINER, limit_s=0.01)
+    released.set()
+    assert found.severity == "note" and "did not finish" in found
+
+
+def test_machines_without_the_sites_files_do_not_miss_them():
+    resolved = written(('"corpus", prepare_from = "text.txt"', '"$UNSET_SCRATCH/corpus"'))
+    assert findings.check(resolved, findings.PLAN) == findings.check(resolved, findings.HUB_HOST) == []
+    assert [each.severity for each in findings.check(resolved, findings.SUBMIT)] == ["warning"]
+
+
+def test_an_islands_own_settings_are_checked():
+    tables = "[[islands]]\nid = 0\n[[islands]]\nid = 1\ncheckpoint.enable = true\n"
+    resolved = written(RISKY["checkpoint.enable"], ("num_islands = 1, ", ""), more=tables)
+    for island, warns in ((None, True), (0, True), (1, False)):
+        assert (
+            "checkpoint.enable" in [each.key for each in findings.check(resolved, island=island)]
+        ) == warns
+
+
+@pytest.mark.parametrize("file, severity", [("a.jsonl.gz", "error"), ("data-00000.arrow", "warning")])
+def test_a_folder_of_text_is_refused_but_not_a_corpus_in_transfer(file, severity):
+    Path("corpus").mkdir()
+    Path("corpus", file).touch()
+    (found,) = findings.check(written((', prepare_from = "text.txt"', "")), findings.SUBMIT)
+    assert (found.key, found.severity) == ("data.sources[0].path", severity)
+
+
+@pytest.mark.parametrize(
+    "pattern, idle",
+    [
+        ("output|norm", ["output"]),
+        (r"attention\.(?:wo|o_proj)\.|^(lm_head|wo)", ["o_proj", "wo"]),
+        (r"[|(]?norm\|?", []),
+        ("^(?!bias|output).*norm", []),
+        ("(?i)NORM|OUTPUT", ["OUTPUT"]),
+        (r"(attention|feed_forward)\.(wo|w2)", []),
+        (r"(n)orm|(d)\2", []),
+    ],
+)
+def test_each_alternative_of_a_pattern_must_select_a_parameter(pattern, idle):
+    found = findings.check(written(('"tok_embeddings|norm"', f"'{pattern}'")))
+    assert [each.message.split('"')[1] for each in found] == idle
+
+
+def test_a_probe_keeps_a_remedy_whole_and_may_find_nothing():
+    finding = Finding("a.b: x; y", "do this; then that", severity="error")
+
+    def refuse(until):
+        raise deepcopy(UserError(finding))
+
+    probes = [Probe("name", "here", "", "", each) for each in (refuse, lambda until: [])]
+    (row,) = look(probes, time.monotonic() + HANG_S)
+    assert (row.seen, row.remedy) == (finding.message, finding.remedy)

@@ -1,0 +1,109 @@
+"""One list of findings about a configuration, for every command that reads a run's file.
+
+Loading has already refused what no machine accepts. The checks here also look at this machine's files and software, so a
+`Purpose` says which of their errors prove that a command cannot succeed.
+"""
+
+import threading
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from typing import get_args
+
+from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.config.validation.errors import ConfigError
+from torchtitan_diloco.errors import Finding, Severity, UserError
+from torchtitan_diloco.findings import checks
+from torchtitan_diloco.findings.checks import Check, Subject
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Purpose:
+    """How a command applies the checks."""
+
+    stops_at: tuple[Check, ...] = ()
+    """The checks whose errors stop the command. The errors of the others become warnings."""
+    skips: tuple[Check, ...] = ()
+    """The checks that concern another machine, or that the command's own work makes more exactly."""
+    may_import_torch: bool = False
+    """Whether to build a model that the catalog does not describe well enough, which takes seconds."""
+
+    def only_stopping(self) -> "Purpose":
+        """Return this purpose without the checks that cannot stop the command."""
+        return replace(self, skips=tuple(each for each in checks.ALL if each not in self.stops_at))
+
+
+_FATAL_ANYWHERE = (checks.tensors, checks.raw_sources)
+_FILES = (checks.island_files, checks.hub_files)
+
+VALIDATE = Purpose(stops_at=checks.ALL, may_import_torch=True)
+RUN = Purpose(stops_at=(*_FATAL_ANYWHERE, checks.software, checks.corpora), skips=(checks.sites, *_FILES))
+PLAN = Purpose(skips=(*_FILES, checks.estimates))
+HUB_HOST = Purpose(skips=_FILES)
+SUBMIT = Purpose(
+    stops_at=(*_FATAL_ANYWHERE, checks.corpora), skips=(checks.hub_files,), may_import_torch=True
+)
+DRY_SUBMIT = replace(SUBMIT, stops_at=_FATAL_ANYWHERE)
+PREFLIGHT = Purpose(stops_at=_FATAL_ANYWHERE, skips=_FILES)
+TRAINER = Purpose(skips=(checks.sites, *_FILES, checks.corpora, checks.branch))
+"""Nothing stops a job that has waited in a queue. The trainer has opened its files, and reports on a branch itself."""
+
+
+def check(
+    resolved: Resolved,
+    purpose: Purpose = VALIDATE,
+    *,
+    island: int | None = None,
+    limit_s: float | None = None,
+) -> list[Finding]:
+    """Return each finding once: the errors, then the warnings, then the notes.
+
+    Args:
+        island: The island to check. By default, the one that ``resolved`` selects, or all.
+        limit_s: Return what has been found after this time, since a shared file system can be slow.
+    """
+    subject = Subject(resolved, island, may_import_torch=purpose.may_import_torch)
+    found: list[Finding] = []
+
+    def collect() -> None:
+        for each in checks.ALL:
+            if each not in purpose.skips:
+                found.extend(list(_apply(each, subject, purpose)))
+
+    if limit_s is None:
+        collect()
+    else:
+        thread = threading.Thread(target=collect, daemon=True, name="findings")
+        thread.start()
+        thread.join(limit_s)
+        if thread.is_alive():
+            found.append(
+                Finding(
+                    "some checks of the settings did not finish in time",
+                    "run `torchtitan-diloco validate`",
+                    severity="note",
+                )
+            )
+    return list(dict.fromkeys(sorted(found, key=lambda finding: get_args(Severity).index(finding.severity))))
+
+
+def _apply(one: Check, subject: Subject, purpose: Purpose) -> Iterator[Finding]:
+    worst: Severity = "error" if one in purpose.stops_at else "warning"
+    try:
+        for finding in map(Finding.of, one(subject)):
+            yield finding.with_severity(worst) if finding.severity == "error" else finding
+    except UserError as error:
+        yield Finding.of(error).with_severity(worst)
+    except Exception as error:
+        if purpose is VALIDATE:
+            raise
+        # A defect in a check must not stop a run that can train.
+        yield Finding(
+            f'the check "{one.__name__}" failed with {type(error).__name__}: {error}',
+            "run `torchtitan-diloco validate` for the stack trace",
+        )
+
+
+def require_no_errors(findings: Iterable[Finding]) -> None:
+    """Raise ConfigError with the errors among the findings, if there are any."""
+    if errors := [finding for finding in findings if finding.severity == "error"]:
+        raise ConfigError([*errors])

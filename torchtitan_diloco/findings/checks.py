@@ -1,0 +1,170 @@
+"""The checks of a loaded configuration. Each yields findings, or plain text for a warning, or raises UserError."""
+
+from collections.abc import Callable, Iterable, Iterator
+
+from torchtitan_diloco.config.parsing.expansion import HUB_PATHS, SLURM_PATHS, island_paths, unexpanded
+from torchtitan_diloco.config.parsing.islands import for_island
+from torchtitan_diloco.config.resolved import Resolved
+from torchtitan_diloco.config.validation.errors import COMMAND_LINE
+from torchtitan_diloco.config.validation.merging import merging_warnings
+from torchtitan_diloco.config.validation.model import shape_problems
+from torchtitan_diloco.config.validation.paths import absent_paths
+from torchtitan_diloco.config.validation.titan_version import require_supported
+from torchtitan_diloco.config.validation.warnings import setting_notes
+from torchtitan_diloco.data.reading.checks import (
+    corpus_problems,
+    document_warnings,
+    initial_load_warnings,
+    unprepared_sources,
+)
+from torchtitan_diloco.errors import Finding
+from torchtitan_diloco.findings.model import ModelFacts
+from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
+from torchtitan_diloco.planning.batches import adaptive_step_notes, estimated_shares, share_warnings
+from torchtitan_diloco.planning.epochs import epoch_warnings, estimated_island_tokens, source_uses
+from torchtitan_diloco.planning.length import estimated_clock_warnings
+from torchtitan_diloco.planning.model_size import known_shape, parameter_count
+from torchtitan_diloco.sites.load import site_names
+from torchtitan_diloco.sites.network import broken_transport, sites_of
+
+
+class Subject:
+    """The run under test.
+
+    Attributes:
+        config: The settings of the selected island, or else of the run.
+        views: The settings of the selected island, or else of each island.
+    """
+
+    def __init__(self, resolved: Resolved, island: int | None, *, may_import_torch: bool) -> None:
+        self.resolved = resolved
+        self.may_import_torch = may_import_torch
+        self.config = config = resolved.config if island is None else for_island(resolved.config, island)
+        self.is_one_island = (
+            island is not None or not config.islands or resolved.origins["island.id"] == COMMAND_LINE
+        )
+        self.views = (
+            [config] if self.is_one_island else [for_island(config, table.id) for table in config.islands]
+        )
+        self.model = ModelFacts(config)
+
+
+Check = Callable[[Subject], Iterable[str]]
+
+
+def settings(run: Subject) -> Iterator[str]:
+    """Yield the remarks of loading, with those on the run's settings replaced by those on each island's."""
+    origins = run.resolved.origins
+    of_run = setting_notes(run.resolved.config, origins)
+    yield from (Finding.of(note, "note") for note in run.resolved.notes if note not in of_run)
+    for view in run.views:
+        yield from setting_notes(view, origins)
+
+
+def sites(run: Subject) -> Iterator[str]:
+    config = run.config
+    if any(map(no_spool_folder, run.views)):  # loading accepts this, since the hub needs no such folder
+        yield Finding(NO_SPOOL_FOLDER, "set it, here or with --transport.dir", severity="error")
+    yield from _errors(broken_transport(config, sites_of(config, run.resolved.path)))
+    known = site_names(run.resolved.path)
+    for i, table in enumerate(config.islands):
+        if table.site and table.site not in known:
+            yield Finding(
+                f'site "{table.site}" of island {table.id} has no profile here, so it is not known whether it can '
+                "exchange with the others",
+                f"there are {', '.join(known)}",
+                key=f"islands[{i}].site",
+            )
+
+
+def software(run: Subject) -> Iterable[str]:
+    """Check that the TorchTitan of this machine supports the settings, and can build the model."""
+    elsewhere = {table.id for table in run.config.islands if table.site}
+    for view in run.views:
+        # An island with its own environment may have another TorchTitan, and checks at startup.
+        if not (view.slurm.python or view.slurm.image or view.island.id in elsewhere):
+            require_supported(view)
+    if run.may_import_torch:
+        run.model.build()
+    return ()
+
+
+def tensors(run: Subject) -> Iterator[str]:
+    """Check the model's shape, parameter groups and fragments."""
+    run.model.shape()
+    for view in run.views:
+        yield from run.model.group_findings(view)
+    run.model.require_fragments()
+
+
+def model_limits(run: Subject) -> Iterator[str]:
+    """Check the vocabulary, the context and the parallelism. Some such runs train, as when no large token id occurs."""
+    if shape := run.model.shape():
+        for view in run.views:
+            yield from _errors(shape_problems(view, shape))
+
+
+def raw_sources(run: Subject) -> Iterator[str]:
+    for view in run.views:
+        yield from unprepared_sources(view)
+
+
+def corpora(run: Subject) -> Iterator[str]:
+    for view in run.views:
+        yield from _errors(corpus_problems(view))
+
+
+def documents(run: Subject) -> Iterator[str]:
+    for view in run.views:
+        yield from document_warnings(view)
+
+
+def island_files(run: Subject) -> Iterator[str]:
+    if run.is_one_island:
+        yield from _errors(unexpanded(run.config, island_paths(run.config)))
+    for view in run.views:
+        yield from absent_paths(view)
+        yield from unexpanded(view, SLURM_PATHS)
+
+
+def hub_files(run: Subject) -> Iterable[str]:
+    return unexpanded(run.config, HUB_PATHS)
+
+
+def branch(run: Subject) -> Iterable[str]:
+    return initial_load_warnings(run.resolved.config)
+
+
+def estimates(run: Subject) -> Iterator[str]:
+    """Check the merge's cost, the islands' shares and the sources' epochs, at the speeds that `plan` assumes."""
+    config = run.resolved.config
+    file = run.resolved.path
+    if not (run.may_import_torch or known_shape(config)):
+        return
+    shares = estimated_shares(config, file)
+    yield from merging_warnings(config, parameter_count(config))
+    yield from estimated_clock_warnings(config, file)
+    yield from share_warnings(shares)
+    yield from epoch_warnings(source_uses(config, estimated_island_tokens(config, file)))
+    yield from adaptive_step_notes(config, shares)
+
+
+def _errors(messages: Iterable[str]) -> Iterator[Finding]:
+    return (Finding.of(message).with_severity("error") for message in messages)
+
+
+ALL: tuple[Check, ...] = (
+    settings,
+    sites,
+    software,
+    tensors,
+    model_limits,
+    raw_sources,
+    corpora,
+    island_files,
+    hub_files,
+    documents,
+    branch,
+    estimates,
+)
+"""In the order in which they run. `software` builds the model for the two that follow it."""

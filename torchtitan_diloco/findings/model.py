@@ -1,0 +1,94 @@
+"""Check a configuration against its model. Building the model takes seconds, so the catalog is used where it suffices."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from torchtitan_diloco.config.schema.catalog import flavor_shape
+from torchtitan_diloco.config.schema.run import RunConfig
+from torchtitan_diloco.config.schema.shape import Shape, configured_shape
+from torchtitan_diloco.config.schema.titan_names import is_user_base
+from torchtitan_diloco.config.validation.param_groups import group_findings
+from torchtitan_diloco.errors import Finding
+from torchtitan_diloco.planning.model_size import known_shape, tensor_shapes
+
+if TYPE_CHECKING:
+    from torchtitan_diloco.export.model import BlankModel
+
+
+class ModelFacts:
+    """What is known about a run's model: the catalog's shape and, after `build`, the model's tensors."""
+
+    def __init__(self, config: RunConfig) -> None:
+        self._config = config
+        self._built: BlankModel | None = None
+        traits = config.semi_sync.traits
+        self._is_partitioned = not (traits.standalone or traits.per_step)
+
+    def build(self) -> None:
+        """Build the model on the meta device, unless the catalog answers every check. Raises UserError."""
+        if self._catalog_suffices():
+            return
+        from torchtitan_diloco.titan import cpu
+
+        cpu.install()
+        from torchtitan_diloco.export.model import BlankModel
+        from torchtitan_diloco.titan.generate_catalog import without_hardware
+
+        with without_hardware():
+            self._built = BlankModel(self._config)
+
+    def shape(self) -> Shape | None:
+        """Return the shape, if it is known. Raises UserError if [model] describes an impossible one."""
+        if self._built is not None:
+            from torchtitan_diloco.titan.shape import shape_of
+
+            return shape_of(self._built.spec.model)
+        model = self._config.model
+        flavor = None if is_user_base(self._config.job.base) else flavor_shape(model.name, model.flavor)
+        return configured_shape(flavor, model) if flavor else None
+
+    def group_findings(self, view: RunConfig) -> Iterator[Finding]:
+        """Check an island's parameter groups, if the parameters' names are known."""
+        if not (groups := view.optimizer.param_groups):
+            return
+        if self._built is not None:
+            yield from group_findings(groups, self._built.parameter_names())
+        elif shape := self._listed_shape():
+            yield from group_findings(groups, [name for name, _ in tensor_shapes(shape)])
+
+    def require_fragments(self) -> None:
+        """Raise UserError if the built model cannot be divided into the run's fragments."""
+        if self._built is None or not self._is_partitioned:
+            return
+        from torchtitan_diloco.semi_sync.partition import partition
+
+        omitted = () if self._config.island.exchange_frozen else self._built.frozen
+        partition(self._config.semi_sync, [spec for spec in self._built.specs if spec.name not in omitted])
+
+    def _listed_shape(self) -> Shape | None:
+        """Return the shape if it determines the parameters' names. A base or an unfused flavor can change those."""
+        config = self._config
+        return None if config.job.base or "non_fused" in config.model.flavor else known_shape(config)
+
+    def _catalog_suffices(self) -> bool:
+        config = self._config
+        sync = config.semi_sync
+        shape = self.shape()
+        if (
+            shape is None
+            or config.model.freeze
+            or (config.optimizer.param_groups and not self._listed_shape())
+        ):
+            return False
+        needs_tensors = sync.module_fqns_per_fragment or sync.merge.rules or sync.fragments > shape.n_layers
+        return not (self._is_partitioned and needs_tensors)
+
+
+def checked_shape(config: RunConfig) -> Shape:
+    """Return the model's shape. Raises UserError if the model cannot be built, or divided into its fragments."""
+    model = ModelFacts(config)
+    model.build()
+    model.require_fragments()
+    shape = model.shape()
+    assert shape is not None
+    return shape
