@@ -46,6 +46,13 @@ def test_an_absent_island_is_queued_once_its_job_has_ended(tmp_path, has_crashed
     assert timeline_of(read(tmp_path, EPOCH + now).islands[0], now).totals() == lost
 
 
+def test_the_wait_for_a_job_that_fails_before_its_start_is_queued_time(tmp_path):
+    log = EventLog().start(deadline=END).join().train(5).event("drain")
+    log.event("error", 100, kind="config").event("error", 2000, kind="config")
+    log.start(50, deadline=END + 9000).write(tmp_path)
+    assert read(tmp_path, log.t).islands[0].summary.timeline.totals() == {"stopped": 2150}
+
+
 def test_a_rollback_is_marked_where_the_first_island_followed_it(tmp_path):
     for island, delay_s in enumerate((40, 1)):
         log = EventLog(island).start().join().train(20)

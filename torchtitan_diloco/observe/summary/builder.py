@@ -477,7 +477,15 @@ class SummaryBuilder:
             if event.kind in ("checkpoint", "fork"):  # until the next save, and the next start
                 self.summary.alerts[event.kind] = self.summary.reason
         else:
+            self._book_queue(t)
             self._stop("failed" if event.kind == "config" else "down", event.message)
+
+    def _book_queue(self, t: float) -> None:
+        """Account for the wait for a job that has failed before it could write a `start` event."""
+        summary = self.summary
+        is_later_job = summary.deadline is not None and t > summary.deadline
+        if is_later_job or summary.state in ("stopped", "done"):
+            self._book("stopped", 0.0, t)
 
     def _end(self, event: records.End, t: float) -> None:
         self._trained_to(event.step)
