@@ -97,7 +97,7 @@ class RunCharts:
 
     def _crashes(self) -> Json:
         """Mark each crash, since one that ends its job is followed only by queued time."""
-        crashes = [
+        crashes: list[Mark] = [
             (self._x(island, fault.t), row, f"crash at step {fault.step:,}")
             for row, (island, summary) in enumerate(self._summaries.items())
             for fault in summary.faults
@@ -167,7 +167,7 @@ class RunCharts:
                 "showlegend": False,
                 "marker": {"symbol": "x", "size": 9, "color": "#d95454"},
             }
-        logarithmic = axis("L2 norm (x: outlier)", type="log")
+        logarithmic = axis("L2 norm (x: outlier)", type="log", minorloglabels="complete")
         yield self._chart("Delta norm", logarithmic, norms + outliers, "No data yet. Needs semi_sync.guard.")
         whole = axis("islands per merge", rangemode="tozero")
         yield self._chart("Participation", whole, self._lines(_participants))
@@ -197,7 +197,7 @@ class RunCharts:
         ]
         axes: Json = {"xaxis": axis(f"time ({symbol})"), "yaxis": self._island_axis()}
         return chart(
-            "Lost time by cause", traces, barmode="stack", height=max(260, 110 + 16 * len(lost)), **axes
+            "Lost time by cause", traces, wide=True, barmode="stack", height=100 + 32 * len(lost), **axes
         )
 
     def _x(self, island: int, t: float) -> float:

@@ -209,11 +209,18 @@ def island_notes(status: Row) -> list[str]:
     return [f"island {row['id']}: {text}" for row in status["islands"] if (text := detail(row))]
 
 
+def _as_shown(row: Row) -> Row:
+    return {
+        **row,
+        "detail": detail(row),
+        # An island that waits for its next job is not down, even if the last one has crashed.
+        "state": "stopped" if row.get("job_ended") else row["state"],
+        # An island that is done has cancelled the rest of its chain.
+        "jobs_left": None if row["state"] == "done" else row.get("jobs_left"),
+    }
+
+
 def status_table(status: Row) -> Table:
-    """Return all figures of the islands. One that waits for its next job is "stopped", even after a crash."""
-    rows = [
-        row | {"detail": detail(row), "state": "stopped" if row.get("job_ended") else row["state"]}
-        for row in status["islands"]
-    ]
+    rows = [_as_shown(row) for row in status["islands"]]
     caption = f"Merges, weight and token share cover at most the last {RECENT} merges."
     return Table("Islands", [*COLUMNS, *filled([JOBS_LEFT], rows)], rows, caption)

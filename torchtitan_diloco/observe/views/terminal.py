@@ -1,6 +1,7 @@
 """Tables for the terminal. Text from a run is never interpreted as markup or control sequences."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from textwrap import wrap
 
 import rich.table
 from rich import box
@@ -31,7 +32,7 @@ TEXT_WIDTH = 20
 GAP = 2  # between columns
 BRIEF = (
     "id", "state", "site", "step", "loss", "tokens_per_s", "walltime_left_s", "jobs_left", "checkpoint_age_s",
-    "merge_weight", "stall_share",
+    "stall_share",
 )  # fmt: skip
 """The columns of `status` without --details, the most important first."""
 
@@ -48,7 +49,8 @@ def status_screen(status: Row, width: int, *, details: bool = False) -> Group:
     """Return the verdict, the islands' table and the notes. With ``details``, show every figure in several tables."""
     verdict = status["verdict"]
     alerts = [alert_line(alert["kind"], alert["message"]) for alert in status["alerts"]]
-    notes = [headline(status, with_progress=details), *_latest_validation(status), *island_notes(status)]
+    totals = [headline(status)] if details else wrap(headline(status, with_progress=False), min(width, WIDTH))
+    notes = [*totals, *_latest_validation(status), *island_notes(status)]
     return Group(
         Text(printable(f"{status['run']}: {verdict['text']}"), f"bold {STYLES[verdict['state']]}"),
         *(_all_tables(status, width) if details else brief_grid(status_table(status), width, BRIEF)),
@@ -88,7 +90,8 @@ def brief_grid(table: Table, width: int, keys: Sequence[str] = ()) -> Iterator[r
     known = {column.key: column for column in filled(table.columns, table.rows)}
     widths: dict[Column, int] = {}
     for column in (known[key] for key in keys or known if key in known):
-        needed = min(TEXT_WIDTH, max(map(cell_len, [*column.title.split(), *map(column.cell, table.rows)])))
+        title = column.title.rsplit(" ", 1)  # on at most two lines
+        needed = min(TEXT_WIDTH, max(map(cell_len, [*title, *map(column.cell, table.rows)])))
         if sum(widths.values()) + GAP * len(widths) + needed <= min(width, WIDTH):
             widths[column] = needed
     if widths:

@@ -35,7 +35,7 @@ def verdict_of(run: Run, status: Row) -> dict[str, Any]:
         f"last seen at {progress}"
         if progress and not has_ended and _is_out_of_touch(run, status)
         else progress,
-        f"about {duration(round(left_s) or 1)} left" if left_s else "",
+        f"about {duration(max(1.0, round(left_s, 0)))} left" if left_s else "",
     ]
     return {
         "state": state,
