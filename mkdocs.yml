@@ -35,6 +35,7 @@ nav:
       - Data: guides/data.md
       - Models: guides/models.md
       - Evaluation: guides/evaluation.md
+      - From Python: guides/python.md
   - Guides to deployment:
       - HSDP with a Lighthouse: guides/lighthouse.md
       - Hub: guides/hub.md
@@ -62,6 +63,7 @@ nav:
       - Data: reference/data.md
       - Models: reference/models.md
       - Evaluation: reference/evaluation.md
+      - Python API: reference/python.md
       - Lighthouse: reference/lighthouse.md
       - Hub: reference/hub.md
       - Spool: reference/spool.md

@@ -22,6 +22,7 @@ from typing import Any, NoReturn, Self
 
 from torchtitan_diloco import findings
 from torchtitan_diloco.address import interface_between_nodes
+from torchtitan_diloco.checkpoint.commit_marker import last_checkpoint
 from torchtitan_diloco.config.folders import island_folder, run_folder
 from torchtitan_diloco.config.load import Resolved, load_config, take_config_file
 from torchtitan_diloco.config.timeouts import stuck_limit_s, timeouts
@@ -31,6 +32,7 @@ from torchtitan_diloco.island.lifecycle.failures import classify_failure
 from torchtitan_diloco.island.lifecycle.lease import Lease, LeaseHeld
 from torchtitan_diloco.island.lifecycle.watchdog import watched
 from torchtitan_diloco.net.reachability import ADDRESS_FILE, await_lighthouse, moved_address, needs_lighthouse
+from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
 from torchtitan_diloco.observe.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.observe.logs import hush_clients
 from torchtitan_diloco.observe.reading import HUB, read_state
@@ -244,6 +246,7 @@ class IslandProcess:
         self._resolved: Resolved | None = None
         self._folder: Path | None = None
         self._lease: Lease | None = None
+        self._callbacks: Callbacks | None = None
         self._has_trainer = False  # which sends its own reports to the hub
 
     @contextmanager
@@ -262,6 +265,8 @@ class IslandProcess:
         finally:
             if self._lease is not None:
                 self._lease.release()
+            if self._callbacks is not None:
+                self._callbacks.close()
         end(code)
 
     def claim(self, resolved: Resolved, folder: Path) -> None:
@@ -275,6 +280,11 @@ class IslandProcess:
         choose_interface()
         self.claim(resolved, folder)
         StackWriter(folder, int(os.environ["RANK"])).start()
+        if self._lease is not None and (names := resolved.config.job.callbacks):
+            # A callback that breaks later, as after an update of its packages, must not end a chain of jobs.
+            if last_checkpoint(folder / resolved.config.checkpoint.folder) is None:
+                require_callbacks(names)
+            self._callbacks = Callbacks(names, folder)
         require_allocated_gpus()
         find_lighthouse(resolved, folder)
         if self._lease is not None:

@@ -20,6 +20,7 @@ ROOT = Path(__file__).parents[2] / PACKAGE
 # Higher may import lower. Layers with the same number may not import one another, except SIDE ones.
 RANK = {
     "__main__": 15,
+    "api": 15,
     "cli": 14,
     "selftest": 13,
     "sweep": 13,
@@ -66,6 +67,7 @@ TITAN_FOR_ALL = tuple(
 )
 FAST = (
     "findings",
+    "api",
     "config",
     "observe",
     "planning",

@@ -36,15 +36,20 @@ _FATAL_ANYWHERE = (checks.tensors, checks.raw_sources)
 _FILES = (checks.island_files, checks.hub_files)
 
 VALIDATE = Purpose(stops_at=checks.ALL, may_import_torch=True)
-RUN = Purpose(stops_at=(*_FATAL_ANYWHERE, checks.software, checks.corpora), skips=(checks.sites, *_FILES))
+RUN = Purpose(
+    stops_at=(*_FATAL_ANYWHERE, checks.software, checks.corpora, checks.callbacks),
+    skips=(checks.sites, *_FILES),
+)
 PLAN = Purpose(skips=(*_FILES, checks.estimates))
-HUB_HOST = Purpose(skips=_FILES)
+HUB_HOST = Purpose(skips=(*_FILES, checks.callbacks))
 SUBMIT = Purpose(
-    stops_at=(*_FATAL_ANYWHERE, checks.corpora), skips=(checks.hub_files,), may_import_torch=True
+    stops_at=(*_FATAL_ANYWHERE, checks.corpora, checks.callbacks),
+    skips=(checks.hub_files,),
+    may_import_torch=True,
 )
 DRY_SUBMIT = replace(SUBMIT, stops_at=_FATAL_ANYWHERE)
 PREFLIGHT = Purpose(stops_at=_FATAL_ANYWHERE, skips=_FILES)
-TRAINER = Purpose(skips=(checks.sites, *_FILES, checks.corpora, checks.branch))
+TRAINER = Purpose(skips=(checks.sites, *_FILES, checks.corpora, checks.callbacks, checks.branch))
 """Nothing stops a job that has waited in a queue. The trainer has opened its files, and reports on a branch itself."""
 
 

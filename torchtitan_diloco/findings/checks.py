@@ -20,6 +20,7 @@ from torchtitan_diloco.data.reading.checks import (
 from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
+from torchtitan_diloco.observe.callbacks import callback_errors
 from torchtitan_diloco.planning.batches import adaptive_step_notes, estimated_shares, share_warnings
 from torchtitan_diloco.planning.epochs import epoch_warnings, estimated_island_tokens, source_uses
 from torchtitan_diloco.planning.length import estimated_clock_warnings
@@ -131,6 +132,16 @@ def hub_files(run: Subject) -> Iterable[str]:
     return unexpanded(run.config, HUB_PATHS)
 
 
+def callbacks(run: Subject) -> Iterator[str]:
+    """Import the callbacks. An island with its own environment may have other modules, and checks at startup."""
+    has_sites = any(table.site for table in run.config.islands)
+    may_differ = has_sites or any(
+        view.slurm.python or view.slurm.image or view.slurm.setup for view in run.views
+    )
+    for error in callback_errors(dict.fromkeys(name for view in run.views for name in view.job.callbacks)):
+        yield error.with_severity("warning") if may_differ else error
+
+
 def branch(run: Subject) -> Iterable[str]:
     return initial_load_warnings(run.resolved.config)
 
@@ -163,6 +174,7 @@ ALL: tuple[Check, ...] = (
     corpora,
     island_files,
     hub_files,
+    callbacks,
     documents,
     branch,
     estimates,

@@ -40,6 +40,10 @@ class EventTail:
         skips = last is not None and self.path.exists()
         self._offset = max(0, self.path.stat().st_size - (last or 0)) if skips else 0
 
+    def seek(self, offset: int) -> None:
+        """Continue at this byte of the file."""
+        self._offset = offset
+
     def read(self) -> Iterator[Event]:
         while lines := self._next_lines():
             for line in lines:
@@ -67,13 +71,13 @@ def complete_length(lines: bytes) -> int:
     return end if end == len(lines) or _json_object(lines[end:]) is None else len(lines)
 
 
-def curve(events: Iterable[Event]) -> dict[int, Event]:
-    """Map each step to its latest `inner` event. A `join` discards earlier events beyond the resumed step."""
+def curve(events: Iterable[Event], kind: str = "inner") -> dict[int, Event]:
+    """Map each step to its latest event of a kind. A `join` or `rewind` discards earlier events beyond its step."""
     steps: dict[int, Event] = {}
     for event in events:
-        if event["event"] == "join":
+        if event["event"] in ("join", "rewind"):
             steps = {step: inner for step, inner in steps.items() if step <= event["step"]}
-        elif event["event"] == "inner":
+        elif event["event"] == kind:
             steps[event["step"]] = event
     return dict(sorted(steps.items()))
 

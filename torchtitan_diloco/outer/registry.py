@@ -8,6 +8,7 @@ as an entry point: group ``torchtitan_diloco.`` + the setting, name = the regist
 """
 
 import sys
+import traceback
 from functools import cache
 from importlib.metadata import EntryPoint, entry_points
 from typing import Generic, Literal, TypeVar
@@ -48,6 +49,8 @@ _FREE_IN_0_1 = ("decoupled", "gossip")
 """Built-in methods whose names a plug-in for release 0.1 may use. The plug-in takes precedence."""
 
 _added: dict[str, set[str]] = {setting: set() for setting in EXTENSIBLE}
+_modules: dict[tuple[str, str], str] = {}
+"""(setting, name) -> the module whose import has registered the name."""
 
 
 Entry = TypeVar("Entry")
@@ -87,6 +90,15 @@ class Registry(Generic[Entry]):
 def add(setting: str, name: str) -> None:
     """Make a name valid for the setting."""
     _added[setting].add(name)
+    callers = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    modules = (frame.f_globals.get("__name__") for frame in callers if frame.f_code.co_name == "<module>")
+    _modules[setting, name] = next(modules, None) or "__main__"
+
+
+def registered_by(setting: str) -> dict[str, str]:
+    """Map the names that third parties have added in this process to their modules, or to "__main__"."""
+    modules = {name: _modules[setting, name] for name in _added[setting]}
+    return {name: module for name, module in modules.items() if not module.startswith("torchtitan_diloco.")}
 
 
 def is_known(setting: str, name: str) -> bool:

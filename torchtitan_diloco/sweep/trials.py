@@ -87,7 +87,7 @@ class RunNames:
 
 def settings_digest(request: Request) -> str:
     """Hash the settings that differ from their defaults, so that a version with more keys finds the same runs."""
-    default, ignored = RunConfig(), (*FOLDER_KEYS, "job.description")
+    default, ignored = RunConfig(), (*FOLDER_KEYS, "job.description", "job.callbacks")
     explicit = set(DEVICE_DEFAULTS) - request.defaulted
     lines = sorted(
         f"{key} = {shown(get(request.config, key))}"

@@ -332,6 +332,14 @@ def test_an_error_keeps_its_problems_in_another_process():
     assert (copy.problems, str(copy)) == (["first", "second"], "first\nsecond")
 
 
+def test_callbacks_are_optional_and_need_a_module_and_a_function(tmp_path: Path) -> None:
+    assert RunConfig().job.callbacks == []
+    assert load(tmp_path, 'job.callbacks = ["a.b:c"]').config.job.callbacks == ["a.b:c"]
+    for name in ("hooks", "hooks.py:record", "my/hooks:record"):
+        with pytest.raises(ConfigError, match="my_module:my_function"):
+            load(tmp_path, f'job.callbacks = ["{name}"]')
+
+
 def test_a_dictionary_of_overrides_means_what_the_file_would(tmp_path: Path) -> None:
     text = "training.steps = 300\noptimizer.lr = 1e-5\ncheckpoint.enable = true\n"
     text += 'data.sources = [{ path = "a,b" }]\njob.description = "--x=y"'

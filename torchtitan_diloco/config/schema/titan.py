@@ -25,6 +25,9 @@ class JobConfig:
     """Whether the trainer logs TorchTitan's own resolved config at start."""
     save_config_file: str | None = None
     """Path below the island's folder to which TorchTitan writes its own resolved config as JSON."""
+    callbacks: list[str] = field(default_factory=list)
+    """Functions, as "my_module:my_function", that receive each event of the island in a separate process
+    (docs/guides/python.md#callbacks). They can change between jobs. Not in TorchTitan 0.2.2."""
 
 
 @dataclass(kw_only=True, slots=True)

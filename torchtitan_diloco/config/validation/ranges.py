@@ -130,6 +130,10 @@ MOST_WORKERS = 64
 RANGES: dict[str, Range] = {
     "job.dump_folder": NOT_EMPTY,
     "job.name": FOLDER_NAME,
+    "job.callbacks": Range(
+        lambda v: all(re.fullmatch(r"[\w.]+(?<!\.py):[\w.]+", name) for name in v),
+        'names such as "my_module:my_function"',
+    ),
     "model.name": NOT_EMPTY,
     "model.flavor": NOT_EMPTY,
     "model.hf_assets_path": NOT_EMPTY,

@@ -1,0 +1,23 @@
+"""Train a small Llama 3 on your own text, and generate with `transformers`.
+
+pip install transformers
+python text_to_model.py notes.txt
+"""
+
+import argparse
+
+from transformers import pipeline
+
+from torchtitan_diloco import api
+
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("text", help="a text, JSONL, CSV or Parquet file, or a folder of them")
+parser.add_argument("--steps", type=int, default=800)
+args = parser.parse_args()
+
+file = api.init("my_text.toml", text=args.text)
+run = api.train(file, {"training.steps": args.steps})
+print(run.evaluate())
+
+generate = pipeline("text-generation", str(run.export("model")))
+print("generated:", generate("The", max_new_tokens=30)[0]["generated_text"])

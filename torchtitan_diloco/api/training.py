@@ -1,0 +1,107 @@
+"""Write a run's file and train it, as the commands `init` and `run` do."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+from torchtitan_diloco.api.calls import call
+from torchtitan_diloco.api.plugins import require_importable
+from torchtitan_diloco.api.run import Run
+from torchtitan_diloco.config.parsing.overrides import as_arguments
+from torchtitan_diloco.errors import EXIT_DONE, EXIT_RESUMABLE, Resumable
+
+_LOG_BYTES = 1 << 16
+_TRACEBACK = re.compile(r"^(\[rank\d+\]: |)Traceback .*\n(?:\1 .*\n)+.*", re.MULTILINE)
+"""A traceback with its exception. torch.distributed puts the rank before each line of an uncaught one."""
+
+
+class TrainingFailed(RuntimeError):
+    """An island kept crashing or was killed, or the model has diverged.
+
+    The message has the last lines that `run` printed, and the traceback of a rank that crashed.
+    """
+
+
+def init(file: str | Path, *, recipe: str = "quickstart", text: str | Path | None = None) -> Path:
+    """Write a starting TOML file from a bundled recipe, and return its path.
+
+    Args:
+        file: The file to create. If it already has the same contents, nothing happens, so a cell can run twice.
+        recipe: One of the names that ``torchtitan-diloco init --list`` prints.
+        text: A text, JSONL, CSV or Parquet file, or a folder of them, to train on instead of the bundled text.
+
+    Raises:
+        UserError: The recipe is unknown, the text cannot be read, or the file exists with other contents.
+    """
+    from torchtitan_diloco.cli.init import create, starting_file
+
+    file = Path(file)
+    toml = starting_file(recipe, file, None if text is None else str(text))
+    with suppress(OSError):
+        if file.read_bytes() == toml.encode():
+            return file
+    create(file, toml)
+    return file
+
+
+def train(
+    file: str | Path,
+    overrides: Mapping[str, Any] | None = None,
+    *,
+    ranks: int | Sequence[int] | None = None,
+    fresh: bool = False,
+    max_restarts: int = 3,
+    quiet: bool = False,
+    stop: Event | None = None,
+) -> Run:
+    """Train all islands on this machine, as ``torchtitan-diloco run`` does, and return the finished run.
+
+    An unfinished run of the same ``job.name`` is resumed. A finished one is moved aside, unless it gets more steps or tokens.
+
+    Args:
+        file: The run's TOML file.
+        overrides: Settings that win over the file, such as ``{"training.steps": 40, "semi_sync.num_islands": 3}``.
+        ranks: Processes per island: one number for all islands, or one for each. By default, those of the file, or 1.
+        fresh: Move an earlier run of this name aside, even an unfinished one.
+        max_restarts: How often in a row an island that makes no progress is restarted.
+        quiet: Print only warnings.
+        stop: A ``threading.Event``. When another thread sets it, the islands save and exit.
+
+    Raises:
+        UserError: A setting or an input is wrong.
+        Resumable: The run has stopped early, as after ``stop`` or at a walltime limit.
+        TrainingFailed: The run has failed.
+        KeyboardInterrupt: After an interrupt, once the islands have saved and exited. A second interrupt kills them.
+    """
+    settings = as_arguments(overrides or {})
+    require_importable(file, settings)
+    flags = [f"--max-restarts={max_restarts}"]
+    if fresh:
+        flags.append("--fresh")
+    if ranks is not None:
+        flags.append(f"--ranks={','.join(map(str, ranks)) if isinstance(ranks, list | tuple) else ranks}")
+    result, output = call(
+        "train", {"file": file, "settings": settings, "flags": flags}, quiet=quiet, stop=stop
+    )
+    folder = Path(result["folder"])
+    if result["code"] == EXIT_DONE:
+        return Run(folder)
+    if result["code"] == EXIT_RESUMABLE:
+        raise Resumable(f"the run in {folder} has stopped early; call train again to resume it\n{output}")
+    raise TrainingFailed(f"the run in {folder} has failed\n{output}{next(_tracebacks(folder), '')}")
+
+
+def _tracebacks(folder: Path) -> Iterator[str]:
+    """Yield the first traceback near the end of each island's latest log. The later ones are its consequences."""
+    for island in sorted(folder.glob("island-*")):
+        logs = sorted(island.glob("logs/[0-9]*.log"))  # named by their start times
+        if not logs:
+            continue
+        with logs[-1].open("rb") as log:
+            log.seek(max(0, logs[-1].stat().st_size - _LOG_BYTES))
+            found = _TRACEBACK.search(log.read().decode(errors="replace"))
+        if found:
+            yield f"\nFrom {logs[-1]}:\n{found[0]}"

@@ -1,0 +1,62 @@
+"""The child process of `calls.call`: ``python -m torchtitan_diloco.api.worker TASK FOLDER CALLER_PID``."""
+
+import json
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from torchtitan_diloco.cli.stdio import best_effort_output, escape_unencodable_output
+from torchtitan_diloco.config.folders import run_folder
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.launcher.signals import stop_requests
+from torchtitan_diloco.process import die_with_parent
+
+
+def train(file: str, settings: list[str], flags: list[str]) -> dict[str, Any]:
+    stop_requests()
+    from torchtitan_diloco.cli.run import main
+
+    folder = run_folder(load_config(file, settings).config).absolute()
+    return {"folder": str(folder), "code": main([file, *flags, *settings])}
+
+
+def evaluate(flags: list[str]) -> dict[str, Any]:
+    from torchtitan_diloco.cli.eval import PARSER, measure
+
+    options, _ = PARSER.parse(flags)
+    checkpoint, sources = measure(options)
+    return {"step": checkpoint.step, "sources": sources}
+
+
+def export(flags: list[str]) -> None:
+    from torchtitan_diloco.cli.export import main
+
+    main(flags)
+
+
+TASKS: dict[str, Callable[..., Any]] = {"train": train, "evaluate": evaluate, "export": export}
+
+
+def serve(task: str, folder: Path, caller: int) -> None:
+    """Run a task with the arguments in ``folder``, and write the reply there. A crash leaves no reply."""
+    # If a notebook's kernel dies, the islands still save and exit.
+    die_with_parent(signal.SIGTERM, parent=caller)
+    escape_unencodable_output()
+    arguments = json.loads((folder / "arguments.json").read_bytes())
+    try:
+        with best_effort_output():
+            reply = {"result": TASKS[task](**arguments)}
+    except (UserError, Resumable) as error:
+        reply = {"error": str(error), "resumable": isinstance(error, Resumable)}
+    except SystemExit:  # the argument parser has printed what is wrong
+        reply = {"error": "", "resumable": False}
+    except KeyboardInterrupt:
+        reply = {"error": f"{task} was stopped; call it again", "resumable": True}
+    (folder / "reply.json").write_text(json.dumps(reply))
+
+
+if __name__ == "__main__":
+    serve(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]))
