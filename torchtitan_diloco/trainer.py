@@ -71,7 +71,24 @@ class _TrainingComplete(BaseException):
 
 
 class DiLoCoTrainer(GraphSafeTrainer):
-    """Trainer for one rank of an island."""
+    """Trainer for one rank of an island.
+
+    Every rank builds one, and calls ``train`` and then ``close`` from its main thread. A signal or the walltime only
+    sets ``drain``. The ranks agree on that flag between inner steps, so they all stop and save at the same step.
+
+    ``step`` counts the island's own inner steps. The method can move it in either direction, as in a heal or a rollback,
+    and the learning-rate schedule follows.
+
+    Args:
+        config: The island's settings, as from ``configure.trainer_config``.
+
+    Attributes:
+        method: The semi-synchronous method that ``semi_sync.method`` selects.
+        group: Collectives among the island's ranks.
+        trace: The island's event log, which only rank 0 writes.
+        drained: Whether the island has stopped before the end of the run.
+        finished: Whether ``train`` has completed the run.
+    """
 
     @dataclass(kw_only=True, slots=True)
     class Config(IslandTrainerConfig):
@@ -85,7 +102,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
     def __init__(self, config: Config) -> None:
         self.started = time.time()
         self.drain = drain_flag()
-        self.drained = self.finished = False
+        self.drained = False
+        self.finished = False
         require_allocated_gpus()
         cpu.adapt_config(config, config.written)
         identity = architecture(config.model_spec)  # before TorchTitan adapts the config to the job
@@ -101,7 +119,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if self.parallel_dims.pp_enabled:
             create_stage_groups(self.optimizers.optimizers, self.group)
         self.incarnation = self.group.broadcast(os.environ.get(INCARNATION) or uuid.uuid4().hex[:12])
-        self.trace = self._open_trace(folder := Path(config.dump_folder))
+        folder = Path(config.dump_folder)
+        self.trace = self._open_trace(folder)
         self.record = record_model(config, identity, self.tokenizer, with_files=self.group.rank == 0)
         config.agreement |= as_settings(self.record.identity)
         self.trial = StepInjector(config.pace_step_seconds, folder if config.inject_faults else None)
@@ -110,11 +129,12 @@ class DiLoCoTrainer(GraphSafeTrainer):
         training = config.training
         sequences = local_batch_size(self) * dims.dp_replicate * dims.dp_shard
         self.tokens_per_step = self.gradient_accumulation_steps * sequences * training.seq_len
-        self._setup = setup = build_setup(self, self.group, self.trace, self.drain, self.started)
+        setup = build_setup(self, self.group, self.trace, self.drain, self.started)
+        self._setup = setup
         self._exchanged = setup.parameters
         setup.on_rollback = self._roll_back
         setup.pack_record = self.record.pack
-        self._build_guards(setup)
+        self._build_guards(setup)  # before the method, which reads ``setup.losses``
         self.method = semi_sync.make_method(setup)
         # The LR schedule was built for the run's steps. From here on, the loop counts the island's steps.
         hold_at_end(self.lr_schedulers, config.lr_scheduler.total_steps or training.steps)
@@ -138,9 +158,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self._passes: list[tuple[dict[str, Any], torch.Tensor]] = []  # the current step's batches and losses
         self._losses: StepLosses | None = None
         if setup.config.traits.outer_loop and guard.judges_loss:
-            self._losses = setup.losses = StepLosses(
-                self, partial(self._global_model, setup), self._heartbeat
-            )
+            self._losses = StepLosses(self, partial(self._global_model, setup), self._heartbeat)
+            setup.losses = self._losses
         skips = guard.skip_bad_steps and not setup.config.traits.per_step
         assert replica is not None
         self._skipper = StepSkipper(replica, self.device) if skips else None
@@ -149,12 +168,18 @@ class DiLoCoTrainer(GraphSafeTrainer):
         self._learning = LearningCheck(replica, self.group, interval, uses_graphs)
 
     def _watch_walltime(self, folder: Path) -> Walltime:
+        """Have the island drain early enough to judge its loss and save before the job ends."""
         checkpoint = self.config.checkpoint
         specs = self._exchanged.specs | self._exchanged.omitted
         each = getattr(checkpoint, "bytes_per_parameter", 20) if checkpoint.enable else 0
         nbytes = int(each * sum(spec.numel for spec in specs.values()))
-        anchor = sum(spec.numel for spec in self._exchanged.specs.values()) * torch.float32.itemsize
-        steps, anchor = (2 * COMPARED_STEPS, anchor) if self._losses else (0, 0)
+        steps = 0
+        anchor = 0
+        if (
+            self._losses
+        ):  # the guard's last comparison loads the anchors, and scores some batches with both models
+            steps = 2 * COMPARED_STEPS
+            anchor = sum(spec.numel for spec in self._exchanged.specs.values()) * torch.float32.itemsize
         walltime = Walltime(
             self.config.walltime, folder, checkpoint_bytes=nbytes, compared_steps=steps, anchor_bytes=anchor
         )
@@ -171,10 +196,12 @@ class DiLoCoTrainer(GraphSafeTrainer):
         if isinstance(self.checkpointer, IslandCheckpointManager):
             self.checkpointer.record = self.record
             record = BranchRecord(self.method, setup)
-            outer_state = lambda: record.added_to(
-                frozen.marked(self.method.state(), setup.parameters), self.step
-            )
-            self.checkpointer.connect(outer_state, lambda: self.method.taken, self.trace, self.drain)
+
+            def outer_state() -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+                state = frozen.marked(self.method.state(), setup.parameters)
+                return record.added_to(state, self.step)
+
+            self.checkpointer.connect(outer_state, self.method.checkpoint_revision, self.trace, self.drain)
             self.checkpointer.keep_milestones(self.config.milestones, self.method.progress)
         if isinstance(setup.feed, CorpusDataLoader):
             setup.feed.on_mixture = lambda weights: self.trace.event("mixture", weights=weights)
@@ -185,42 +212,49 @@ class DiLoCoTrainer(GraphSafeTrainer):
 
     def batch_generator(self, data_iterable: Iterable[Batch]) -> Iterator[Batch]:
         """Join the run and return the batches. Called once, between loading the checkpoint and the first step."""
-        self.trace.step = self.train_timeout.loaded_step = self.step
+        self.trace.step = self.step
+        self.train_timeout.loaded_step = self.step
         apply_schedule(self.lr_schedulers)
         if isinstance(self.checkpointer, IslandCheckpointManager):
             self.step = start_branch(self.checkpointer, self.method, self._setup, self.step)
-            where = self.step, self.config.training.steps, self.group.is_gateway
-            self.step = restore_method(self.checkpointer, self.method, *where)
+            self.step = restore_method(
+                self.checkpointer, self.method, self.step, self.config.training.steps, self.group.is_gateway
+            )
             self._follow_budget()
+        # Frozen parameters are never exchanged, so the join checks that all islands have loaded the same ones.
         if self._exchanged.omitted:
             self.config.agreement[frozen.SETTING] = frozen.checksum(self._exchanged)
         asked, is_loaded = getattr(self.checkpointer, "asked_step", (-1, False))
         self._load_step = LoadStepCheck(
             self.trace, self.method, asked, is_loaded, self.config.semi_sync.sync_every
         )
-        saved = self._is_complete()
+        was_complete = self._is_complete()
         try:
             if self.group.any(self.drain.is_set()):
                 raise Resumable("asked to stop before it had entered the run")
             self.drain.doing = "membership wait"
             self._continue_after(self.method.join(self.step))
             self._load_step.joined(self.step)
-            if not saved and self.step >= self.config.training.steps:  # only an exchange or a heal was left
+            # If only an exchange or a heal was left, no step follows after which TorchTitan would save.
+            if not was_complete and self.step >= self.config.training.steps:
                 self.checkpointer.save(self.step, last_step=True)
         except RunEnded as ended:
             self._end_without_training(str(ended))
         except Resumable as stopped:
             self._ensure_drain(stopped)
-            self._stop_early(saved=True)
+            self._stop_early(saved=True)  # this job has not trained, so its checkpoint still stands
         if self.config.validator.enable:
             self.validator.previous_step = self.step
-            if not (saved or self.drained) and self._is_complete():  # TorchTitan validates only after a step
+            # TorchTitan validates only after a step.
+            if not (was_complete or self.drained) and self._is_complete():
                 self.validator.validate(self.model_parts, self.step)
         self.drain.doing = "inner step"
         return self.slow_ranks.timed(super().batch_generator(data_iterable))
 
     def should_continue_training(self) -> bool:
-        if not (self.drained or self._is_complete()) and self.group.any(self.drain.is_set()):
+        """Stop and save if any rank is asked to drain. TorchTitan calls this before each step."""
+        has_ended = self.drained or self._is_complete()
+        if not has_ended and self.group.any(self.drain.is_set()):
             self._stop_early()
         if not self.drained and super().should_continue_training():
             self.train_timeout.between_steps(self.step)
@@ -230,6 +264,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         return False
 
     def train_step(self, data_iterator: Iterator[Batch]) -> None:
+        """Take one inner step on the batches of ``data_iterator``, and then exchange whatever is due."""
         began = time.monotonic()
         self.trace.step = self.step
         self._continue_after(self.method.inner_step(self.step, partial(self._attempt, data_iterator)))
@@ -238,7 +273,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         try:
             self._continue_after(self.method.after_inner_step(self.step, self.tokens_per_step))
         except Resumable as stopped:
-            self._ensure_drain(stopped)
+            self._ensure_drain(stopped)  # ``should_continue_training`` then saves this step
         self.slow_ranks.after_step(time.monotonic() - began)
         self.metrics_processor.end_step(time.monotonic() - began)
 
@@ -254,6 +289,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
         return loss
 
     def train(self) -> None:
+        """Load the checkpoint, join the run, and train until the run ends or the island drains. Raises UserError."""
         try:
             with suppress(_TrainingComplete):
                 super().train()
@@ -265,6 +301,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
             self.trace.state("resume", "there is no more data")
 
     def close(self) -> None:
+        """Leave the run and close the logs. Works after a failure too, even one in the constructor."""
         if hasattr(self, "group"):
             self.group.part()
         if hasattr(self, "method"):
@@ -285,9 +322,11 @@ class DiLoCoTrainer(GraphSafeTrainer):
     # ---- helpers ---------------------------------------------------------------------------------------------------
 
     def _attempt(self, data_iterator: Iterator[Batch], step: int) -> None:
+        """Run TorchTitan's training step. The method calls this again if it discards the step."""
         if step != self.step:  # the island caught up with the run
             move_schedule(self.lr_schedulers, step - 1)
-            self.step = self.trace.step = step
+            self.step = step
+            self.trace.step = step
         self.metrics_processor.begin_step(step)
         seen = self.ntokens_seen
         self._passes = []
@@ -359,8 +398,10 @@ class DiLoCoTrainer(GraphSafeTrainer):
 
     def _continue_after(self, step: int) -> None:
         """Continue after ``step``. The learning rate follows the run's progress, not the island's step count."""
-        if step != self.step or self.config.island.own_sync_every is not None or self.config.token_budget:
-            self.step = self.trace.step = step
+        has_own_pace = self.config.island.own_sync_every is not None or self.config.token_budget
+        if step != self.step or has_own_pace:
+            self.step = step
+            self.trace.step = step
             move_schedule(self.lr_schedulers, self.method.schedule_step(step))
             self._follow_budget()
         self._lr_scale.set(self.method.lr_scale())
@@ -369,7 +410,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         """Move the last step to where the token budget ends. The island may be past it when it learns of it."""
         if self.config.token_budget:
             last = max(self.step, self.method.last_step() or 0)
-            self.config.training.steps = self.metrics_processor.last_step = last
+            self.config.training.steps = last
+            self.metrics_processor.last_step = last
             if self.config.validator.enable:
                 self.validator.last_step = last
 
@@ -390,6 +432,7 @@ class DiLoCoTrainer(GraphSafeTrainer):
 
     def _stop_early(self, saved: bool = False) -> None:
         """Record the reason, leave the run and save a checkpoint unless already ``saved``. Call on all ranks."""
+        # A signal may have reached only some ranks, and only the gateway watches the walltime.
         asked = self.group.all_gather((self.drain.reason, self.drain.phase))
         reason, phase = next(one for one in asked if one[0])
         self.drained = True
@@ -401,9 +444,11 @@ class DiLoCoTrainer(GraphSafeTrainer):
         )
 
         def save() -> None:
-            why = not saved and self.step > 0 and self.checkpointer.save_for_drain(self.step)  # type: ignore[attr-defined]
+            needs_save = not saved and self.step > 0
+            why = needs_save and self.checkpointer.save_for_drain(self.step)  # type: ignore[attr-defined]
             self.trace.state(
                 "resume", f"{reason}; step {self.step} is not saved: {why}" if why else reason, phase
             )
 
+        # The method resolves its deltas in flight, and chooses whether to save or to leave first.
         self.method.save_and_leave(save, self.walltime.end if self.walltime else None)

@@ -74,7 +74,9 @@ class Learner:
 
     def fresh(self) -> OuterState:
         fragments = self.method.fragments
-        return self.method._initial_state([torch.full((f.numel,), self.value) for f in fragments])
+        return self.method.entry.gateway.initial_state(
+            [torch.full((f.numel,), self.value) for f in fragments]
+        )
 
     def restore(self, state: OuterState) -> None:
         """Restore this state and set the weights to its anchors."""

@@ -201,7 +201,9 @@ class Actor:
 
     def enter(self, checkpoint: "tuple[Any, ...] | None") -> None:
         sim, method = self.sim, self.method
-        method.outer = method._initial_state([whole(self.weights.present(f)) for f in method.fragments])
+        method.outer = method.entry.gateway.initial_state(
+            [whole(self.weights.present(f)) for f in method.fragments]
+        )
         self.since = [[] for _ in method.fragments]
         if checkpoint is not None:
             (description, tensors), positions, self.weights.local, self.pending, since = checkpoint
@@ -209,7 +211,7 @@ class Actor:
             method.restore(description, tensors)
             self.feed.assign(positions)
         before = self.history(), self.feed.positions()
-        method._load_state(method._enter, 0)
+        method.entry.load(method.entry._connect, 0)
         if (self.history(), self.feed.positions()) != before:
             self.pending = []
         self.forget()

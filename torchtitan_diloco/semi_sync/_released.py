@@ -6,6 +6,7 @@ from typing import Any
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync import healing
+from torchtitan_diloco.semi_sync.entry_plan import RunFacts
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.pending import OverdueSnapshot, PendingSync
 from torchtitan_diloco.semi_sync.streaming_loop import StreamingLoop
@@ -20,7 +21,10 @@ def compare(
 def adopt(
     loop: OuterLoop, joined: Any, change: healing.StateChange, sent: Mapping[int, PendingSync], step: int
 ) -> int:
-    return loop._adopt(joined, change, sent, step)
+    run = RunFacts(joined, change)
+    plan = loop.entry.decide(step, run)
+    loop.entry.adopt(plan, run, sent, step)
+    return plan.step
 
 
 def reset_non_finite(loop: OuterLoop) -> None:
@@ -40,7 +44,7 @@ def wait_for_shards(loop: StreamingLoop, step: int) -> int:
 
 
 def after_slot(loop: StreamingLoop, outcome: Outcome, discarded: bool) -> None:
-    loop._reassign_shards(outcome, discarded)
+    loop._move_data(outcome, discarded=discarded)
 
 
 SMOOTHING = 0.2  # weight of the newest step time in the former moving averages

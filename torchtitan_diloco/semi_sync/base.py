@@ -43,6 +43,14 @@ class Setup:
     """The inputs of a method on each rank of the island.
 
     Attributes:
+        config: The ``[semi_sync]`` table.
+        island, run_id: The ids of the island and of its run.
+        incarnation, started: The id of this start of the island, and its time in epoch seconds.
+        group: Collectives among the island's ranks. Rank 0 is the gateway.
+        parameters: This rank's shards of the parameters that the islands exchange.
+        trace: The island's event log.
+        drain: Set when the island is asked to stop.
+        dump_sends: The folder for ``debug.dump_sends``, if that is set.
         steps: Length of the run, in run progress. With ``tokens``, only the length of the learning-rate schedule.
         make_transport: Builds the transport from the merge rule. Called on the gateway only.
         sync_every: The island's override of the run's sync interval.
@@ -59,7 +67,7 @@ class Setup:
         rewarm_steps: Length of the learning-rate warm-up after the inner optimizer's state was lost.
         tokens: The token budget, for methods with the trait ``token_budget``.
         step_tokens: Tokens of one inner step of this island; 0 if unknown.
-        rollback_rewarm_steps: The same after a rollback, when all islands lose it.
+        rollback_rewarm_steps: Like ``rewarm_steps``, after a rollback and for a probation.
         on_rollback: Called on all ranks when the island follows a rollback, with the run's rollbacks and the last of the
             island's steps that survives.
         pack_record: Returns the packed model record, which a hub adds to its milestones.
@@ -120,10 +128,22 @@ class SemiSync(ABC):
     """Base class of methods. All ranks of the island make each call together, at the same inner step.
 
     Steps are the island's own, counted from the beginning of the run, unless described as run progress.
+
+    The trainer calls a method from the training thread, in this order:
+
+    1. ``restore`` with a checkpoint, or ``begin`` with pretrained weights.
+    2. ``join``.
+    3. ``inner_step`` and ``after_inner_step`` for each step, and ``state`` for each checkpoint.
+    4. ``save_and_leave`` at the walltime or on a signal.
+    5. ``leave``.
+
+    Args:
+        setup: The settings, the model's parameters and the island's connections.
     """
 
     taken = 0
     """Number of times the island loaded another island's state, which may have moved it back to an earlier step."""
+    _outdated_checkpoints = 0
     rollbacks: tuple[Rollback, ...] = ()
     """The rollbacks that the island has followed."""
 
@@ -195,6 +215,14 @@ class SemiSync(ABC):
         """
         return ()
 
+    def mark_checkpoint_outdated(self) -> None:
+        """Record that the state has changed without an inner step, so that a step that is already saved is saved again."""
+        self._outdated_checkpoints += 1
+
+    def checkpoint_revision(self) -> int:
+        """Return a number that distinguishes the island's states at the same step. Identical on all ranks."""
+        return self.taken + self._outdated_checkpoints
+
     def pause(self) -> None:  # noqa: B027 - most methods have nothing under way between inner steps
         """Finalize pending work before the island checkpoints and stops."""
 
@@ -214,11 +242,20 @@ class SemiSync(ABC):
 
     @abstractmethod
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
-        """Load the result of ``state``, before ``join``. Raises ValueError if it is incompatible."""
+        """Load the result of ``state``, before ``join``. Raises ValueError if it is incompatible.
+
+        Args:
+            description: The JSON part, on every rank.
+            tensors: The flat tensors, on the gateway.
+        """
 
     @abstractmethod
     def leave(self, reason: str) -> None:
-        """Leave the run. Idempotent; also called after a training failure."""
+        """Leave the run. Idempotent; also called after a training failure.
+
+        Args:
+            reason: "done" at the end of the run, "drain" for a stop before it, or "failure".
+        """
 
 
 _METHODS: Registry[type[SemiSync]] = Registry(METHOD, "method", UserError)

@@ -6,9 +6,11 @@ make each call together. Only the gateway has the outer state and the ledger.
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
+from enum import Enum, auto
 from typing import Any, Protocol
 
 from torchtitan_diloco.data.auditing.ledger import Ledger, ranges
+from torchtitan_diloco.errors import UserError
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.island.group import IslandGroup
 from torchtitan_diloco.outer.data_assignment import lasting_share, share_of
@@ -16,6 +18,34 @@ from torchtitan_diloco.outer.rollback import Rollback
 from torchtitan_diloco.outer.state import OuterState
 
 logger = logging.getLogger(__name__)
+
+HEALED = "island {} took the state of another"
+
+
+class Sharing(Enum):
+    """How the islands divide the samples."""
+
+    ROTATING_SHARDS = auto()
+    """Every committed slot assigns the shards anew. This needs one fragment and no overlap."""
+    PERMANENT_SHARDS = auto()
+    """A shard stays with its island, even while that island is absent."""
+    LEASES = auto()
+    """Committed slots lease ranges of samples to the islands (``data.assignment = "elastic"``)."""
+
+
+class DataMove(Enum):
+    """Which samples an island reads after a join or heal. ``entry_plan`` chooses, and ``DataAssignment.move`` acts."""
+
+    CONTINUE = auto()
+    """The samples after its own positions. An island without positions starts its share at the committed ones."""
+    REREAD = auto()
+    """Its share, from the run's committed positions. The uncommitted samples are read again, as their progress is gone."""
+    SKIP_COMMITTED = auto()
+    """With permanent shards: in each stream, the samples after its own position or the committed one, whichever is later."""
+    RESUME_PAST_COMMITTED = auto()
+    """The same for a joining island, which first takes up its shards as in ``CONTINUE``."""
+    GIVE_UP = auto()
+    """With leases: as in ``REREAD``, once the island has discarded the progress that its fragments still have."""
 
 
 class SampleFeed(Protocol):
@@ -49,7 +79,11 @@ class SampleFeed(Protocol):
 
 
 class DataAssignment:
-    """The streams assigned to one island.
+    """The streams assigned to one island, as whole shards. ``LeasedData`` implements the same interface with leases.
+
+    Every rank's training thread has one. The gateway chooses the positions and broadcasts them, so all feeds agree.
+    ``outer`` is None on the other ranks. The loop calls ``move`` when it enters the run, ``stepped`` after each inner
+    step, ``header`` for each delta, and ``after_slot`` (under decoupled, ``follow`` or ``restart``) for each result.
 
     Args:
         feed: None if the loader does not track its samples.
@@ -86,16 +120,46 @@ class DataAssignment:
         if ledger is not None and feed is not None:
             ledger.begin(feed.describe(), feed.holds())
 
+    @property
+    def sharing(self) -> Sharing:
+        return Sharing.ROTATING_SHARDS if self.reassigns else Sharing.PERMANENT_SHARDS
+
     # ---- entering --------------------------------------------------------------------------------------------------
 
-    def enter(self, outer: OuterState | None, present: Collection[int], *, healed: bool) -> None:
-        """Update the assignment after a join or heal. ``healed`` means that another island's state was loaded.
+    def move(
+        self, move: DataMove, outer: OuterState | None, present: Collection[int], *, has_open_slots: bool
+    ) -> bool:
+        """Carry out an entry's decision on the data.
 
-        Otherwise all missed slots had failed, and the island keeps its weights and its assignment.
+        Args:
+            present: The islands that are in the run now.
+            has_open_slots: Whether a delta in flight may still commit the samples that were read so far.
+
+        Returns:
+            Whether the samples of the unmerged progress still belong to this island, as shards always do. If not, the
+            caller must discard that progress and call ``reread``.
         """
+        if move is not DataMove.SKIP_COMMITTED:
+            self.enter(outer, present, healed=move is DataMove.REREAD)
+        if move in (DataMove.SKIP_COMMITTED, DataMove.RESUME_PAST_COMMITTED):
+            self.catch_up(outer)
+        return True
+
+    def require_samples(self) -> None:
+        """Raise UserError if the island has nothing to read, and no slot will change that."""
+        if self.idle and not self.reassigns:
+            raise UserError(
+                f"data.sources: island {self._island} has nothing to read: with semi_sync.fragments above 1 or "
+                "an overlap, shard k of a source stays with island k modulo semi_sync.num_islands "
+                f"({self.founders}); stop all islands and start them with the actual island count, add shards "
+                'to this island\'s data.sources.present, or set data.assignment = "elastic" on all of them'
+            )
+
+    def enter(self, outer: OuterState | None, present: Collection[int], *, healed: bool) -> None:
+        """Take up the island's shards: as in ``DataMove.REREAD`` if ``healed``, and otherwise as in ``CONTINUE``."""
         self.redistributed = False
         if healed and self._ledger is not None:
-            self._ledger.drop(f"island {self._island} took the state of another")
+            self._ledger.drop(HEALED.format(self._island))
         if outer is not None:
             self.moved_to(outer)
         if healed or not self._kept or self.idle:
@@ -106,7 +170,7 @@ class DataAssignment:
         self._kept = True
 
     def roll_back(self, rollbacks: Sequence[Rollback]) -> None:
-        """Record rollbacks, before ``enter``. The samples of the discarded history count as unread."""
+        """Record rollbacks, before ``move``. The samples of the discarded history count as unread."""
         self._lost = False
         if self._ledger is not None:
             for rollback in rollbacks:
@@ -150,6 +214,7 @@ class DataAssignment:
         self.stepped(outer)
 
     def _assign(self, outer: OuterState | None, present: Collection[int]) -> None:
+        """Compute the island's share from the outer state, and read it from the committed positions on."""
         if self._feed is None:
             return
         positions: dict[str, int] | None = None
@@ -160,6 +225,7 @@ class DataAssignment:
                 share = share_of(self._island, holds, outer.members, outer.turn, present)
             else:
                 share = lasting_share(self._island, holds, self.founders)
+            # If the checkpoint has no positions, its weights may hold any sample that the ledger has seen.
             ever = self._ledger.reached() if self._lost and self._ledger else {}
             positions = {name: max(outer.positions.get(name, 0), ever.get(name, 0)) for name in share.streams}
             self.guest = share.guest
@@ -179,6 +245,10 @@ class DataAssignment:
         """Return whether no pending slot can give the uncommitted samples to another island. Gateway only."""
         return True
 
+    def may_send_ahead(self, outer: OuterState | None) -> bool:
+        """Return, on all ranks, whether the island may send a delta while its earlier slots are pending."""
+        return True
+
     def follow(self, outer: OuterState | None) -> bool:
         """Continue reading under the outer state's leases. Return False, and change nothing, unless ``is_valid``."""
         return True
@@ -186,6 +256,10 @@ class DataAssignment:
     def restart(self, outer: OuterState | None, in_flight: Mapping[str, int], cause: str) -> None:
         """Read again what was discarded for ``cause``. ``in_flight`` has the positions of deltas that may be merged."""
         self.seek(outer, in_flight, cause)
+
+    def reread(self, outer: OuterState | None, cause: str, *, has_open_slots: bool) -> None:
+        """Like ``restart``. An open slot may merge any sample that was read so far, so none is repeated then."""
+        self.restart(outer, self.positions() if has_open_slots else {}, cause)
 
     # ---- between slots ---------------------------------------------------------------------------------------------
 
@@ -204,6 +278,7 @@ class DataAssignment:
         }
 
     def _read(self, outer: OuterState) -> dict[str, tuple[int, int]]:
+        """Return the range of uncommitted samples in each stream."""
         assert self._feed is not None
         return ranges(outer.positions, self._feed.positions())
 
@@ -223,7 +298,7 @@ class DataAssignment:
         return [] if self._feed is None else list(self._feed.describe()["sources"])
 
     def discard(self, outer: OuterState | None) -> None:
-        """Skip the samples read since the last committed slot, because they led to non-finite weights."""
+        """Skip the samples read since the last committed slot, because they led to non-finite or rejected weights."""
         if self._feed is not None and outer is not None:
             self._skipped = {name: end for name, (_, end) in self._read(outer).items()}
 
@@ -264,6 +339,7 @@ class DataAssignment:
                 outcome.slot,
             )
         skipped = {i: ranges(positions, ends) for i, ends in outcome.skipped.items()}
+        # In each stream, the merged samples begin where the skipped ones end.
         used = {**positions, **{name: end for each in skipped.values() for name, (_, end) in each.items()}}
         self._ledger.commit(
             slot=outcome.slot,
@@ -275,6 +351,21 @@ class DataAssignment:
             members=outcome.members,
             skip_cause=skip_cause,
         )
+
+    def after_slot(self, outer: OuterState | None, outcome: Outcome, *, discarded: bool) -> bool:
+        """Follow a slot's outcome, and return the same as ``move``.
+
+        ``discarded`` means that the island drops non-finite or rejected weights in this slot.
+        """
+        if self.reassigns:
+            self._skip_if_failed(outer, outcome, discarded=discarded)
+            self.settle(outer, outcome)
+        return True
+
+    def _skip_if_failed(self, outer: OuterState | None, outcome: Outcome, *, discarded: bool) -> None:
+        # A committed slot records the samples of an unusable delta as skipped. After a failed one, a later header must.
+        if discarded and outcome.status == "failed":
+            self.discard(outer)
 
     def settle(self, outer: OuterState | None, outcome: Outcome) -> None:
         """Reassign shards after a commit, or after a failed slot if the island has no data."""

@@ -1,4 +1,15 @@
-"""Save and report a diverged history before the run's state replaces it."""
+"""Save and report a diverged history before the run's state replaces it. Gateway only.
+
+A fork is stored when a join, a heal or a rollback is about to overwrite an outer state that has diverged from the new one
+(``outer.lineage.have_diverged``):
+
+- The two have conflicting committed slots, as after a network partition or the restore of an old checkpoint.
+- The island's state is too old to compare, and the transport cannot vouch that the run descends from it.
+- A rollback discards the island's state.
+
+An island that is merely behind stores nothing, and neither does one with only its initial weights. Histories are never
+merged, so the stored state may be the only copy of its training.
+"""
 
 import logging
 import os
@@ -40,15 +51,18 @@ def join_preserving_fork(
     previous state is held until ``enter`` returns.
     """
     assert outer is not None
+    # The list lets ``before_replace`` release the old tensors before a download needs their memory.
     held = [state()] if any(fragment.version for fragment in outer.states) else []
     saved: list[Any] = []
 
     def before_replace(description: Mapping[str, Any]) -> None:
         held.clear()
         mine = state()
-        if mine[0]["outer"] not in saved and have_diverged(mine[0]["outer"], description):
+        my_outer = mine[0]["outer"]
+        is_stored = my_outer in saved  # a retried download announces its state again
+        if not is_stored and have_diverged(my_outer, description):
             save_fork(mine, description, trace)
-            saved.append(mine[0]["outer"])  # a retried download announces its state again
+            saved.append(my_outer)
 
     outer.storage.before_replace = before_replace
     joined = enter(step)
@@ -63,7 +77,8 @@ def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
     Writes the outer state and hard links to the newest checkpoint. Raises UserError if writing fails, because the island may
     hold the only copy.
     """
-    mine = before[0]["outer"]
+    description, tensors = before
+    mine = description["outer"]
     if trace.folder is None or not have_diverged(mine, now):
         return
     lineage = "".join(entry["lineage"][:4] for entry in mine["fragments"])[:12]
@@ -71,10 +86,10 @@ def save_fork(before: Saved, now: Mapping[str, Any], trace: Trace) -> None:
     is_rollback = was_discarded(mine, now)  # which sets the checkpoints aside itself
     checkpoint = None if is_rollback else _newest_checkpoint(trace.folder)
     try:
-        if not (kept / DESCRIPTION).exists():  # an earlier incarnation already saved it
+        if not (kept / DESCRIPTION).exists():  # otherwise an earlier incarnation has saved it
             if checkpoint is not None:
                 shutil.copytree(checkpoint, kept / checkpoint.name, copy_function=_link, dirs_exist_ok=True)
-            write_outer(kept, dict(before[0]), dict(before[1]))
+            write_outer(kept, dict(description), dict(tensors))
     except OSError as error:
         if is_rollback:  # the user has given this history up, and its checkpoints stay
             shutil.rmtree(kept, ignore_errors=True)

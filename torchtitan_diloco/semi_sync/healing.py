@@ -20,13 +20,15 @@ class StateChange(NamedTuple):
     """The effect of a join or heal on the outer state.
 
     Attributes:
-        changed: Fragments that restart from their anchors.
+        changed: Fragments that load their anchors: those with a new one, or all if the island restarts all of them.
         late: Changed fragments whose anchor is the result of a slot that this island sent, and which keep their later steps.
         diverged: Whether the new history has diverged from the previous one.
         slot: The next slot to attempt.
         amendments: The run's adopted setting changes.
         rollbacks: All of the run's rollbacks.
         counted: Slots whose outcomes the island missed, and which merged its delta.
+        has_commits: Whether the run has committed any slot.
+        has_new_anchors: Whether any of the run's anchors differs from the one that the island had.
     """
 
     changed: list[int]
@@ -36,6 +38,8 @@ class StateChange(NamedTuple):
     amendments: tuple[Amendment, ...]
     rollbacks: tuple[Rollback, ...] = ()
     counted: tuple[int, ...] = ()
+    has_commits: bool = True
+    has_new_anchors: bool = True
 
     @property
     def replaced(self) -> list[int]:
@@ -44,8 +48,10 @@ class StateChange(NamedTuple):
 
     def keeps(self, flight: PendingSync, joined: Joined) -> bool:
         """Return whether a pending sync is still to be applied."""
+        # An offer ends with the membership in which it was made.
         is_open = flight.slot >= self.slot and not joined.new_member
-        return is_open or (flight.landed and flight.fragment not in self.changed)
+        has_current_result = flight.landed and flight.fragment not in self.changed
+        return is_open or has_current_result
 
 
 def find_change(
@@ -55,23 +61,41 @@ def find_change(
     restart_all: bool,
     counted: Collection[int] = (),
 ) -> StateChange:
-    """Compare the outer state with its description ``before`` the join or heal. See ``StateChange.counted``."""
+    """Compare the outer state with its description ``before`` the join or heal.
+
+    Args:
+        sent: The island's unapplied syncs, by fragment.
+        restart_all: Whether fragments with an unchanged anchor count as changed too, as they do after a rollback.
+        counted: See ``StateChange.counted``.
+    """
     known = [(f["digest"], f["lineage"]) for f in before["fragments"]]
     rolled_back = outer.generation != generation_of(before)
     restart_all |= rolled_back
-    changed = [i for i, s in enumerate(outer.states) if restart_all or (s.digest, s.lineage) != known[i]]
+    new = [i for i, state in enumerate(outer.states) if (state.digest, state.lineage) != known[i]]
+    changed = list(range(len(known))) if restart_all else new
     diverged = rolled_back or have_diverged(before, outer.describe())
 
     def is_late(flight: PendingSync) -> bool:
-        if diverged or outer.states[flight.fragment].version != flight.version + 1:
+        is_next_version = outer.states[flight.fragment].version == flight.version + 1
+        if diverged or not is_next_version:
             return False
-        if flight.overdue:
+        if flight.overdue:  # the steps of a whole outage are at stake
             return True
         # If the delta was left out, the island has fallen behind. It gives up the few later steps too, and catches up.
         return flight.sent is not None and flight.slot in counted and not restart_all
 
     late = [i for i in changed if i in sent and is_late(sent[i])]
-    return StateChange(changed, late, diverged, outer.slot, outer.amendments, outer.rollbacks, tuple(counted))
+    return StateChange(
+        changed=changed,
+        late=late,
+        diverged=diverged,
+        slot=outer.slot,
+        amendments=outer.amendments,
+        rollbacks=outer.rollbacks,
+        counted=tuple(counted),
+        has_commits=outer.turn > 0,
+        has_new_anchors=bool(new),
+    )
 
 
 class CatchUp:
@@ -79,10 +103,13 @@ class CatchUp:
 
     A healed island always skips: its first step is slow, and the lag would otherwise delay every slot. An island whose
     checkpoint is current repeats its lost steps, unless that delays the others by more than ``LAG_S``.
+
+    Every rank's training thread has one. They all ask for the decision after the same step, and the gateway's time counts.
     """
 
     def __init__(self, late: bool = False, healed: bool = False) -> None:
         self.late = late
+        # An infinite step time makes a healed island skip after its first step.
         self.stepped = -math.inf if healed else None
         """Monotonic time of the last step."""
 
@@ -97,4 +124,5 @@ class CatchUp:
 
     @staticmethod
     def target(step: int, others: int, step_s: float) -> int:
+        """Return the step of the ``others`` if they would wait too long for this island, and otherwise ``step``."""
         return others if others > step and (others - step) * step_s > LAG_S else step

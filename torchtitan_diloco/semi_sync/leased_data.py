@@ -5,9 +5,10 @@ from typing import Any, Protocol, cast
 
 from torchtitan_diloco.data.reading.lease_walk import LeaseWalk, Spans
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.outer.state import OuterState
 from torchtitan_diloco.semi_sync.base import Setup
-from torchtitan_diloco.semi_sync.data_assignment import DataAssignment, SampleFeed
+from torchtitan_diloco.semi_sync.data_assignment import HEALED, DataAssignment, DataMove, SampleFeed, Sharing
 from torchtitan_diloco.semi_sync.lease_holder import LeaseHolder
 
 BARRIER_TERM = 4
@@ -26,28 +27,33 @@ class LeaseFeed(SampleFeed, Protocol):
 class Demand:
     """Estimates the inner steps that a decoupled island takes while every fragment commits once, from its deltas.
 
-    They exceed the sync interval if the hub skips intervals, and fall short of it on a slow island.
+    They exceed the sync interval if the hub skips intervals, and fall short of it on a slow island. Only the
+    gateway's training thread updates the estimate.
     """
 
     def __init__(self, fragments: int) -> None:
         self._fragments = fragments
-        self._latest: dict[
-            int, tuple[int, float]
-        ] = {}  # the turn and the estimate of each fragment's last delta
+        # The turn and the estimate of each fragment's last delta.
+        self._latest: dict[int, tuple[int, float]] = {}
 
     def update(self, fragment: int, steps: int, turn: int, interval: int) -> float:
         if fragment in self._latest:
             since, previous = self._latest[fragment]
             estimate = steps / max(1, (turn - since) / self._fragments)
         else:  # the delta covers only the slots so far
-            previous = estimate = min(interval, steps * self._fragments / (len(self._latest) + 1))
+            estimate = min(interval, steps * self._fragments / (len(self._latest) + 1))
+            previous = estimate
         self._latest[fragment] = turn, estimate
         # Limit the growth, because the first delta after an outage includes all the steps made during the outage.
         return min(estimate, 2 * max(1, previous))
 
 
 class LeasedData(DataAssignment):
-    """The leases that one island reads. The method's checkpoint holds their positions; the loader's does not."""
+    """The leases that one island reads. The method's checkpoint holds their positions; the loader's does not.
+
+    Every rank's training thread has one. The gateway chooses the spans to read from the outer state's lease table, and
+    broadcasts them. Progress on samples that the table gives to another island is discarded, so no sample is merged twice.
+    """
 
     is_leased = True
 
@@ -68,9 +74,37 @@ class LeasedData(DataAssignment):
             setup.island, config.num_islands, self._walk.layouts, feed.holds(), self._intervals * fragments
         )
         self._stops: dict[str, int] = {}
-        self._taken, self._per_step = self._walk.taken, 0  # samples
+        self._taken = self._walk.taken  # samples read, as of the last call of ``stepped``
+        self._per_step = 0  # samples
+
+    @property
+    def sharing(self) -> Sharing:
+        return Sharing.LEASES
 
     # ---- following the table -----------------------------------------------------------------------------------------
+
+    def move(
+        self, move: DataMove, outer: OuterState | None, present: Collection[int], *, has_open_slots: bool
+    ) -> bool:
+        self.meet(present)
+        if outer:
+            self.moved_to(outer)
+        if move is DataMove.REREAD:
+            self.reread(outer, HEALED.format(self._island), has_open_slots=has_open_slots)
+            return True
+        if move is DataMove.GIVE_UP:
+            return False
+        return self.follow(outer)
+
+    def after_slot(self, outer: OuterState | None, outcome: Outcome, *, discarded: bool) -> bool:
+        self._skip_if_failed(outer, outcome, discarded=discarded)
+        if outcome.status == "committed":  # nothing else changes the table
+            return self.follow(outer)
+        return True
+
+    def may_send_ahead(self, outer: OuterState | None) -> bool:
+        # Claimed samples are checked against the table, which the pending slots may change.
+        return bool(self._group.broadcast(outer and self.is_secure(outer)))
 
     def meet(self, present: Collection[int]) -> None:
         self._holder.meet(present)
@@ -108,7 +142,9 @@ class LeasedData(DataAssignment):
             self._apply(outer, self._spans() | {name: (end, end) for name, end in kept.items()})
 
     def _apply(self, outer: OuterState | None, spans: Spans | None) -> bool:
-        if (spans := self._group.broadcast(spans)) is None:
+        """Read the gateway's ``spans`` on all ranks. Return False, and change nothing, if they are None."""
+        spans = self._group.broadcast(spans)
+        if spans is None:
             return False
         self._assign_spans(spans)
         self.stepped(outer)
@@ -134,7 +170,9 @@ class LeasedData(DataAssignment):
         return self._holder.uncommitted(outer.leases, self._walk.positions())
 
     def stepped(self, outer: OuterState | None) -> None:
-        self._per_step, self._taken = self._walk.taken - self._taken or self._per_step, self._walk.taken
+        read = self._walk.taken - self._taken
+        self._per_step = read or self._per_step  # a new assignment also calls this, without a step
+        self._taken = self._walk.taken
         super().stepped(outer)
 
     def header(
@@ -142,6 +180,7 @@ class LeasedData(DataAssignment):
     ) -> dict[str, Any]:
         if self._demand is not None:
             interval = max(1, round(self._demand.update(fragment, steps, outer.turn, interval)))
+        # Ask for the samples of one term of the leases, so that the reserve lasts through an outage of that length.
         samples = self._per_step * interval * self._intervals
         wanted = {source: share * samples for source, share in self._walk.shares().items()}
         request = self._holder.request(outer, self._spans(), wanted)
@@ -153,9 +192,9 @@ class LeasedData(DataAssignment):
     # ---- checkpoints -----------------------------------------------------------------------------------------------
 
     def state(self) -> dict[str, Any]:
-        leases = {"spans": self._spans(), "per_step": self._per_step, **self._holder.state()}
-        # A list keeps the order of reading.
-        return super().state() | {"leases": leases | {"spans": list(leases["spans"].items())}}
+        spans = list(self._spans().items())  # a list keeps the order of reading
+        leases = {"spans": spans, "per_step": self._per_step, **self._holder.state()}
+        return super().state() | {"leases": leases}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load the result of ``state``. If the checkpoint has no leases, the run switches to them at the next join."""

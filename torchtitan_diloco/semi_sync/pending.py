@@ -36,10 +36,14 @@ class OverdueSnapshot:
 class PendingSync:
     """A slot that this island has sent and not yet applied.
 
+    Every rank has its own copy, in the training thread. On the gateway, the data path writes ``finite`` and ``report``
+    until ``offered`` is done. The other ranks learn ``finite`` with the outcome.
+
     Attributes:
         apply_at: The inner step after which the result is applied.
         version: Version of the anchor that the delta is based on.
         stall_s: Time that training was blocked on this slot.
+        finite: Whether the delta and its moments have only finite values.
         landed: Whether the slot was committed but not applied when the island stopped.
         overdue: Set once training continues without the result.
         offered: On the gateway, completes when the transport has the payload and ``finite`` is known.

@@ -14,7 +14,11 @@ from torchtitan_diloco.outer.state import OuterState
 
 
 class RollbackRequests:
-    """The requests beside ``island_folder``, which is None if the island has no folder. Methods raise UserError."""
+    """The requests beside ``island_folder``, which is None if the island has no folder. Methods raise UserError.
+
+    A request is pending until the outer state has its generation, so it applies once however often the island restarts.
+    ``load`` runs in the thread of a join. This class changes only the outer state; ``Entry._roll_back`` resets the rest.
+    """
 
     def __init__(self, island_folder: Path | None) -> None:
         self._run = island_folder and run_folder_of(island_folder)
@@ -30,7 +34,8 @@ class RollbackRequests:
 
         The island then resumes from its checkpoint as if the later ones had never existed.
         """
-        if (request := self._pending(state)) is None or step > request.step:
+        request = self._pending(state)
+        if request is None or step > request.step:
             return
         mine = state.describe()
         if all(mine[key] == request.outer[key] for key in ("slot", "fragments", "positions")):
@@ -41,7 +46,8 @@ class RollbackRequests:
         if (request := self._pending(state)) is None:
             return False
         storage = state.storage
-        storage.before_replace(request.outer)
+        storage.before_replace(request.outer)  # stores the discarded state; see ``forks``
+        # Make room first, so that the gateway does not hold two outer states in memory.
         for fragment in state.states:
             storage.offload(fragment)
         try:

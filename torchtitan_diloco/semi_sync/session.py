@@ -10,6 +10,8 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any
 
+import torch
+
 from torchtitan_diloco.errors import Absent, Resumable
 from torchtitan_diloco.exchange.gloo.membership_file import MembershipFile
 from torchtitan_diloco.exchange.hub_client.transport import HubTransport
@@ -46,7 +48,11 @@ Loaded = tuple[Joined, StateChange]
 
 
 class Session:
-    """No method is a collective: each returns a value that the outer loop broadcasts or acts on.
+    """The island's membership in the run, on the gateway.
+
+    No method is a collective: each returns a value that the outer loop broadcasts or acts on. The methods that block
+    run in a background thread (``start``). They may overwrite the outer state, since the training thread only polls
+    meanwhile. Each membership has a transport and an incarnation of its own, so peers can ignore an earlier one's messages.
 
     Attributes:
         outer: None until the state is restored or bootstrapped.
@@ -65,7 +71,7 @@ class Session:
         self.outer: OuterState | None = None
         self.transport: Transport | None = None
         self.restored_standing = 0  # of the checkpoint that this job has loaded
-        self.rejoins = -1
+        self.rejoins = -1  # the first join makes it 0
         self.requests = RollbackRequests(setup.trace.folder)
         self._is_rejoining = False
         self._watch = MergeWatch(setup.trace, setup.drain, account)
@@ -78,6 +84,16 @@ class Session:
     def adopt(self, state: OuterState) -> None:
         self.outer = state
 
+    def restore(
+        self, empty: OuterState, description: Mapping[str, Any], tensors: dict[str, torch.Tensor]
+    ) -> None:
+        """Load the gateway's part of a checkpoint, with ``empty`` as the new outer state. Raises ValueError."""
+        self.adopt(empty)
+        self.state.restore(description["outer"], tensors)
+        self.restored_standing = self.state.standing
+        self.wire.restore(tensors)
+        self.guard.restore(description["own"].get("guard"))
+
     # ---- joining and healing ---------------------------------------------------------------------------------------
 
     def enter(self, clock: SlotClock, step: int, finished: bool) -> Joined:
@@ -85,23 +101,46 @@ class Session:
         was_member = False
         while True:
             if self.requests.load(self.state):
+                # The island offers the rollback's target to the run, as of the target's last slot.
                 step = clock.amended(self.state.amendments).due(self.state.slot - 1)
                 finished = False
                 was_member = self._is_rejoining
             try:
-                return self._join(clock.amended(self.state.amendments), step, finished, was_member)
-            except LineageSuperseded as reason:
+                return self._join(
+                    clock.amended(self.state.amendments), step, finished=finished, was_member=was_member
+                )
+            except LineageSuperseded as reason:  # the run has changed its history during the join
                 self.disconnect(str(reason))
 
-    def _join(self, clock: SlotClock, step: int, finished: bool, was_member: bool) -> Joined:
+    def _join(self, clock: SlotClock, step: int, *, finished: bool, was_member: bool) -> Joined:
         setup = self._setup
         self.transport = setup.make_transport(self.wire.merge)
         self.transport.awake = setup.group.awake
         self.rejoins += 1
         if self.rejoins and setup.drain.reason:  # the request to stop went to the previous transport
             self.transport.stop()
+        hello = self._hello(clock, step, finished=finished, was_member=was_member)
+        began = time.monotonic()
+        try:
+            joined = self.transport.join(hello, self.state)
+        except Resumable as reason:
+            has_waited = not setup.drain.reason or time.monotonic() - began > LONG_WAIT_S
+            # A hub raises its own alerts about absent sites.
+            if has_waited and not finished and not isinstance(self.transport, HubTransport):
+                setup.trace.alert(NOT_JOINED, f"its job could not join the run: {reason}")
+            raise
+        if isinstance(self.transport, HubTransport):
+            # The hub decides on the members from now on, so a list from an earlier job over gloo would go stale.
+            MembershipFile(setup.trace.folder).clear()
+        if hello.lost_checkpoints:
+            self._require_latest_model(hello.lost_checkpoints)
+        self.guard.check_support(joined.guarded)
+        return replace(joined, new_member=True)
+
+    def _hello(self, clock: SlotClock, step: int, *, finished: bool, was_member: bool) -> Hello:
+        setup = self._setup
         tape = setup.config.decoupled.replay
-        hello = Hello(
+        return Hello(
             island=setup.island,
             incarnation=f"{setup.incarnation}{'+' * self.rejoins}",
             started=setup.started,
@@ -126,21 +165,6 @@ class Session:
             lost_checkpoints="" if self.state.slot else setup.lost_checkpoints(),
             restored_standing=self.restored_standing,
         )
-        began = time.monotonic()
-        try:
-            joined = self.transport.join(hello, self.state)
-        except Resumable as reason:
-            has_waited = not setup.drain.reason or time.monotonic() - began > LONG_WAIT_S
-            # A hub raises its own alerts about absent sites.
-            if has_waited and not finished and not isinstance(self.transport, HubTransport):
-                setup.trace.alert(NOT_JOINED, f"its job could not join the run: {reason}")
-            raise
-        if isinstance(self.transport, HubTransport):
-            MembershipFile(setup.trace.folder).clear()
-        if hello.lost_checkpoints:
-            self._require_latest_model(hello.lost_checkpoints)
-        self.guard.check_support(joined.guarded)
-        return replace(joined, new_member=True)
 
     def _require_latest_model(self, error: str) -> None:
         """Raise Absent unless the hub's state has every slot that this island saw before it lost its checkpoints."""
@@ -186,6 +210,7 @@ class Session:
         try:
             joined = enter()
         except Resumable:
+            # In place, because other objects refer to this state.
             for field in fields(outer):
                 setattr(outer, field.name, getattr(before, field.name))
             raise
@@ -222,6 +247,7 @@ class Session:
         def poll() -> Loaded | None:
             if (joined := poll_join()) is None:
                 return None
+            # A member still gets the outcomes of its open slots. A new member gets none of its earlier ones.
             missed = math.inf if joined.new_member else outer.slot
             counted = self._account.reconcile(outer, joined.receipts, missed)
             return joined, find_change(outer, before, sent, restart_all, counted)

@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import wait
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 
@@ -15,14 +15,17 @@ from torchtitan_diloco.island.lifecycle.drain import Phase
 from torchtitan_diloco.outer.amendments import Changes
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.outer.digest import is_finite
+from torchtitan_diloco.outer.fragments import Fragment
 from torchtitan_diloco.outer.merge.weighted_mean import Merged
 from torchtitan_diloco.outer.outcome import IDLE, Failure
+from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.sharded import map_parts
 from torchtitan_diloco.outer.state import OuterStepResult
 from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.compression import Compressor
 from torchtitan_diloco.semi_sync.counters import WorkCounters
 from torchtitan_diloco.semi_sync.data_assignment import DataAssignment
-from torchtitan_diloco.semi_sync.guard import round_fields
+from torchtitan_diloco.semi_sync.guard import DeltaGuard, round_fields
 from torchtitan_diloco.semi_sync.pending import PendingSync, trace_round
 from torchtitan_diloco.semi_sync.session import POLL_S, Session
 from torchtitan_diloco.semi_sync.token_account import TokenAccount
@@ -33,8 +36,83 @@ logger = logging.getLogger(__name__)
 REJECTED = "was an outlier or not finite"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OutgoingDelta:
+    """A delta on its way to the transport. It runs on the gateway's data path, while the island may train on.
+
+    It holds what it needs of the outer state as of the send. It sets the ``finite`` and ``report`` of ``flight``, which
+    the training thread reads only once ``flight.offered`` is done.
+
+    Attributes:
+        delta, moments: Collect the ranks' shards of the delta and of the optimizer moments.
+        outer_step: Computes the new anchor from the merged delta.
+    """
+
+    flight: PendingSync
+    header: Header
+    anchor: torch.Tensor
+    delta: Callable[[], PseudoGradient]
+    moments: Mapping[str, Gather]
+    outer_step: Callable[[Merged], OuterStepResult]
+    wire: Compressor
+    guard: DeltaGuard
+    transport: Transport
+
+    def send(self) -> None:
+        flight = self.flight
+        payload = self._withhold() if flight.withheld else self._encode()
+        header = replace(self.header, finite=self.header.finite and flight.finite, guard=flight.report)
+        self.transport.offer(header, payload, self.outer_step)
+
+    def _encode(self) -> torch.Tensor:
+        flight = self.flight
+        index = flight.fragment
+        values = self.delta()
+        moments = {name: gathered(gather) for name, gather in self.moments.items()}
+        values.finite &= all(all(map_parts(is_finite, moment)) for moment in moments.values())
+        payload = self.wire.encode(index, flight.slot, values, **moments)
+        # The delta is computed while it is encoded, so its norm and finiteness are known only now.
+        flight.finite = values.finite
+        norm = math.sqrt(values.square)
+        flight.report = self.guard.report(
+            index, norm, self.header.steps, self.header.version, [self.anchor], flight.vouched
+        )
+        return payload if values.finite else self.wire.blank(index, flight.slot)
+
+    def _withhold(self) -> torch.Tensor:
+        flight = self.flight
+        # The other ranks send their shards in any case, so the gateway has to receive them.
+        self.delta()
+        for gather in self.moments.values():
+            gather()
+        flight.report = self.guard.report(flight.fragment, 0.0, 0, self.header.version, [self.anchor])
+        return self.wire.blank(flight.fragment, flight.slot)
+
+
+@dataclass(frozen=True, slots=True)
+class PrefetchingOuterStep:
+    """Takes the outer step in the transport's thread, and sends the result to the ranks before it is due.
+
+    The transport holds it until the slot ends, so it must not refer to the delta's buffers.
+    """
+
+    outer_step: Callable[[Merged], OuterStepResult]
+    path: DataPath
+    fragment: Fragment
+
+    def __call__(self, merged: Merged) -> OuterStepResult:
+        result = self.outer_step(merged)
+        for values in (result.anchor, *merged.moments.values()):
+            self.path.prefetch(self.fragment, values)
+        return result
+
+
 class StreamingGateway:
-    """Used from the training thread. No method is a collective."""
+    """Offers deltas and receives outcomes in the gateway's training thread. No method is a collective.
+
+    An outcome enters the error feedback, the outer state, the token account and the ledger in one call, so that no
+    checkpoint sees it in only some of them.
+    """
 
     def __init__(
         self, setup: Setup, session: Session, path: DataPath, data: DataAssignment, account: TokenAccount
@@ -68,7 +146,6 @@ class StreamingGateway:
         slot = flight.slot
         index = flight.fragment
         outer = self._session.state
-        wire = self._session.wire
         header = self._session.header(
             index, slot, counters, finite=True, asked=asked, **self._data.header(outer, interval=interval)
         )
@@ -78,46 +155,22 @@ class StreamingGateway:
             header = replace(header, steps=steps, tokens=0, finite=not steps)
         is_permanent = not (self._data.reassigns or flight.withheld)
         self._account.send(index, slot, header.tokens, header.positions if is_permanent else None)
-        transport = self.transport
-        outer_step = outer.outer_step(index, slot)
-        path = self._path
-        fragment = outer.fragments[index]
-        guard = self._session.guard
-        anchor = outer.states[index].anchor
-
-        def step_and_prefetch(merged: Merged) -> OuterStepResult:
-            """Runs in the transport's thread, so that the result reaches the ranks before it is due."""
-            result = outer_step(merged)
-            for values in (result.anchor, *merged.moments.values()):
-                path.prefetch(fragment, values)
-            return result
-
-        def encode() -> torch.Tensor:
-            values = delta()
-            if flight.withheld:
-                for gather in moments.values():
-                    gather()
-                flight.report = guard.report(index, 0.0, 0, header.version, [anchor])
-                return wire.blank(index, slot)
-            flat = {name: gathered(gather) for name, gather in moments.items()}
-            values.finite &= all(all(map_parts(is_finite, moment)) for moment in flat.values())
-            payload = wire.encode(index, slot, values, **flat)
-            flight.finite = values.finite
-            flight.report = guard.report(
-                index, math.sqrt(values.square), header.steps, header.version, [anchor], flight.vouched
-            )
-            return payload if values.finite else wire.blank(index, slot)
-
-        def send() -> None:
-            payload = encode()
-            transport.offer(
-                replace(header, finite=header.finite and flight.finite, guard=flight.report),
-                payload,
-                step_and_prefetch,
-            )
-
-        flight.resets = guard.resets
-        flight.version, flight.offered = header.version, path.submit(send)
+        outgoing = OutgoingDelta(
+            flight=flight,
+            header=header,
+            anchor=outer.states[index].anchor,
+            delta=delta,
+            moments=moments,
+            outer_step=PrefetchingOuterStep(
+                outer.outer_step(index, slot), self._path, outer.fragments[index]
+            ),
+            wire=self._session.wire,
+            guard=self._session.guard,
+            transport=self.transport,
+        )
+        flight.resets = self._session.guard.resets
+        flight.version = header.version
+        flight.offered = self._path.submit(outgoing.send)
 
     def poll(self, flight: PendingSync, patient: bool) -> Outcome | None:
         """See ``StreamingLoop.poll``."""
@@ -125,7 +178,7 @@ class StreamingGateway:
         index = flight.fragment
         if not wait([flight.offered], POLL_S).done:
             return None
-        flight.offered.result()
+        flight.offered.result()  # raises the data path's error
         cut_off = not patient and self.transport.is_cut_off
         try:
             if self._session.must_rejoin():
@@ -136,14 +189,23 @@ class StreamingGateway:
         if outcome is None:
             return Outcome(flight.slot, "open") if cut_off else None
         if outcome.status == "committed" and outer.states[index].version != flight.version:
+            # A heal has replaced the anchor from which this result was computed.
             outcome = replace(outcome, status="behind", reason="taken from another island meanwhile")
         if flight.withheld and outcome.failure is Failure.NO_FINITE_DELTA:
+            # ``offer`` has marked the withheld delta as not finite only to have its samples skipped.
             outcome = replace(outcome, reason=IDLE)
+        self._apply(flight, outcome)
+        # The outcome is broadcast, and the anchor reaches the ranks through the data path instead.
+        return replace(outcome, advance=None)
+
+    def _apply(self, flight: PendingSync, outcome: Outcome) -> None:
+        outer = self._session.state
+        index = flight.fragment
         committed = outcome.status == "committed"
         counted = committed and self._setup.island in outcome.participants
         # A fragment with a snapshot may keep its residual, and only the heal shows whether its delta was merged.
         if not (outcome.status == "behind" and flight.snapshot):
-            self._session.wire.settle(index, flight.slot, committed, counted)
+            self._session.wire.settle(index, flight.slot, committed=committed, counted=counted)
         parent = outer.lineage
         positions = outer.committed_positions()
         outcome.apply(outer, index)
@@ -156,7 +218,6 @@ class StreamingGateway:
                 parent, positions, outer, outcome, REJECTED if outcome.rejected or flight.withheld else ""
             )
         self.transport.publish(outer)
-        return replace(outcome, advance=None)
 
     def phase(self) -> Phase:
         """Called by signal handlers, also after the island has left."""
@@ -164,7 +225,7 @@ class StreamingGateway:
 
     def withdraw(self) -> None:
         if self._session.transport:
-            self._path.flush()
+            self._path.flush()  # an offer that is still being encoded would escape the withdrawal
             self.transport.withdraw()
 
     def record(self, flight: PendingSync, outcome: Outcome, stall_s: float) -> None:

@@ -10,16 +10,23 @@ from torchtitan_diloco.island.data_path import Gather
 from torchtitan_diloco.observe.tokens import Cause
 from torchtitan_diloco.outer.delta import PseudoGradient
 from torchtitan_diloco.semi_sync.base import Setup
+from torchtitan_diloco.semi_sync.entry_plan import Situation
+from torchtitan_diloco.semi_sync.gateway_calls import GatewayCalls
 from torchtitan_diloco.semi_sync.loss_guard import Verdict
 from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
 from torchtitan_diloco.semi_sync.pending import OverdueSnapshot, PendingSync
-from torchtitan_diloco.semi_sync.session import POLL_S
+from torchtitan_diloco.semi_sync.session import POLL_S, Session
 from torchtitan_diloco.semi_sync.skipped_steps import log_skipped_steps
 from torchtitan_diloco.semi_sync.streaming_gateway import StreamingGateway
 
 
 class StreamingLoop(OuterLoop):
-    """An outer loop whose slots overlap with training. Subclasses decide what is sent and when it is applied."""
+    """An outer loop whose slots overlap with training. Subclasses decide what is sent and when it is applied.
+
+    The training threads of all ranks make each call together, unless it says "Gateway only". A fragment has at most one
+    pending sync, and results are applied in slot order. Sending leaves the weights and the counters as they are, so the
+    fragment's next delta carries the progress of a slot that fails or is withdrawn.
+    """
 
     retry_s = POLL_S
 
@@ -29,6 +36,7 @@ class StreamingLoop(OuterLoop):
         """Whether results keep the steps that were trained since their sends."""
         parts = self.data_path, self.data, self.token_account
         self._gateway = StreamingGateway(setup, self.session, *parts) if self.session else None
+        self._gateway_calls = GatewayCalls(setup, self.session, self._gateway)
 
     @abstractmethod
     def apply_and_send(self, step: int, at_once: bool) -> int:
@@ -48,6 +56,7 @@ class StreamingLoop(OuterLoop):
         step = self._wait_for_shards(step)
         self.data.weigh(self.live_config.weights(self.next_slot))
         self.token_account.publish()
+        # A spent token budget ends the run, whichever step this island has reached.
         return max(step, self.clock.last_step) if self.budget and self.complete() else step
 
     def _wait_for_shards(self, step: int) -> int:
@@ -65,14 +74,15 @@ class StreamingLoop(OuterLoop):
 
     def is_due(self, flight: PendingSync, step: int) -> bool:
         """Return whether a result is due: at the latest when its fragment is sent again, even if H was amended."""
-        return flight.apply_at <= step or self.clock.reached(step) > flight.slot + len(self.fragments)
+        next_slot_of_fragment = flight.slot + len(self.fragments)
+        return flight.apply_at <= step or self.clock.reached(step) > next_slot_of_fragment
 
     def check_loss(self, step: int, slot: int, may_exit: bool = True, skips_to: int = 0) -> Verdict:
         """Also discard progress that is withheld at the end of the run, so that it cannot stay in the final weights."""
         verdict = super().check_loss(step, slot, may_exit, skips_to)
         # Every fragment has a final slot, and a discard loads the whole model.
         if verdict.action == "withhold" and step >= self.clock.last_step and any(self.counters.steps):
-            self._discard_progress("rejected")
+            self.progress_resets.discard_progress("rejected")
             self.data.discard(self.outer)
         return verdict
 
@@ -81,8 +91,7 @@ class StreamingLoop(OuterLoop):
         fragment = self.clock.fragment_of(slot)
         if self.withdrawn or any(flight.fragment == fragment for flight in self.flights):
             return False
-        # Claimed samples are checked against the table, which the pending slots may change.
-        if self.flights and self.data.is_leased and not self._ask(lambda s: self.data.is_secure(s.state)):
+        if self.flights and not self.data.may_send_ahead(self.outer):
             return False
         self.withdrawn = self.group.any(self.setup.drain.is_set(exchange=True))
         return not self.withdrawn
@@ -91,11 +100,11 @@ class StreamingLoop(OuterLoop):
         self, flight: PendingSync, delta: Callable[[], PseudoGradient], **moments: Gather
     ) -> None:
         """Write the slot's header now, and have the data path compute, encode and offer the delta. Gateway only."""
-        assert self._gateway is not None
+        gateway = self._gateway_calls.target
         asked = self.live_config.wanted(
-            flight.slot, self.clock, self.data.sources(), self._gateway.transport.lacking
+            flight.slot, self.clock, self.data.sources(), gateway.transport.lacking
         )
-        self._gateway.offer(flight, self.counters, asked, delta, moments, self.own_interval(flight.slot))
+        gateway.offer(flight, self.counters, asked, delta, moments, self.own_interval(flight.slot))
 
     def await_result(self, flight: PendingSync, at_once: bool) -> Outcome:
         """Wait for a slot's outcome. During an outage it is "open", unless training cannot or need not continue."""
@@ -109,8 +118,7 @@ class StreamingLoop(OuterLoop):
 
         Unless ``patient``, return an "open" outcome immediately when the transport is cut off.
         """
-        assert self._gateway is not None
-        return self._gateway.poll(flight, patient)
+        return self._gateway_calls.target.poll(flight, patient)
 
     def snapshot_overdue(self, step: int, remind_s: float) -> None:
         """Keep training while the results due after ``step`` are unreachable (``Transport.is_cut_off``).
@@ -118,8 +126,9 @@ class StreamingLoop(OuterLoop):
         Their fragments are not sent again until the results arrive. The progress since the snapshot is then added on top.
         """
         due = [flight for flight in self.flights if self.is_due(flight, step)]
-        for flight in (flight for flight in due if flight.overdue is None):
-            flight.overdue = flight.sent or self._snapshot(flight.fragment)
+        for flight in due:
+            if flight.overdue is None:
+                flight.overdue = flight.sent or self._snapshot(flight.fragment)
         if self._gateway:
             self._gateway.warn_of_outage([flight.slot for flight in due], remind_s)
 
@@ -139,54 +148,85 @@ class StreamingLoop(OuterLoop):
         self.counters.add(index, -overdue.steps, -overdue.tokens)
 
     def settle(self, outcome: Outcome, step: int, began: float) -> int:
-        """Finalize the oldest pending sync on all ranks. Return the step to continue from."""
+        """Finalize the oldest pending sync on all ranks. Return the step to continue from.
+
+        Args:
+            outcome: The outcome of its slot, which the gateway has already applied to the outer state.
+            step: The island's last inner step.
+            began: The monotonic time at which the island began to wait for the outcome.
+        """
         flight = self.flights.pop(0)
-        index = flight.fragment
-        failed = outcome.status == "failed" and self.counters.steps[index] > 0 and not flight.withheld
+        # Only a slot that had work to merge counts towards semi_sync.max_failed_slots.
+        had_work = self.counters.steps[flight.fragment] > 0 and not flight.withheld
         rejected = self._is_rejected(outcome)
         if outcome.status == "committed":
-            self.take_over(flight)
-            if flight.withheld:
-                self.loss_guard.miss_slot()
-                self.count_lost("rejected", [index])
-            elif flight.finite and not rejected:
-                self.count_lost(self._cause_of_loss(flight, outcome), [index])
-            if outcome.needs_checkpoint:
-                self.setup.request_checkpoint()
-            if outcome.asked or self.budget:
-                self._follow(self._ask(lambda session: session.state.amendments), self._merged_tokens())
-            if flight.overdue and self.is_final(flight) and self.counters.steps[index]:
-                # The budget has ended the run at a slot that the island trained past during an outage.
-                self.begin_at_anchor(index)
-                self.count_lost("run_ended", [index])
+            self._apply_commit(flight, outcome)
         elif outcome.status == "behind":
-            rejoins = self.session.rejoins if self.session else None
-            rollbacks = self.rollbacks
-            step = self._load_state(self._heal, step, [flight])
-            if self.session:
-                self.session.abandon(flight)
-            if self.rollbacks != rollbacks:  # the slot belongs to the discarded history
+            step = self._heal_and_retry(flight, step)
+            if self.entry.situation is Situation.ROLLED_BACK:  # the slot belongs to the discarded history
                 return step
-            self.count_lost("stale")
-            if self._ask(lambda session: session.state.slot <= flight.slot and session.rejoins == rejoins):
-                # The island that is ahead has not published this slot yet, or has left: retry.
-                time.sleep(self.retry_s)
-                self.check_loss(step, flight.slot)  # the weights may have trained on since the first send
-                self.send(flight.slot)
         elif outcome.status == "withdrawn":
             self.withdrawn = True
             self.next_slot = min(self.next_slot, flight.slot)
             self.snapshots.withdraw(flight)
-        discarded = outcome.status in ("committed", "failed") and not flight.finite
-        if discarded:
+        non_finite = outcome.status in ("committed", "failed") and not flight.finite
+        if non_finite:
             self.reset_non_finite()
-        self._reassign_shards(outcome, discarded or rejected)
-        if self._gateway and outcome.status != "withdrawn" and not flight.landed:
-            self._gateway.record(flight, outcome, flight.stall_s + time.monotonic() - began)
+        self._move_data(outcome, discarded=non_finite or rejected)
+        # A withdrawn slot has no result yet, and the previous job has recorded a landed one.
+        if outcome.status != "withdrawn" and not flight.landed:
+            self._record_round(flight, outcome, flight.stall_s + time.monotonic() - began)
+        # Both of these can end the job, so they follow the record.
         if rejected:
             self.reset_rejected()
-        self.failure_limit.record(failed, outcome.reason)
+        self.failure_limit.record(failed=had_work and outcome.status == "failed", reason=outcome.reason)
         return step
+
+    def _apply_commit(self, flight: PendingSync, outcome: Outcome) -> None:
+        index = flight.fragment
+        self.take_over(flight)
+        if flight.withheld:
+            self.loss_guard.miss_slot()
+            self.count_lost("rejected", [index])
+        elif flight.finite and not self._is_rejected(outcome):  # otherwise the reset counts the tokens
+            self.count_lost(self._cause_of_loss(flight, outcome), [index])
+        if outcome.needs_checkpoint:
+            self.setup.request_checkpoint()
+        if outcome.asked or self.budget:
+            amendments = self.session_calls.ask(lambda session: session.state.amendments)
+            self.follow_run(amendments, self.tokens_of_run())
+        if flight.overdue and self.is_final(flight) and self.counters.steps[index]:
+            # The budget has ended the run at a slot that the island trained past during an outage.
+            self.begin_at_anchor(index)
+            self.count_lost("run_ended", [index])
+
+    def _heal_and_retry(self, flight: PendingSync, step: int) -> int:
+        """Heal, and send the slot again if it is still open. Return the step to continue from."""
+        rejoins = self.session.rejoins if self.session else None
+
+        def is_still_open(session: Session) -> bool:
+            # A new member continues at the run's next slot anyway.
+            return session.state.slot <= flight.slot and session.rejoins == rejoins
+
+        step = self.entry.heal(step, settled=[flight])
+        self._abandon_feedback(flight)
+        if self.entry.situation is Situation.ROLLED_BACK:
+            return step
+        self.count_lost("stale")
+        if self.session_calls.ask(is_still_open):
+            # The island that is ahead has not published this slot yet, or has left.
+            time.sleep(self.retry_s)
+            self.check_loss(step, flight.slot)  # the weights may have trained on since the first send
+            self.send(flight.slot)
+        return step
+
+    def _abandon_feedback(self, flight: PendingSync) -> None:
+        if self.session:
+            self.session.abandon(flight)
+
+    def _record_round(self, flight: PendingSync, outcome: Outcome, stall_s: float) -> None:
+        if self._gateway:
+            self._gateway.record(flight, outcome, stall_s)
 
     def _cause_of_loss(self, flight: PendingSync, outcome: Outcome) -> Cause:
         """Name the reason for any tokens that a committed slot has neither merged nor left in the weights."""
@@ -199,23 +239,29 @@ class StreamingLoop(OuterLoop):
     def _is_rejected(self, outcome: Outcome) -> bool:
         return outcome.status in ("committed", "failed") and self.setup.island in outcome.rejected
 
-    def _reassign_shards(self, outcome: Outcome, discarded: bool) -> None:
-        """``discarded`` means that the island dropped non-finite or rejected weights in this slot."""
-        if discarded and outcome.status == "failed" and (self.data.reassigns or self.data.is_leased):
-            self.data.discard(self.outer)
-        if self.data.reassigns:
-            self.data.settle(self.outer, outcome)
-        elif self.data.is_leased and outcome.status == "committed":
-            self._follow_leases()
+    def _move_data(self, outcome: Outcome, *, discarded: bool) -> None:
+        owns_samples = self.data.after_slot(self.outer, outcome, discarded=discarded)
+        if not owns_samples:
+            self.progress_resets.after_lost_lease()
 
     def pause(self) -> None:
-        """Withdraw uncommitted slots before a checkpoint; they are sent again after the restart.
+        """Resolve the deltas in flight at the walltime or on a signal. The island then leaves and saves a checkpoint.
 
-        A slot that commits anyway is applied at its usual step, so that the restart does not change the result.
+        The gateway asks to withdraw each open slot, and waits for its outcome:
+
+        - Withdrawn: the delta's progress stays in the saved weights. The next job sends the slot again, unless the other
+          islands have committed the fragment meanwhile. Their anchor then replaces that progress.
+        - Committed all the same: the sync has *landed*. The checkpoint holds the new anchor, and the next job applies it
+          at the usual step, so that the restart does not change the result. A due or unusual result is applied now.
+        - Failed: the progress stays for the fragment's next slot, as it always does.
+
+        With ``semi_sync.apply = "rebase"``, the checkpoint also holds the landed and withdrawn fragments as they were
+        sent. An unreachable hub may have merged even a withdrawn delta, and the later steps then go on top of its result.
         """
         step = self.setup.trace.step
-        # A periodic checkpoint of this step lacks the results and the snapshots, without which the later steps are lost.
-        self.taken += self.rebases and bool(self.flights or self.snapshots.withdrawn)
+        if self.rebases and (self.flights or self.snapshots.withdrawn):
+            # A periodic checkpoint of this step lacks the results and the snapshots, and would lose the later steps.
+            self.mark_checkpoint_outdated()
         for flight in [flight for flight in self.flights if not flight.landed]:
             self.flights.sort(key=lambda each: each.landed)  # ``settle`` takes the first
             if self._gateway:
@@ -223,17 +269,17 @@ class StreamingLoop(OuterLoop):
             outcome = self._outcome(flight)
             if outcome.status == "behind":  # heal after the restart
                 outcome = replace(outcome, status="withdrawn")
-                if self.session:
-                    self.session.abandon(flight)
+                self._abandon_feedback(flight)
             if self._can_land(flight, outcome, step):
-                if self._gateway:
-                    self._gateway.record(flight, outcome, flight.stall_s)
+                self._record_round(flight, outcome, flight.stall_s)
                 flight.landed = True
             else:
                 self.settle(outcome, step, time.monotonic())
         self.flights.sort(key=lambda each: each.slot)
-        # The next job may send before it has a batch. A reset outdates a periodic checkpoint of this step.
-        self.taken += self.check_loss(step, self.next_slot, may_exit=False).is_rejected
+        # Judge the loss now, because the next job may send before it has a batch.
+        verdict = self.check_loss(step, self.next_slot, may_exit=False)
+        if verdict.is_rejected:
+            self.mark_checkpoint_outdated()
         self.snapshots.store(self.flights)
         self.count_lost("overwrite", [flight.fragment for flight in self.flights])
 
@@ -246,13 +292,16 @@ class StreamingLoop(OuterLoop):
         return flight.finite and not self._is_rejected(outcome)
 
     def _outcome(self, flight: PendingSync, patient: bool = True) -> Outcome:
-        gateway = self._gateway
+        """Wait for the outcome on all ranks, which also learn whether the gateway has found the delta finite."""
+        calls = self._gateway_calls
 
         def poll() -> tuple[Outcome, bool] | None:
             outcome = self.poll(flight, patient)
             return None if outcome is None else (outcome, flight.finite)
 
-        outcome, flight.finite = self._wait(
-            poll, gateway.phase if gateway else "offer", lambda _: gateway.withdraw() if gateway else None
+        outcome, flight.finite = calls.wait(
+            poll,
+            phase=self._gateway.phase if self._gateway else "offer",
+            on_drain=lambda _: calls.target.withdraw(),
         )
         return outcome

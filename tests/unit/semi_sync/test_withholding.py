@@ -12,7 +12,9 @@ from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import Resumable
 from torchtitan_diloco.exchange.transport import Outcome
 from torchtitan_diloco.observe.tape import read_tape
+from torchtitan_diloco.semi_sync.entry import Entry
 from torchtitan_diloco.semi_sync.methods.diloco import DiLoCo
+from torchtitan_diloco.semi_sync.resets import Resets
 
 METHODS = ("diloco", "decoupled")
 
@@ -98,13 +100,13 @@ def test_progress_that_awaits_a_verdict_at_the_end_of_the_run_is_merged(fleet_of
 
 def test_the_final_slots_of_a_probation_load_the_anchors_once(fleet_of, monkeypatch):
     steps = []
-    discard = DiLoCo._discard_progress
+    discard = Resets.discard_progress
 
     def counted(self, cause):
-        steps.append(self.setup.trace.step)
+        steps.append(self._loop.setup.trace.step)
         discard(self, cause)
 
-    monkeypatch.setattr(DiLoCo, "_discard_progress", counted)
+    monkeypatch.setattr(Resets, "discard_progress", counted)
     fleet = fleet_of("diloco", [Scripted(0, range(21, 40), fragments=4)], 32, fragments=4)
     assert fleet.run() == ["done"] and steps.count(32) == 1
 
@@ -217,7 +219,7 @@ def test_a_slot_that_is_sent_again_after_a_heal_is_judged_again(fleet_of, monkey
 
     monkeypatch.setattr(DiLoCo, "send", recording)
     monkeypatch.setattr(DiLoCo, "await_result", behind_once)
-    monkeypatch.setattr(DiLoCo, "_load_state", unless_healing(DiLoCo._load_state))
+    monkeypatch.setattr(Entry, "load", unless_healing(Entry.load))
     monkeypatch.setattr(DiLoCo, "pause", lambda self: None)
     fleet.run()
     assert sends == [(0, False), (1, False), (1, is_withheld)]

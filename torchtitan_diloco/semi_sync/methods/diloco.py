@@ -1,6 +1,6 @@
 """DiLoCo (arXiv 2311.08105, Algorithm 1) and Streaming DiLoCo (arXiv 2501.18512).
 
-Fault tolerance lives in ``streaming_loop`` and ``outer_loop``.
+Fault tolerance lives in ``streaming_loop`` (outages and stops) and ``entry`` (joins, heals and rollbacks).
 """
 
 import time
@@ -27,6 +27,12 @@ class DiLoCo(StreamingLoop):
     That discards the steps since the send. With ``semi_sync.apply = "rebase"`` they stay, for the next delta::
 
         local  = alpha * sent + (1 - alpha) * anchor + (local - sent)
+
+    The training threads of all ranks make each call together. A subclass that overrides a method must therefore take the
+    same path on every rank. ``outer``, which has the anchors, is None except on the gateway.
+
+    Args:
+        setup: The settings, the model's parameters and the island's connections.
     """
 
     def after_inner_step(self, step: int, tokens: int) -> int:
@@ -48,7 +54,7 @@ class DiLoCo(StreamingLoop):
                     break  # the slot waits while the island trains on
                 self.send(self.next_slot)
             self.next_slot += 1
-            step = self.apply(step, at_once)
+            step = self.apply(step, at_once)  # without overlap, the result is due at once
         return step
 
     def apply(self, step: int, at_once: bool = False) -> int:
@@ -73,7 +79,7 @@ class DiLoCo(StreamingLoop):
         began = time.monotonic()
         index = self.clock.fragment_of(slot)
         fragment = self.fragments[index]
-        flight = PendingSync(slot, index, self.clock.due(slot) + self.setup.config.overlap)
+        flight = PendingSync(slot, index, apply_at=self.clock.due(slot) + self.setup.config.overlap)
         verdict = self.loss_guard.verdict
         flight.withheld = verdict.action != "send"
         flight.vouched = verdict.vouched
@@ -84,12 +90,17 @@ class DiLoCo(StreamingLoop):
             local = self.data_path.capture(fragment)
         moments = self.moments.capture(index, slot)
         self.flights.append(flight)
-        self.flights.sort(key=lambda f: f.slot)
+        self.flights.sort(key=lambda f: f.slot)  # a slot that is sent again precedes the later ones
         if self.setup.dump_sends and (values := self.parameters.present(fragment)):
             self._dump(f"slot-{slot:06d}", [(index, whole(values))])
         if self.outer is not None:
             state = self.outer.states[index]
-            self.offer_delta(flight, lambda: PseudoGradient(fragment, state.anchor, local()), **moments)
+
+            def pseudo_gradient() -> PseudoGradient:
+                """Collect the ranks' shards. ``OutgoingDelta`` calls this on the data path."""
+                return PseudoGradient(fragment, state.anchor, local())
+
+            self.offer_delta(flight, pseudo_gradient, **moments)
         flight.stall_s = time.monotonic() - began
 
     def take_over(self, flight: PendingSync) -> None:

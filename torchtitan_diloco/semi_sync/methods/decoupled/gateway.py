@@ -109,13 +109,17 @@ class Content:
 
 
 class Gateway:
-    """Tracks each fragment's base version and pending submission. Used from the training thread.
+    """Tracks each fragment's base version and pending submission. It lasts for one membership.
+
+    The thread of the join builds it. Then it runs in the gateway's training thread, except for ``_submit`` and
+    ``_submit_empty`` on the data path, and ``_prefetch`` in the follower's thread.
 
     It reads the loop's clock, counters and data, and updates its token account and ledger. It never touches the model or
     starts a collective: whatever all ranks must do goes into the ``Plan``.
     """
 
     gated = False
+    """Whether results are held back until a replay allows them."""
 
     def __init__(self, loop: OuterLoop, transport: DecoupledTransport, step: int) -> None:
         assert loop.session is not None
@@ -136,7 +140,8 @@ class Gateway:
         self._step_time = UsualDuration()
         self._stall_s = 0.0
         self._reported = time.monotonic()
-        self._stopping = self._cut_off = False
+        self._stopping = False
+        self._cut_off = False
         self._waiting: Waiting | None = None  # while the island waits instead of passing the token budget
         self._dropped = False  # the hub has dropped a stale delta since the last plan
         self._rejected = False  # or an outlier
@@ -147,8 +152,11 @@ class Gateway:
             self._write_ledger(replayed)
             if loop.setup.island in replayed.takers:
                 self._trace(replayed, replayed.outcome)
-        prefetch = lambda index, anchor: loop.data_path.prefetch(loop.fragments[index], anchor, wait=True)
-        self.follower = transport.follow(self.outer, self.gated, prefetch)
+        self.follower = transport.follow(self.outer, self.gated, self._prefetch)
+
+    def _prefetch(self, index: int, anchor: torch.Tensor) -> None:
+        """Send a new anchor to the ranks before the turn that applies it."""
+        self.loop.data_path.prefetch(self.loop.fragments[index], anchor, wait=True)
 
     @property
     def outer(self) -> OuterState:
@@ -180,7 +188,7 @@ class Gateway:
         self._report_step(step)
         is_blocked = step >= self.loop.clock.last_step or self._waiting is not None
         view = self.follower.take(POLL_S if is_blocked and not self.gated else 0.0)
-        averaged = self._averaged_in(view.state)
+        averaged = self._averaged_in(view.state)  # before the old state is replaced
         changed = self._adopt(view, step)
         self._report_wait(is_blocked)
         plan = Plan(
@@ -259,7 +267,8 @@ class Gateway:
         slot = self.outer.slot
         if not loop.has_trained_enough() or self._withholds() or slot >= clock.reached(step):
             return False
-        return {clock.fragment_of(each) for each in view.open if each >= slot} <= {*self._sent, *send}
+        wanted = {clock.fragment_of(each) for each in view.open if each >= slot}
+        return wanted <= {*self._sent, *send}
 
     def _withholds(self) -> bool:
         return self.loop.loss_guard.verdict.action != "send"
@@ -278,10 +287,13 @@ class Gateway:
 
     def _abandon(self) -> dict[str, int]:
         """Give up the progress that is too stale. Return the data positions of the deltas that can still be merged."""
-        self._dropped, positions = False, dict[str, int]()
+        self._dropped = False
+        positions: dict[str, int] = {}
         for index, sent in self._sent.items():
             sent.abandoned = self._is_expired(sent.header.version, index)
-            for name, end in ({} if sent.abandoned else sent.header.positions).items():
+            if sent.abandoned:
+                continue
+            for name, end in sent.header.positions.items():
                 positions[name] = max(end, positions.get(name, 0))
         return positions
 
@@ -307,9 +319,9 @@ class Gateway:
         """Return the first slot that could merge a fragment's unsent progress."""
         count = len(self.loop.fragments)
         sent = self._sent.get(index)
-        return max(
-            self.outer.slot + (index - self.outer.slot) % count, sent.header.slot + count if sent else 0
-        )
+        next_of_fragment = self.outer.slot + (index - self.outer.slot) % count
+        after_outstanding = sent.header.slot + count if sent else 0
+        return max(next_of_fragment, after_outstanding)
 
     def amendments_for(self, slot: int) -> dict[str, Changes]:
         return self.loop.live_config.wanted(
@@ -367,6 +379,7 @@ class Gateway:
         )
         if delta is None:
             header = replace(header, steps=0, tokens=0)
+        # The following steps build on this delta, so they are on time for the version that merges it.
         self._bases[index] = state.version + 1
         self._forecast.sent(index, state.version)
         sent = Sent(
@@ -385,7 +398,8 @@ class Gateway:
             submit = partial(self._submit, sent, content, earlier)
         loop.token_account.send(index, slot, header.tokens)
         self._uplink.begin(slot)
-        self._sent[index], sent.submitted = sent, loop.data_path.submit(submit)
+        sent.submitted = loop.data_path.submit(submit)
+        self._sent[index] = sent
         counts = {"base": header.version, "steps": header.steps, "tokens": header.tokens}
         self.tape.write("send", step, fragment=index, **counts, asked=header.asked)
 
@@ -399,7 +413,7 @@ class Gateway:
         index = sent.header.fragment
         slot = sent.header.slot
         if earlier:
-            wire.settle(index, earlier.header.slot, False, not earlier.abandoned)
+            wire.settle(index, earlier.header.slot, committed=False, counted=not earlier.abandoned)
         values = content.delta()
         assert values.spare is not None
         norm = guard.norm_of([values.spare])
@@ -414,7 +428,7 @@ class Gateway:
         if slot < self.loop.clock.slots:
             self.transport.submit(replace(sent.header, guard=sent.report), payload)
         if self._stopping:  # free the error feedback, which the next incarnation computes again
-            wire.settle(index, slot, False, False)
+            wire.settle(index, slot, committed=False, counted=False)
 
     def _submit_empty(self, header: Header) -> None:
         if header.slot < self.loop.clock.slots:
@@ -429,7 +443,7 @@ class Gateway:
                 "send", step, fragment=index, base=self._bases[index], steps=0, tokens=0, asked={}
             )
         else:
-            self.send(index, None, True, step)
+            self.send(index, None, finite=True, step=step)
 
     def restart(self, index: int) -> None:
         """Record that a fragment was overwritten with its anchor."""
@@ -448,18 +462,29 @@ class Gateway:
         deltas = [SavedDelta(h.fragment, h.version, h.steps, h.tokens, h.slot, in_flight=True) for h in sent]
         for i, state in enumerate(self.outer.states):
             number = self.number(i) if can_send and self.number(i) < loop.clock.slots else None
-            deltas.append(
-                SavedDelta(
-                    i,
-                    min(self._bases[i], state.version),
-                    loop.counters.steps[i],
-                    loop.counters.tokens[i],
-                    number,
-                )
-            )
-            if number is not None and loop.counters.steps[i]:
-                loop.token_account.send(i, number, loop.counters.tokens[i])
+            base = min(self._bases[i], state.version)
+            unsent = SavedDelta(i, base, loop.counters.steps[i], loop.counters.tokens[i], number)
+            deltas.append(unsent)
+            # The checkpoint precedes the upload, and its account must already expect the receipt.
+            if number is not None and unsent.steps:
+                loop.token_account.send(i, number, unsent.tokens)
         return [delta for delta in deltas if delta.steps]
+
+    def poll_uploads(self, began: float, give_up_at: float) -> bool | None:
+        """Return True once a stopping island's uploads have ended, or at ``give_up_at`` (epoch seconds); else None."""
+        has_ended = self.transport.await_uploads(began, POLL_S)
+        if not has_ended and time.time() < give_up_at:
+            return None
+        if count := len(self.transport.uploading()):
+            logger.warning("%d deltas did not reach the hub; they are sent when this island resumes", count)
+        return True
+
+    def encode_again(self, delta: SavedDelta, values: Gather, moments: dict[str, Gather]) -> None:
+        """Advance the error feedback past a delta that was merged after the checkpoint."""
+        assert delta.number is not None
+        flat = {name: gathered(moment) for name, moment in moments.items()}
+        self.session.wire.encode(delta.fragment, delta.number, values(), **flat)
+        self.session.wire.settle(delta.fragment, delta.number, committed=False, counted=True)
 
     def resume(self, delta: SavedDelta) -> None:
         """Record that a fragment's unsent progress includes a delta from the checkpoint."""
@@ -545,11 +570,12 @@ class Gateway:
             )
 
     def _settle(self, index: int, outcome: Outcome) -> Sent:
+        """Account for a delta that a slot has merged or dropped. The next plan has the consequences for the model."""
         sent = self._sent.pop(index)
         counted = self.loop.setup.island in outcome.participants
         sent.submitted.result()
         self.transport.forget(sent.header.slot)
-        self.session.wire.settle(index, outcome.slot, counted, counted)
+        self.session.wire.settle(index, outcome.slot, committed=counted, counted=counted)
         header = sent.header
         state = self.outer.states[index]
         self.loop.token_account.settle(index, header.slot, counted, state.version, state.lineage)
@@ -564,9 +590,10 @@ class Gateway:
             self.loop.count_lost("rejected", [index])
         elif self.loop.setup.island in outcome.contested:  # the next plan sees the other island's lease
             self.loop.count_lost("duplicate", [index])
-        elif header.steps and not counted:
+        elif header.steps:
             logger.warning("slot %d dropped this island's delta, which %s", outcome.slot, DROPPED)
             if header.finite and outcome.failure is not Failure.OUTER_STEP_NOT_FINITE:
+                # The samples were sound, so the next plan reads them again, unless an earlier plan has.
                 self._dropped |= not sent.abandoned
                 self.loop.count_lost("stale", [index])
             else:

@@ -1,53 +1,30 @@
 """The learner of Decoupled DiLoCo (arXiv 2604.21428)."""
 
-import logging
+import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
 import torch
 
-from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.exchange.decoupled import DecoupledTransport
-from torchtitan_diloco.exchange.transport import Joined, LineageSuperseded
+from torchtitan_diloco.errors import Resumable
+from torchtitan_diloco.exchange.transport import LineageSuperseded
 from torchtitan_diloco.island.data_path import gathered
 from torchtitan_diloco.island.routing import Shards
 from torchtitan_diloco.outer.digest import is_finite
 from torchtitan_diloco.semi_sync.base import Setup, register_semi_sync
 from torchtitan_diloco.semi_sync.leased_data import DUPLICATE
+from torchtitan_diloco.semi_sync.methods.decoupled.entry import DecoupledEntry
 from torchtitan_diloco.semi_sync.methods.decoupled.gateway import Gateway, Plan
-from torchtitan_diloco.semi_sync.methods.decoupled.replay import ReplayGateway
-from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import Fate, SavedDelta, SavedProgress
-from torchtitan_diloco.semi_sync.outer_loop import OuterLoop
+from torchtitan_diloco.semi_sync.methods.decoupled.state import DecoupledState
+from torchtitan_diloco.semi_sync.methods.decoupled.unmerged import Progress
 from torchtitan_diloco.semi_sync.pending import PendingSync
-from torchtitan_diloco.semi_sync.session import POLL_S
-
-logger = logging.getLogger(__name__)
 
 EXIT_S = 10.0  # kept free of uploads before the job ends
 
 
-@dataclass(frozen=True, slots=True)
-class Progress:
-    """A rank's shards of one fragment, at the beginning and at the end of some inner steps."""
-
-    reference: Shards
-    local: Shards
-
-    def delta(self) -> Shards:
-        """Return reference - local. The data path calls this on its own thread, while the island trains on.
-
-        As in ``PseudoGradient``, the reference is rounded to the training dtype.
-        """
-        return {
-            piece: self.reference[piece].to(piece.spec.dtype) - values for piece, values in self.local.items()
-        }
-
-
 @register_semi_sync("decoupled")
-class Decoupled(OuterLoop):
+class Decoupled(DecoupledState):
     """After each inner step, apply the results that have arrived and send the fragments that the hub has announced.
 
     A fragment's *reference* marks where its unsent progress begins::
@@ -60,22 +37,27 @@ class Decoupled(OuterLoop):
     goes from ``_send`` through ``Gateway.send`` to ``Gateway._submit``, which runs in the background. The island waits only
     for the final results, and for overdue ones once its unmerged work covers the token budget.
 
-    A stopping island checkpoints its unmerged deltas and then leaves them at the hub. When it resumes, the hub's receipts
-    show which of them were merged, and it continues with the others.
+    The training threads of all ranks make each call together. A fragment has at most one delta outstanding, or two
+    while the island stops. ``save_and_leave`` describes what becomes of them.
     """
 
+    entry_class = DecoupledEntry
+    entry: DecoupledEntry
     now: Callable[[], float] = staticmethod(time.monotonic)
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
-        self.gateway: Gateway | None = None
         self._references: list[Shards] = [{} for _ in self.fragments]  # each rank keeps its own shards
         self._in_flight: dict[int, Progress] = {}  # the outstanding deltas
         self._awaited: set[int] = set()  # those of them that hold progress
         self._off_anchor: set[int] = set()  # fragments whose reference is not their anchor
-        self._saved = SavedProgress(setup.trace.folder)
-        self._hub_keeps_deltas = False
         self._waits = False  # see ``Plan.waits``
+
+    @property
+    def _joined_gateway(self) -> Gateway:
+        """The gateway, for the functions that ``session_calls`` runs there."""
+        assert self.gateway is not None
+        return self.gateway
 
     # ---- training --------------------------------------------------------------------------------------------------
 
@@ -87,6 +69,7 @@ class Decoupled(OuterLoop):
 
     def exchange(self, step: int, at_once: bool = False) -> int:
         step = self.turn(step)
+        # Further steps would pass the token budget, so take turns without training.
         while self._waits and not self.group.any(self.setup.drain.is_set()):
             step = self.turn(step)
         while step >= self.clock.last_step and not self.complete():
@@ -98,7 +81,7 @@ class Decoupled(OuterLoop):
     def turn(self, step: int) -> int:
         """Carry out the gateway's next plan on all ranks. Return the step to continue from."""
         try:
-            plan: Plan = self._wait(partial(self.gateway.plan, step) if self.gateway else None, "offer")
+            plan: Plan = self.session_calls.wait(lambda: self._joined_gateway.plan(step), "offer")
         except LineageSuperseded as reason:
             self._waits = False
             return self._rejoin(step, str(reason))
@@ -133,13 +116,14 @@ class Decoupled(OuterLoop):
         """Adopt the run's slot, amendments and token count, and forget the deltas that slots have consumed."""
         self._waits = plan.waits
         self.next_slot = plan.next_slot
-        self._follow(plan.amendments, plan.merged)
+        self.follow_run(plan.amendments, plan.merged)
         self.data.weigh(self.live_config.weights(self.next_slot))
         self._awaited &= set(plan.in_flight)
         self._in_flight = {index: self._in_flight[index] for index in plan.in_flight}
 
     def _apply_results(self, plan: Plan) -> None:
         """Bring the new anchors and averaged moments into the model, or reset it if the hub has rejected a delta."""
+        # No local weights are mixed into the final model, which all islands share, or kept from unusable progress.
         keeps_nothing = self.complete() or plan.rewind is not None
         alpha = 0.0 if keeps_nothing else self.setup.config.mix_alpha
         for index in plan.overwrite:
@@ -155,7 +139,7 @@ class Decoupled(OuterLoop):
     def _account_for_results(self, plan: Plan) -> None:
         """Move the data to where the results leave it, and count the progress that they have replaced as lost."""
         if plan.rewind is not None:
-            self.taken += 1
+            self.mark_checkpoint_outdated()  # the island may repeat a step that it has saved
             self.count_lost("duplicate" if plan.duplicate else "stale")
             cause = DUPLICATE if plan.duplicate else "a delta of island {} was too stale"
             self.data.restart(self.outer, plan.rewind, cause.format(self.setup.island))
@@ -187,9 +171,7 @@ class Decoupled(OuterLoop):
         """
         for index in rebased:
             self.parameters.load(self.fragments[index], self._references[index])
-            self.counters.reset(index)
-            if self.gateway:
-                self.gateway.restart(index)
+            self._forget_unsent(index)
         self.count_lost("rejected", rebased)
 
     def keep_alive(self) -> None:
@@ -202,14 +184,8 @@ class Decoupled(OuterLoop):
             self.gateway.tape.close()
         self.gateway = None
         self._in_flight = {}
-        self._hub_keeps_deltas = False
-
-        def enter(step: int) -> Joined:
-            assert self.session is not None
-            return self.session.rejoin(reason, partial(self._enter, step))
-
-        self.data.redistribute()
-        return self._load_state(enter, step)
+        self.hub_keeps_deltas = False
+        return self.entry.rejoin(step, reason)
 
     def _rebase(self, index: int, alpha: float) -> None:
         """Put the fragment's unsent progress on top of its new anchor."""
@@ -224,15 +200,19 @@ class Decoupled(OuterLoop):
         local = self.parameters.stage_for_rebase(fragment)
         moments = {name: m.stage(fragment) for name, m in self.moments.sent(index, index, chosen).items()}
         staged = [values for shards in (local, *moments.values()) for values in shards.values()]
-        finite = not self.group.any(not all(map(is_finite, staged)))
-        progress = self._in_flight[index] = Progress(self._references[index], local)
+        is_rank_finite = all(map(is_finite, staged))
+        finite = not self.group.any(not is_rank_finite)
+        progress = Progress(self._references[index], local)
+        self._in_flight[index] = progress
         delta = self.data_path.gather(fragment, progress.delta)
         gathers = {name: self.data_path.gather(fragment, shards.copy) for name, shards in moments.items()}
         self._references[index] = local
         self._off_anchor.add(index)
         self._awaited.add(index)
         if self.gateway:
-            self._saved.sending(index, self.gateway.number(index))
+            # The number is on disk before the hub can see it, so that a crash cannot have a restored delta merged
+            # twice.
+            self.saved_progress.sending(index, self.gateway.number(index))
             self.gateway.send(index, delta, finite, step, chosen, **gathers)
         self.counters.reset(index)
         if not finite:
@@ -249,6 +229,9 @@ class Decoupled(OuterLoop):
         self._references[index] = self.fetch_anchor(index)
         self._off_anchor.discard(index)
         self.parameters.load(self.fragments[index], self._references[index], alpha)
+        self._forget_unsent(index)
+
+    def _forget_unsent(self, index: int) -> None:
         self.counters.reset(index)
         if self.gateway:
             self.gateway.restart(index)
@@ -264,85 +247,9 @@ class Decoupled(OuterLoop):
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
         super().restore(description, tensors)
         own = description["own"]
+        # If the data is redistributed, other islands now read the samples of the saved deltas.
         if self.session and not self.data.redistributed:
-            self._saved.restore(own, tensors, self.token_account.joins)
-
-    def _resume(self, step: int) -> int:
-        """Restart from the run's anchors and data positions, plus the checkpoint's deltas that can still be merged."""
-        saved = self._ask(lambda _: self._saved.deltas) or []
-        values = [self._saved_values(delta) for delta in saved]
-        residuals = self.session.wire.residuals() if self.session and self._saved.is_first_resume else {}
-        positions = self.data.positions()
-        self.data.redistribute()
-        self.moments.keep_own(self.outer)
-        rollbacks = self.rollbacks
-        step = super()._resume(step)
-        if self.rollbacks != rollbacks:
-            residuals = {}
-        outcomes = self._ask(lambda _: self._saved.fates)
-        if self.session and residuals:
-            self.session.wire.restore(residuals)
-        feedback = self.group.broadcast(bool(residuals))
-        del residuals
-        for delta, fate in zip(saved, outcomes, strict=True):
-            self._restore_delta(delta, fate, values.pop(0), feedback)
-        self._saved.resumed(self.token_account.joins + 1)
-        if "kept" in outcomes and positions:
-            self.data.seek(self.outer, positions)
-        return step
-
-    def _saved_values(self, delta: SavedDelta) -> Shards:
-        fragment = self.fragments[delta.fragment]
-        if delta.in_flight:
-            return self.data_path.fetch(fragment, self._saved.tensors.pop(delta.tensor_name, None))
-        return Progress(self.fetch_anchor(delta.fragment), self.parameters.stage(fragment)).delta()
-
-    def _restore_delta(self, delta: SavedDelta, fate: Fate, values: Shards, feedback: bool) -> None:
-        index = delta.fragment
-        fragment = self.fragments[delta.fragment]
-        if fate == "kept":
-            self.parameters.load(fragment, Progress(self.parameters.stage(fragment), values).delta())
-            self.counters.add(index, delta.steps, delta.tokens)
-            if self.gateway:
-                self.gateway.resume(delta)
-        elif fate == "merged" and feedback:
-            # Encoding is deterministic, so this recovers the residual of the merged payload.
-            gather = self.data_path.gather(fragment, values.copy)
-            moments = self.moments.capture(index, index)
-            if self.session:
-                assert delta.number is not None
-                flat = {name: gathered(moment) for name, moment in moments.items()}
-                self.session.wire.encode(index, delta.number, gather(), **flat)
-                self.session.wire.settle(index, delta.number, False, True)
-        elif fate == "lost" and self.session:
-            self.session.wire.reset(index)
-
-    def _enter(self, step: int, finished: bool = False) -> Joined:
-        assert self.session is not None
-        outer = self.session.state
-        options = self.setup.config.decoupled
-        before = outer.describe()
-        if self._saved.deltas is None and self.begun is None and not finished:
-            step = min(step, self.clock.due(outer.slot - 1))  # the later steps are lost
-        joined = super()._enter(step, finished)
-        transport = self.session.transport
-        if not isinstance(transport, DecoupledTransport):
-            raise UserError(
-                f'transport.kind: {type(transport).__name__} does not implement DecoupledTransport, which "decoupled" '
-                'needs; derive it from HubTransport, or set semi_sync.method = "diloco"'
-            )
-        if finished:
-            return joined
-        self._hub_keeps_deltas = joined.receipts is not None
-        outcomes = self._saved.decide(before, outer.describe(), joined.receipts, options.max_staleness)
-        if "kept" in outcomes or set(outcomes) == {"merged"}:
-            # The hub announces slots one step ahead, so a lead of one step is no reason to skip it, unless a fragment
-            # has had its final slot.
-            is_ending = outer.slot > self.clock.slots - len(self.fragments)
-            if joined.step <= step + 1 and not is_ending:
-                joined = replace(joined, step=step)
-        self.gateway = (ReplayGateway if options.replay else Gateway)(self, transport, joined.step)
-        return joined
+            self.saved_progress.restore(own, tensors, self.token_account.joins)
 
     # ---- stopping --------------------------------------------------------------------------------------------------
 
@@ -350,32 +257,43 @@ class Decoupled(OuterLoop):
         """Prepare a checkpoint of the unmerged deltas, in which the weights are the anchors plus the unsent progress."""
         step = self.setup.trace.step
         gateway = self.gateway
-        if not self._ask(lambda _: gateway is not None and self._saved.deltas is None):
+        # There is nothing to add if the island has not joined, or has paused already.
+        if not self.session_calls.ask(lambda _: gateway is not None and self.saved_progress.deltas is None):
             return
         verdict = self.check_loss(step, self.next_slot, may_exit=False)
         # Withheld progress stays in the checkpoint, for the next job to judge.
-        can_send = self._hub_keeps_deltas and verdict.action == "send"
-        self._saved.stop(self._ask(lambda _: gateway.stop(step, can_send) if gateway else []))
-        for delta in self._saved.deltas or ():
+        can_send = self.hub_keeps_deltas and verdict.action == "send"
+        deltas = self.session_calls.ask(lambda _: self._joined_gateway.stop(step, can_send=can_send))
+        self.saved_progress.stop(deltas)
+        for delta in deltas:
             if delta.in_flight:
                 gather = self.data_path.gather(
                     self.fragments[delta.fragment], self._in_flight.pop(delta.fragment).delta
                 )
                 if gateway:
-                    self._saved.tensors[delta.tensor_name] = gathered(gather)
+                    self.saved_progress.tensors[delta.tensor_name] = gathered(gather)
+        # Take the deltas in flight out of the weights, since the hub may merge them while the island is away.
         for index in sorted(self._off_anchor):
-            self._rebase(index, 0.0)
-        self.taken += 1  # a periodic checkpoint of this step lacks the deltas
+            self._rebase(index, alpha=0.0)
+        self.mark_checkpoint_outdated()  # a periodic checkpoint of this step lacks the deltas
 
     def state(self) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
         description, tensors = super().state()
-        if self.gateway and self._saved.deltas is not None:
-            description["own"] |= self._saved.state(self.token_account.joins)
-            tensors |= self._saved.tensors
+        if self.gateway and self.saved_progress.deltas is not None:
+            description["own"] |= self.saved_progress.state(self.token_account.joins)
+            tensors |= self.saved_progress.tensors
         return description, tensors
 
     def save_and_leave(self, save: Callable[[], None], deadline: float | None = None) -> None:
-        if not self.group.broadcast(self._hub_keeps_deltas):
+        """Stop at the walltime or on a signal, without waiting for any result.
+
+        The checkpoint holds the deltas in flight and the unsent progress. The island then uploads both, for as long as
+        ``deadline`` allows, and the hub merges them in their fragments' next slots. The next job learns from the hub's
+        receipts which were merged, and sends the others again unless they are lost (``unmerged.fates``).
+
+        If the hub's release has no receipts, the island only saves the deltas.
+        """
+        if not self.group.broadcast(self.hub_keeps_deltas):
             super().save_and_leave(save, deadline)
             return
         self.pause()
@@ -385,30 +303,21 @@ class Decoupled(OuterLoop):
 
     def _flush(self, deadline: float | None) -> None:
         """Send the unsent progress, and wait until the hub has all deltas or stops receiving them."""
-        self._saved.tensors.clear()
+        self.saved_progress.tensors.clear()
         with self.setup.drain.during("offer"):
-            for delta in self._saved.deltas or ():
+            for delta in self.saved_progress.deltas or ():
                 if delta.number is not None and not delta.in_flight:
                     self._send(delta.fragment, self.setup.trace.step)
                     self._in_flight.clear()
             self.data_path.flush()
         self.token_account.publish()
         began = self.now()
-
-        def poll() -> bool | None:
-            assert self.gateway is not None
-            transport = self.gateway.transport
-            if not transport.await_uploads(began, POLL_S) and (
-                deadline is None or time.time() < deadline - EXIT_S
-            ):
-                return None
-            if count := len(transport.uploading()):
-                logger.warning(
-                    "%d deltas did not reach the hub; they are sent when this island resumes", count
-                )
-            return True
-
-        self._wait(poll, "offer", on_drain=lambda _: None)
+        give_up_at = math.inf if deadline is None else deadline - EXIT_S
+        self.session_calls.wait(
+            lambda: self._joined_gateway.poll_uploads(began, give_up_at),
+            phase="offer",
+            on_drain=lambda _: None,  # the island is stopping already
+        )
 
     def leave(self, reason: str) -> None:
         super().leave(reason)

@@ -12,13 +12,13 @@ class MomentForecast:
     """The hub averages moments in every n-th merge of a fragment. An island sends them with the delta for that merge.
 
     Over a spool or a slow link that is not the next merge, so the island expects to miss as many as it did lately.
+    Used in the gateway's training thread.
     """
 
     def __init__(self, periods: Mapping[str, int]) -> None:
         self._schedule = MomentSchedule(periods)
-        self._on_time: dict[
-            int, int
-        ] = {}  # by fragment, the version that its last delta creates if it misses no merge
+        # By fragment, the version that its last delta creates if it misses no merge.
+        self._on_time: dict[int, int] = {}
         self._missed: dict[int, deque[int]] = defaultdict(lambda: deque(maxlen=HISTORY))
 
     def due(self, index: int, version: int) -> tuple[str, ...]:

@@ -30,7 +30,7 @@ def _require_same_start(island: int, recorded: int, step: int) -> None:
 
 
 class ReplayGateway(Gateway):
-    """Waits for each result at its recorded step and checks its digest."""
+    """Waits for each result at its recorded step and checks its digest. The threads are those of ``Gateway``."""
 
     gated = True
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
@@ -11,6 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from torchtitan_diloco.durable import write_whole
+from torchtitan_diloco.island.routing import Shards
 from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.receipts import Receipts
 from torchtitan_diloco.outer.rollback import generation_of
@@ -18,6 +20,24 @@ from torchtitan_diloco.outer.rollback import generation_of
 FILE = "restored.json"
 
 Fate = Literal["merged", "kept", "lost"]
+"""A saved delta is already in the run's anchor, or returns to the island's unsent progress, or is dropped."""
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """A rank's shards of one fragment, at the beginning and at the end of some inner steps."""
+
+    reference: Shards
+    local: Shards
+
+    def delta(self) -> Shards:
+        """Return reference - local. The data path calls this on its own thread, while the island trains on.
+
+        As in ``PseudoGradient``, the reference is rounded to the training dtype.
+        """
+        return {
+            piece: self.reference[piece].to(piece.spec.dtype) - values for piece, values in self.local.items()
+        }
 
 
 class SavedDelta(Struct, frozen=True):
@@ -61,17 +81,28 @@ def fates(
         return any(n >= saved["slot"] and n % len(saved["fragments"]) == fragment for n in numbers)
 
     def fate(delta: SavedDelta) -> Fate:
-        before, now = (state["fragments"][delta.fragment]["version"] for state in (saved, current))
-        if now != before and receipts and has_unknown_receipt(delta.fragment, receipts):
-            return "lost"
-        if delta.number is not None and now != before:
-            if receipts and (receipt := receipts.find(delta.number)):
-                return "merged" if receipt.merged else "lost"
-            if receipts is None or receipts.since > delta.number:
-                return "lost"
-        return "lost" if diverged or now - delta.base > max_staleness else "kept"
+        before = saved["fragments"][delta.fragment]["version"]
+        now = current["fragments"][delta.fragment]["version"]
+        if now != before:  # otherwise no slot can have merged the delta
+            if receipts and has_unknown_receipt(delta.fragment, receipts):
+                return "lost"  # that later delta may have included this one
+            if delta.number is not None:
+                if receipts and (receipt := receipts.find(delta.number)):
+                    return "merged" if receipt.merged else "lost"
+                if receipts is None or receipts.since > delta.number:
+                    return "lost"  # the hub cannot tell, as after it has lost its folder
+        is_too_stale = now - delta.base > max_staleness
+        return "lost" if diverged or is_too_stale else "kept"
 
     return [fate(delta) for delta in deltas]
+
+
+def resumed_step(own_step: int, run_step: int, outcomes: Sequence[Fate], *, is_ending: bool) -> int:
+    """Return the step from which a joining island continues. ``is_ending`` means that a fragment has had its final slot."""
+    steps_survive = "kept" in outcomes or set(outcomes) == {"merged"}
+    # The hub announces slots one step ahead, so a lead of one step is no reason to skip it.
+    is_level = run_step <= own_step + 1
+    return own_step if steps_survive and is_level and not is_ending else run_step
 
 
 class _Restored(Struct):
@@ -84,7 +115,8 @@ class SavedProgress:
     """The unmerged deltas, from a stop until the next incarnation has joined. Only the gateway's has tensors and a folder.
 
     A file records the numbers under which restored deltas are sent again, so that a crash does not invalidate the checkpoint.
-    Incarnations are identified by ``TokenAccount.joins``.
+    Incarnations are identified by ``TokenAccount.joins``. Only ``decide`` runs outside the training thread, which
+    waits for the join meanwhile.
 
     Attributes:
         deltas: None while the island trains, and if its checkpoint has none that it may use.
@@ -114,7 +146,8 @@ class SavedProgress:
         # Another incarnation may have resumed from this checkpoint, and sent its deltas.
         with suppress(OSError, ValueError):
             record = msgspec.json.decode(self._path.read_bytes() if self._path else b"", type=_Restored)
-            if record.saved_by == self._saved_by != latest == record.restored_by:
+            is_current = (record.saved_by, record.restored_by) == (self._saved_by, latest)
+            if is_current and latest != self._saved_by:
                 self.deltas = record.deltas
         self.is_first_resume = self.deltas is None and latest in (0, self._saved_by)
         if self.is_first_resume:
@@ -142,6 +175,7 @@ class SavedProgress:
             self._write()
 
     def sending(self, fragment: int, number: int) -> None:
+        """Record the number under which a fragment's restored deltas are first sent again."""
         deltas = self._record.deltas
         is_new = lambda delta: delta.fragment == fragment and delta.number is None
         if any(map(is_new, deltas)):

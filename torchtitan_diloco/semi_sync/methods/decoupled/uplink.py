@@ -4,14 +4,16 @@ from collections.abc import Collection
 
 from torchtitan_diloco.observe.events import Trace
 
-SLOW_INTERVALS, SLOW_S = 2, 10.0  # an upload is slow if it exceeds both
+# An upload is slow if it exceeds both.
+SLOW_INTERVALS = 2
+SLOW_S = 10.0
 RECOVERED = 8  # late but merged deltas, after which a dropped one was an outage and not a slow link
 SMOOTHING = 0.1
 REMEDY = "check the link, raise semi_sync.sync_every or choose a smaller semi_sync.codec.wire"
 
 
 class Uplink:
-    """Sampled once per inner step. ``address`` names the hub or the spool."""
+    """Sampled once per inner step, in the gateway's training thread. ``address`` names the hub or the spool."""
 
     def __init__(self, trace: Trace, address: str) -> None:
         self._trace = trace
@@ -35,7 +37,8 @@ class Uplink:
         count = len(self._elapsed_s)
         self._elapsed_s = {n: seconds + step_s for n, seconds in self._elapsed_s.items() if n in unfinished}
         if finished := count - len(self._elapsed_s):
-            self.upload_s += (SMOOTHING if self.upload_s else 1.0) * (self._busy_s / finished - self.upload_s)
+            weight = SMOOTHING if self.upload_s else 1.0  # the first sample starts the average
+            self.upload_s += weight * (self._busy_s / finished - self.upload_s)
             self._busy_s = 0.0
         if longest_s > max(SLOW_S, SLOW_INTERVALS * sync_every * step_s):
             self._alert(

@@ -1,0 +1,111 @@
+"""Describe an outer loop for a checkpoint, and restore it. No function is a collective.
+
+A description has the outer state under "outer", and what only this island knows under "own". TorchTitan's part of the
+checkpoint has the weights, the inner optimizer and the data loader.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from torchtitan_diloco.outer.budget import AgreedBudget
+from torchtitan_diloco.outer.fragments import fingerprint
+from torchtitan_diloco.outer.leases import ELASTIC, SETTING
+from torchtitan_diloco.outer.rollback import generation_of, rollbacks_of
+from torchtitan_diloco.outer.state import agreed_in
+from torchtitan_diloco.semi_sync.budget import MergedTokens
+from torchtitan_diloco.semi_sync.entry_gateway import EntryGateway
+from torchtitan_diloco.semi_sync.loop_state import LoopState
+from torchtitan_diloco.semi_sync.pending import PendingSync
+from torchtitan_diloco.semi_sync.session import Session
+
+
+def describe_loop(loop: LoopState, session: Session) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
+    """Return the description and the flat tensors. Gateway only; a background thread calls this to store a fork."""
+    sent, snapshots = loop.snapshots.state(loop.flights, loop.token_account.joins)
+    own = {
+        "steps": loop.counters.steps,
+        "tokens": loop.counters.tokens,
+        "layout": fingerprint(loop.fragments),
+        "sync_every": _sync_intervals(loop),
+        "founders": loop.data.founders,
+        # An open slot needs no entry: its progress is still in the weights and the counters.
+        "landed": [(f.slot, f.fragment, f.apply_at) for f in loop.flights if f.landed],
+        **sent,
+        "account": loop.token_account.state(),
+        **({"merged": loop.budget.merged} if loop.budget else {}),
+        "guard": session.guard.state() | loop.loss_guard.state(),
+        **loop.rewarm.state(),
+        **loop.data.state(),
+    }
+    tensors = session.state.tensors() | session.wire.residuals() | snapshots
+    return {"outer": session.state.describe(), "own": own}, tensors
+
+
+def restore_loop(
+    loop: LoopState,
+    gateway: EntryGateway | None,
+    description: dict[str, Any],
+    tensors: dict[str, torch.Tensor],
+) -> None:
+    """Load the result of ``describe_loop`` on every rank. Raises ValueError if it does not fit the settings."""
+    own = description["own"]
+    outer = description["outer"]
+    _require_same_layout(loop, own, fragments=len(outer["fragments"]))
+    _restore_own(loop, own, outer, tensors)
+    if gateway:
+        placeholders = [torch.empty(0, dtype=torch.float32) for _ in loop.fragments]
+        gateway.session.restore(gateway.initial_state(placeholders), description, tensors)
+    # Slots that were open at the save are sent again.
+    loop.next_slot = int(outer["slot"])
+    loop.rollbacks = rollbacks_of(outer)
+    agreed = agreed_in(outer)
+    loop.live_config.restore(agreed)
+    if loop.budget is None and (tokens := AgreedBudget.of(agreed).tokens):
+        raise ValueError(f"its run has a token budget; set training.tokens back, to {tokens}")
+    loop.follow_run(agreed, MergedTokens(*own["merged"]) if "merged" in own else None)
+
+
+def _require_same_layout(loop: LoopState, own: Mapping[str, Any], fragments: int) -> None:
+    if fragments != len(loop.fragments):
+        raise ValueError(f"it has {fragments} fragments; set semi_sync.fragments back, to {fragments}")
+    if own["layout"] != fingerprint(loop.fragments):
+        raise ValueError(
+            "it belongs to a model with other parameters, or to a different partition into fragments"
+        )
+    every, run = _sync_intervals(loop)
+    was, run_was = own["sync_every"]
+    # Only the ratio matters, since it converts the island's steps to the run's.
+    if every * run_was != was * run:
+        raise ValueError(
+            f"the island's sync_every was {was} with the run's at {run_was}, and is now {every} with the run's "
+            f"at {run}, so its steps would be renumbered; set [[islands]] semi_sync.sync_every back"
+        )
+    if "leases" in own and not loop.data.is_leased:
+        raise ValueError(f'its run has elastic data, and cannot switch back; set {SETTING} = "{ELASTIC}"')
+
+
+def _restore_own(
+    loop: LoopState, own: Mapping[str, Any], outer: Mapping[str, Any], tensors: Mapping[str, torch.Tensor]
+) -> None:
+    loop.counters.restore(own["steps"], own["tokens"])
+    loop.flights = [
+        PendingSync(slot, index, apply_at, landed=True) for slot, index, apply_at in own.get("landed", ())
+    ]
+    loop.snapshots.restore(own, tensors, loop.flights)
+    loop.data.restore(own)
+    loop.loss_guard.restore(own.get("guard") or {})
+    loop.rewarm.restore(own)
+    held = list(loop.counters.tokens)
+    for flight in loop.flights:  # the account has their deltas as merged
+        held[flight.fragment] -= flight.sent.tokens if flight.sent else 0
+    loop.token_account.restore(own.get("account"), held, generation_of(outer))
+    # Older checkpoints lack "founders"; with permanent shards, it equals the number of members with unknown shards.
+    unknown = list(outer["members"].values()).count(None)
+    loop.data.compare_founders(own.get("founders", unknown))
+
+
+def _sync_intervals(loop: LoopState) -> tuple[int, int]:
+    """Return the island's sync interval and the run's."""
+    return loop.setup.sync_every or loop.clock.sync_every, loop.clock.sync_every
