@@ -130,6 +130,17 @@ def test_a_spool_sites_upload_restores_the_hub_although_the_other_site_dies_mean
         assert run.deployment.state() is not None
 
 
+def test_a_rejoining_island_sends_heartbeats_during_its_upload_of_the_state(tmp_path):
+    with searching(VirtualDeployment, tmp_path, 3, "diloco", 1, WholeRun, links=[(Https, 0.1)]) as run:
+        run.require_merges(100, merges=1)
+        run.sites[0].step_s = 500.0  # so that a heartbeat is the first request to find the hub restarted
+        run.clock.run(10)
+        run.sites[0].link.transfer_s = 2 * run.deployment.lease_s
+        run.deployment.lose_state()()
+        run.clock.run(400)
+        assert run.deployment.state() is not None
+
+
 def test_a_first_job_that_has_reached_the_hub_outlasts_an_outage(tmp_path):
     options = {"links": [(Https, 200.0)], "slowdown": 25, **TIMEOUTS}
     with searching(VirtualDeployment, tmp_path, 3, "decoupled", 1, WholeRun, **options) as run:

@@ -77,7 +77,7 @@ class Crash(Exception):
 
 def end_thread(*_):
     """Raise what ends the calling thread of a killed job quietly."""
-    raise Resumable("killed") if threading.current_thread().name == "hub-beat" else Killed
+    raise Resumable("killed") if threading.current_thread().name in ("hub-beat", "hub-rejoin") else Killed
 
 
 class ProxiedLink:

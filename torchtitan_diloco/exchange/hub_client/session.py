@@ -90,7 +90,9 @@ class Session:
         self._step = 0
         self._step_s = 0.0
         self._heartbeat_due = threading.Event()
-        self._last_response = self._last_join_reply = time.monotonic()
+        self._is_rejoining = False  # in the thread that a refused heartbeat has started
+        self._last_response = time.monotonic()
+        self._last_in_touch = self._last_response  # like that, but leaves out responses during such a rejoin
         self._settling = False  # the hub is back, and waits for islands that may have died meanwhile
 
     def join(self, hello: Hello, state: OuterState) -> None:
@@ -196,7 +198,7 @@ class Session:
                 amendable=tuple(NEWER),
             )
             reply = self._join(request)
-            self._last_join_reply = time.monotonic()  # a rejoin holds up the heartbeats
+            self._last_response = time.monotonic()
             # A spool link makes up a wait until the hub's answer arrives.
             self.has_reached_hub |= not isinstance(reply, Wait) or reply.awaited is not Awaited.OTHER
             if isinstance(reply, TakeState):
@@ -297,10 +299,18 @@ class Session:
                 logger.debug("heartbeat: %s", error)
             except RequestError as error:
                 logger.debug("heartbeat: %s", error)
-                if self.admitted and error.kind == "stranger":
-                    # Persistent errors are raised to the caller that waits for an outcome.
-                    with contextlib.suppress(Unreachable, RequestError, Resumable):
-                        self.rejoin()
+                if self.admitted and error.kind == "stranger" and not self._is_rejoining:
+                    # Heartbeats must go on: a rejoin may upload the state, or wait for hours.
+                    self._is_rejoining = True
+                    threading.Thread(target=self._try_rejoin, daemon=True, name="hub-rejoin").start()
+
+    def _try_rejoin(self) -> None:
+        try:
+            # Persistent errors are raised to the caller that waits for an outcome.
+            with contextlib.suppress(Unreachable, RequestError, Resumable):
+                self.rejoin()
+        finally:
+            self._is_rejoining = False
 
     def heartbeat(self) -> Alive:
         """Send one heartbeat. Raises Unreachable or RequestError."""
@@ -317,15 +327,17 @@ class Session:
         except ValueError as error:  # for example from a proxy; it must not end the heartbeats
             raise Unreachable(f"the reply to a heartbeat is not the hub's: {error}") from None
         self._last_response = time.monotonic()
+        if not self._is_rejoining:
+            self._last_in_touch = self._last_response
         self._settling = answer.settling
         return answer
 
     @property
     def offline_s(self) -> float:
-        return time.monotonic() - max(self._last_response, self._last_join_reply)
+        return time.monotonic() - self._last_response
 
     @property
     def is_cut_off(self) -> bool:
         """Whether no result can be expected soon, so that the island had better train on than wait."""
-        silent_s = time.monotonic() - self._last_response
+        silent_s = time.monotonic() - self._last_in_touch
         return self._settling or silent_s > SILENCE_S + 2 * self._interval_s

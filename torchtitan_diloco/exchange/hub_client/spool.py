@@ -266,9 +266,6 @@ class SpoolLink:
                 request = self._requests["join"] = Request("join", sequence, body)
                 self._joined_as = max(self._joined_as, sequence)
                 self._send(request, self._join_parts)
-            elif body.get("rejoins") and time.monotonic() - self._noted_at >= self._notes_s:
-                # A rejoin holds up the heartbeats, and the hub repeats its note only in answer to one.
-                self._note()
         message = self._await(request, ASK_S)
         if message is None:
             return self._join_wait().to_json()

@@ -56,7 +56,8 @@ class HubTransport(DecoupledTransport):
     """A gateway's hub client. It combines a session, a slot exchange and a state transfer over one connection.
 
     It lives on rank 0, and serves one membership: after a rollback the island builds another. ``join`` and ``heal``
-    block, so they run in a background thread. The training thread makes the other calls, except those of a `Follower`.
+    block, so they run in a background thread. The other calls come from the training thread, from the data path,
+    which hands over the encoded deltas, and from the threads of a `Follower`.
 
     Args:
         island: The settings of [island]: its id, and its timeouts for outages and unmerged work.
