@@ -55,9 +55,19 @@ class StreamingLoop(OuterLoop):
         step = self.apply_and_send(step, at_once)
         step = self._wait_for_shards(step)
         self.data.weigh(self.live_config.weights(self.next_slot))
-        self.token_account.publish()
         # A spent token budget ends the run, whichever step this island has reached.
-        return max(step, self.clock.last_step) if self.budget and self.complete() else step
+        if self.budget and self.complete():
+            self._drop_unmerged_steps()
+            step = max(step, self.clock.last_step)
+        self.token_account.publish()
+        return step
+
+    def _drop_unmerged_steps(self) -> None:
+        """End with the run's model. A budget can end the run at a slot that the island has missed or trained past."""
+        for index, steps in enumerate(self.counters.steps):
+            if steps:
+                self.begin_at_anchor(index)
+                self.count_lost("run_ended", [index])
 
     def _wait_for_shards(self, step: int) -> int:
         """While the island has no data, follow the slots without training. Return the step to continue from."""
@@ -195,10 +205,6 @@ class StreamingLoop(OuterLoop):
         if outcome.asked or self.budget:
             amendments = self.session_calls.ask(lambda session: session.state.amendments)
             self.follow_run(amendments, self.tokens_of_run())
-        if flight.overdue and self.is_final(flight) and self.counters.steps[index]:
-            # The budget has ended the run at a slot that the island trained past during an outage.
-            self.begin_at_anchor(index)
-            self.count_lost("run_ended", [index])
 
     def _heal_and_retry(self, flight: PendingSync, step: int) -> int:
         """Heal, and send the slot again if it is still open. Return the step to continue from."""
@@ -213,6 +219,10 @@ class StreamingLoop(OuterLoop):
         if self.entry.situation is Situation.ROLLED_BACK:
             return step
         self.count_lost("stale")
+        # After an outage, the others may have passed many empty slots. Training up to the next would keep them waiting.
+        passed = self.clock.due(self.next_slot - 1)
+        log_skipped_steps(self.setup, step, passed, "the run has passed their slots")
+        step = max(step, passed)
         if self.session_calls.ask(is_still_open):
             # The island that is ahead has not published this slot yet, or has left.
             time.sleep(self.retry_s)

@@ -22,6 +22,8 @@ REGRESSIONS = (
     1300,  # a "diloco" island trains past an overdue slot that turns out to be final
     1375,  # a hub without state waits for the upload of a spool site that has died
     1382,  # after a rollback, a joiner's heartbeat still has its slot of the discarded history
+    2387,  # a "diloco" island heals past many empty slots, and keeps its own steps
+    2497,  # an island joins for a final slot that ends empty without it
 )
 
 
