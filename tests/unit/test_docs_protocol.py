@@ -54,3 +54,12 @@ def test_the_page_gives_the_status_of_every_error() -> None:
 def test_the_page_names_every_field_of_a_slot_header() -> None:
     section = PAGE.partition("## The slot header")[2].partition("\n## ")[0]
     assert set(re.findall(r"`(\w+)`", section)) == {field.name for field in dataclasses.fields(Header)}
+
+
+def test_the_page_names_every_query_parameter_that_the_hub_requires() -> None:
+    files = [REPO / "torchtitan_diloco" / name for name in ("hub/http/routes.py", "net/http_body.py")]
+    source = "".join(file.read_text(encoding="utf-8") for file in files)
+    required = set(re.findall(r'query\(request, "(\w+)"\)', source))
+    section = PAGE.partition("### Routes")[2].partition("\n### ")[0]
+    assert required
+    assert required <= set(re.findall(r"`(\w+)`", section))
