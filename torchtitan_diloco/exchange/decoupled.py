@@ -30,7 +30,14 @@ class DecoupledTransport(Transport):
     def follow(
         self, state: OuterState, gated: bool, prepare: Callable[[int, torch.Tensor], None]
     ) -> Follower:
-        """Start following the hub's announcements and results from ``state``."""
+        """Start following the hub's announcements and results.
+
+        Args:
+            state: The state to which the first result applies.
+            gated: Whether a result waits until ``Follower.allow`` has named its slot.
+            prepare: Called in the background with a fragment's index and each new anchor or averaged moment, before
+                training can see it.
+        """
 
     @abstractmethod
     def report(self, step: int, step_s: float) -> None:
@@ -38,7 +45,12 @@ class DecoupledTransport(Transport):
 
     @abstractmethod
     def submit(self, header: Header, payload: torch.Tensor) -> None:
-        """Keep a delta at the hub, across hub restarts, until a slot consumes it. Does not block."""
+        """Keep a delta at the hub, across hub restarts, until a slot consumes it. Does not block.
+
+        Args:
+            header: Describes the delta. Its ``slot`` is the submission's number.
+            payload: The encoded delta, as a 1-D uint8 tensor that must not be modified afterwards.
+        """
 
     @abstractmethod
     def uploading(self) -> set[int]:
@@ -46,7 +58,12 @@ class DecoupledTransport(Transport):
 
     @abstractmethod
     def await_uploads(self, since: float, timeout_s: float) -> bool:
-        """Wait briefly. Return whether the uploads that began at ``since`` have finished or cannot finish."""
+        """Return whether the uploads have finished or cannot finish.
+
+        Args:
+            since: The ``time.monotonic()`` at which the island began to wait. A stall counts from then at the earliest.
+            timeout_s: The longest time to block.
+        """
 
     @abstractmethod
     def receipt(self, number: int) -> Outcome | None:

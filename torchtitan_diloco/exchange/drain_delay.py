@@ -14,7 +14,7 @@ MOST_S = 8.0
 
 
 class DrainDelay:
-    """Determines how long an island remains a member after a stop request."""
+    """Determines how long an island remains a member after a stop request. Rank 0's transport owns it."""
 
     def __init__(self) -> None:
         self._stepped = 0.0

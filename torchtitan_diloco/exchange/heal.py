@@ -17,7 +17,10 @@ from torchtitan_diloco.outer.state import OuterState, to_hold
 
 
 class StateDownloader:
-    """Keeps received data, so that an interrupted heal can resume from any source."""
+    """Keeps received data, so that an interrupted heal can resume from any source.
+
+    The thread that joins or heals uses it, on rank 0. The island's state changes only when a download is complete.
+    """
 
     def __init__(self) -> None:
         self._coming: dict[str, Upload] = {}  # by tensor and history
@@ -51,6 +54,8 @@ class StateDownloader:
         UserError as ``to_hold`` does, and LineageSuperseded if a member is offered a later generation.
 
         Args:
+            offered: The source's description of its state under "state", and its tensors' names under "tensors".
+            whole: Whether the island is joining. A member takes only the newer fragments; see ``to_hold``.
             clock: The run's slot clock.
             is_ancestor: Whether the offered history is known to continue ``state``, where that is too old to compare.
             get: Fetches the missing ranges of a tensor. Its exceptions propagate and leave ``state`` unchanged.
@@ -59,7 +64,9 @@ class StateDownloader:
             raise LineageSuperseded("the run was rolled back")
         mine = state.describe()
         description = to_hold(mine, offered["state"], whole, clock)
-        is_behind = (is_ancestor or _hub_vouches(mine, offered)) and is_too_old(mine, description)
+        is_continued = is_ancestor or _hub_vouches(mine, offered)
+        is_behind = is_continued and is_too_old(mine, description)
+        # This saves a fork if the histories have diverged. A state that is only too old to compare is no fork.
         state.storage.before_replace(mine if is_behind else description)
         tensors = state.tensors()
         coming: dict[str, Upload] = {}
@@ -78,11 +85,8 @@ class StateDownloader:
                     tensors[name] = coming[key].data.view(torch.float32)
                     parts.setdefault(i, {})[name] = coming[key]
         self._coming = coming  # drop partial downloads of other versions
-        self._moving = (
-            TransferProgress(sum(upload.nbytes for upload in coming.values()), _here(coming))
-            if parts
-            else None
-        )
+        nbytes = sum(upload.nbytes for upload in coming.values())
+        self._moving = TransferProgress(nbytes, _here(coming)) if parts else None
         _download(state, parts, get)
         self._moving = None
         try:
@@ -90,7 +94,7 @@ class StateDownloader:
         except ValueError:
             self._coming = {}
             raise
-        return sum(upload.nbytes for upload in coming.values())
+        return nbytes
 
 
 def _hub_vouches(mine: Mapping[str, Any], offered: Mapping[str, Any]) -> bool:

@@ -70,12 +70,17 @@ Meeting = tuple[tuple[int, str], Stage]
 
 
 class MemoryNet:
-    """The network, the clock and the membership of one simulated run."""
+    """The network, the clock and the membership of one simulated run.
+
+    Only joins may run in several threads. Events run one at a time, in the thread that calls ``step`` or ``run``,
+    ordered by their time and then by their creation. So a script always gives the same run.
+
+    Args:
+        script: Decides what happens to each message. By default, all arrive.
+        patience_s: The bootstrap timeout, with one thread per island. With None the first island bootstraps alone.
+    """
 
     def __init__(self, script: Script | None = None, patience_s: float | None = None) -> None:
-        """``patience_s`` is the bootstrap timeout, with one thread per island. With None the first island bootstraps
-        alone.
-        """
         self.now = 0.0
         self.patience_s = patience_s
         self.overdue = False
@@ -127,9 +132,14 @@ class MemoryNet:
         """Return the peers from which ``me`` can download state."""
         return [node for node in self.nodes.values() if node.me != me]
 
-    def _enter(self, member: Member, epoch: Epoch, number: int) -> None:
+    def _node(self, member: Member) -> "MemoryTransport | None":
+        """Return the member's transport, or None if it has crashed or a later incarnation has replaced it."""
         node = self.nodes.get(member.island)
-        if node is not None and node.me == member and number > self._delivered_epoch.get(member, -1):
+        return node if node is not None and node.me == member else None
+
+    def _enter(self, member: Member, epoch: Epoch, number: int) -> None:
+        node = self._node(member)
+        if node and number > self._delivered_epoch.get(member, -1):
             self._delivered_epoch[member] = number
             node.perform(node.protocol.enter(epoch))
 
@@ -162,8 +172,7 @@ class MemoryNet:
             self.crash(island)
 
     def _deliver(self, sender: Member, to: Member, message: Message) -> None:
-        node = self.nodes.get(to.island)
-        if node is not None and node.me == to:
+        if node := self._node(to):
             node.perform(node.protocol.receive(sender, message))
 
     def bulk(self, me: Member, bulk: Transfer) -> None:
@@ -178,24 +187,21 @@ class MemoryNet:
         for i, receiver in enumerate(bulk.members):
             parts = {member.island: b.sends[i].clone() for member, b in arrived.items()}
             fates = [
-                self.script(
-                    Boundary(
-                        next(self.boundaries), "bulk", sender.island, receiver.island, None, bulk.attempt[0],
-                        bulk.stage,
-                    )
-                )
-                for sender in bulk.members
-                if sender != receiver
-            ]  # fmt: skip
+                self._fate_of_part(bulk, sender, receiver) for sender in bulk.members if sender != receiver
+            ]
             lost = any(fate.crash_first or not fate.delays for fate in fates)
             delay = max((max(fate.delays, default=BULK_TIMEOUT_S) for fate in fates), default=0.0)
             self.at(delay, partial(self._end_bulk, receiver, arrived[receiver], None if lost else parts))
             for fate in fates:
                 self._crash(fate)
 
+    def _fate_of_part(self, bulk: Transfer, sender: Member, receiver: Member) -> Delivery:
+        number = next(self.boundaries)
+        slot = bulk.attempt[0]
+        return self.script(Boundary(number, "bulk", sender.island, receiver.island, None, slot, bulk.stage))
+
     def _end_bulk(self, to: Member, bulk: Transfer, parts: dict[int, torch.Tensor] | None) -> None:
-        node = self.nodes.get(to.island)
-        if node is not None and node.me == to:
+        if node := self._node(to):
             node.end_bulk(bulk, parts, "lost")
 
     def _give_up(self, me: Member, bulk: Transfer) -> None:
@@ -205,8 +211,7 @@ class MemoryNet:
 
     def _break(self, meeting: Meeting, reason: str) -> None:
         for member, bulk in self._bulks.pop(meeting, {}).items():
-            node = self.nodes.get(member.island)
-            if node is not None and node.me == member:
+            if node := self._node(member):
                 self.at(0.0, partial(node.end_bulk, bulk, None, reason))
 
     def abandon(self, me: Member, attempt: tuple[int, str]) -> None:
@@ -217,7 +222,15 @@ class MemoryNet:
 
 @dataclass(slots=True, eq=False)
 class MemoryTransport(Transport):
-    """One island's side. ``join`` and ``heal`` happen at once; ``result`` lets virtual time pass."""
+    """One island's side. ``join`` and ``heal`` happen at once; ``result`` lets virtual time pass.
+
+    It has no thread of its own: the network's events drive its ``protocol``.
+
+    Attributes:
+        offered: The virtual time of the latest offer.
+        awaited: The wait for a bootstrap, while that lasts.
+        outranked: Peers continue from a history that takes precedence, so the island must join again.
+    """
 
     merge: Merge
     net: MemoryNet = field(default_factory=MemoryNet)
@@ -251,7 +264,8 @@ class MemoryTransport(Transport):
         rule = hello.found
         islands = hello.num_islands
         what = awaited(rule, islands, patience_s)
-        since, net.founders[hello.island] = net.now, self
+        since = net.now
+        net.founders[hello.island] = self
         try:
             while not net.nodes:
                 here = net.founders
@@ -260,7 +274,7 @@ class MemoryTransport(Transport):
                     if self is max(here.values(), key=lambda n: (*n.rank(), -n.me.island)):
                         return
                 elif net.now - since > patience_s:
-                    if not may_bootstrap(rule, islands, len(here), True):
+                    if not may_bootstrap(rule, islands, len(here), overdue=True):
                         why = f"for {what}; {self.awaited.why}"
                         raise Resumable(f"waited {patience_s:g} s (lighthouse.patience_s) {why}")
                     net.overdue = True
@@ -292,6 +306,7 @@ class MemoryTransport(Transport):
         self.perform(self.protocol.lost_touch("was away"))
 
     def _look_around(self) -> None:
+        """Notice if a reachable peer's history takes precedence over this island's."""
         if self.net.nodes.get(self.me.island) is self and not self.outranked:
             others = [node.rank()[::-1] for node in self._others()]
             self.outranked = is_superseded(self.rank()[::-1], others)
@@ -301,7 +316,7 @@ class MemoryTransport(Transport):
             raise LineageSuperseded("the others continued from a history with more tokens")
         return self._take(state, whole=False)
 
-    def _take(self, state: OuterState, whole: bool) -> Joined:
+    def _take(self, state: OuterState, *, whole: bool) -> Joined:
         if not self._others():
             raise Resumable("no other island holds the run's state any more")
         source = max(self._others(), key=lambda n: (*n.rank(), -n.me.island))
@@ -320,6 +335,7 @@ class MemoryTransport(Transport):
         state.restore(description, tensors)
         taken = Heal(source.me.island, sum(t.nbytes for t in tensors.values()), 0.0, state.states[0].version)
         present = {self.me.island, *self.net.nodes}
+        # An island that brings a rollback keeps its own step.
         step = self.step if state.generation > source.state.generation else source.step
         return Joined(step, () if same else (taken,), tuple(sorted(present)))
 

@@ -15,19 +15,23 @@ class TransferProgress:
         self.moved = before
         self._before = before
         self._clock = clock
-        self._began = self._last = clock()
+        self._began = clock()
+        self._last = self._began
 
     def reach(self, moved: int) -> None:
         """Set the number of bytes transferred so far."""
         if moved > self.moved:
-            self.moved, self._last = moved, self._clock()
+            self.moved = moved
+            self._last = self._clock()
 
     def __str__(self) -> str:
         words = f"{self.moved / 1e6:.1f} of {max(self.total, self.moved) / 1e6:.1f} MB"
         if self._last > self._began:
             words += f" at {(self.moved - self._before) / 1e6 / (self._last - self._began):.2f} MB/s"
         quiet = self._clock() - self._last
-        return words + (f", nothing for {quiet:.0f} s" if self.moved < self.total and quiet > QUIET_S else "")
+        if self.moved < self.total and quiet > QUIET_S:
+            words += f", nothing for {quiet:.0f} s"
+        return words
 
 
 class Traffic:
@@ -40,9 +44,8 @@ class Traffic:
         self._clock = clock
         self._lock = threading.Lock()
         self._open: dict[int, list[int]] = {}  # slot -> bytes sent, bytes received
-        self._moving: dict[
-            int, tuple[TransferProgress, int]
-        ] = {}  # slot -> its latest transfer, bytes moved before that
+        # By slot: its latest transfer, and the bytes moved before that.
+        self._moving: dict[int, tuple[TransferProgress, int]] = {}
 
     def open(self, slot: int) -> None:
         with self._lock:

@@ -27,7 +27,14 @@ class Merge(Protocol):
     """Merges payloads into one delta. Methods other than ``__call__`` are used only beyond ``slices.FEW`` members."""
 
     def __call__(self, fragment: int, contributions: Sequence[Contribution]) -> tuple[Merged, list[float]]:
-        """Merge whole payloads and return (merged delta, weights)."""
+        """Merge whole payloads, and return the merged delta and the islands' weights.
+
+        Pass ``merged.weighted(weights)`` to the slot's ``outer_step``.
+
+        Args:
+            fragment: The index of the slot's fragment.
+            contributions: One for each contributing island.
+        """
 
     def sizes(self, fragment: int) -> tuple[int, ...]:
         """Bytes of each slice of a payload; a single one where fragments are not cut."""
@@ -35,7 +42,14 @@ class Merge(Protocol):
     def own(
         self, fragment: int, slot: int, slices: Sequence[int], contributions: Sequence[Contribution]
     ) -> tuple[torch.Tensor, list[float]]:
-        """Merge the slices that this island owns and return (encoded merged slices, weights)."""
+        """Merge the slices that this island owns and return (encoded merged slices, weights).
+
+        Args:
+            fragment: The index of the slot's fragment.
+            slot: The slot's number.
+            slices: The indices of the owned slices.
+            contributions: One for each contributing island, with only those slices as its payload.
+        """
 
     def decode(self, fragment: int, payload: torch.Tensor) -> Merged:
         """The merged delta from the encoded merged slices of all owners."""
@@ -43,13 +57,20 @@ class Merge(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Outcome(SlotResult):
-    """Result of a slot for this island.
+    """Result of a slot for this island. ``SlotResult`` has the fields that all members share.
 
-    committed: ``advance`` applies. failed: nothing changed; retry at the next slot. behind: peers have commits that this
-    island lacks; heal before continuing. withdrawn: aborted at this island's request. open: unresolved for an unknown
-    time; training may continue.
+    - "committed": all members have the same result, and ``advance`` applies.
+    - "failed": nothing changed. The fragment is tried again at its next slot.
+    - "behind": peers have commits that this island lacks, so it must heal before it continues.
+    - "withdrawn": the slot was aborted at this island's request.
+    - "open": the slot stays unresolved for an unknown time, and training may continue.
 
-    ``needs_checkpoint`` asks the island to save now, because a peer has left with a newer model than its last checkpoint.
+    Attributes:
+        advance: The result of ``outer_step``, for a committed slot.
+        exchange_s: Seconds from the offer to the outcome.
+        bytes_sent, bytes_received: Payload bytes, including those of failed attempts.
+        needs_checkpoint: Asks the island to save now, because a peer has left with a newer model than its last
+            checkpoint.
     """
 
     status: Literal["committed", "failed", "behind", "withdrawn", "open"]
@@ -84,7 +105,13 @@ class LineageSuperseded(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Heal:
-    """State taken from another island: ``bytes`` over the wire in ``seconds``, giving the anchor ``version``."""
+    """One download of the run's state.
+
+    Attributes:
+        source: The island that sent the state.
+        bytes, seconds: The size and duration of the download.
+        version: The anchor's version afterwards.
+    """
 
     source: int
     bytes: int
@@ -151,6 +178,9 @@ class Hello:
     """An island's join request.
 
     Attributes:
+        island: Its ``island.id``.
+        incarnation: Differs for each start of the island, and each time that it joins again.
+        run_id: Identifies the run. Islands of different runs must not meet.
         started: Start of this incarnation in epoch seconds; an island's newest incarnation wins.
         num_islands: Number of islands that bootstrap the run.
         settings: Settings that must match between islands.
@@ -191,7 +221,14 @@ class Hello:
 
 
 class Transport(ABC):
-    """Carries slots between islands. Methods are called from the training thread and block only where documented."""
+    """Carries slots between islands. Rank 0 builds one each time that the island joins the run.
+
+    The island calls ``join`` once, ``offer`` and ``result`` for each slot, ``heal`` after the outcome "behind", and
+    finally ``leave``. Methods block only where documented. ``exchange.memory`` is a complete example.
+
+    ``join`` and ``heal`` run in a background thread, while the training thread calls ``waiting`` and ``stop``.
+    ``offer`` may come from the thread that encodes deltas, while the training thread polls an earlier slot.
+    """
 
     @abstractmethod
     def join(self, hello: Hello, state: OuterState) -> Joined:
@@ -199,12 +236,19 @@ class Transport(ABC):
 
         A finished island gives its state to those that lack it, and blocks until no other island is behind.
 
-        Raises UserError when the islands' settings disagree, Resumable on timeout or after ``stop``.
+        Args:
+            hello: The island's identity and settings.
+            state: The island's own outer state, which is updated in place.
+
+        Raises:
+            UserError: The islands' settings disagree.
+            Resumable: The wait has timed out, or ``stop`` was called.
+            LineageSuperseded: The island must join again with a new transport.
         """
 
     @abstractmethod
     def publish(self, state: OuterState) -> None:
-        """Offer this state to islands that heal."""
+        """Offer ``state`` to islands that heal. The caller keeps changing it, so other threads need a ``copy()``."""
 
     @abstractmethod
     def progress(self, step: int) -> None:
@@ -219,6 +263,7 @@ class Transport(ABC):
         """Start a slot without blocking. Other slots may be open.
 
         Args:
+            header: Names the slot, the fragment, the state that the delta starts from, and the work behind it.
             payload: 1-D uint8 CPU tensor that must not be modified afterwards.
             outer_step: Steps from the state that the header names. Runs alongside training, before the slot is known to
                 commit.
@@ -226,7 +271,12 @@ class Transport(ABC):
 
     @abstractmethod
     def result(self, slot: int, timeout_s: float) -> Outcome | None:
-        """The outcome of an offered slot, once, or None when it is not known within ``timeout_s``."""
+        """Return the outcome of an offered slot, once, or None if it is not known in time.
+
+        Args:
+            slot: The ``slot`` of an offered header.
+            timeout_s: The longest time to block. It may be 0.
+        """
 
     @abstractmethod
     def withdraw(self) -> None:
@@ -236,7 +286,9 @@ class Transport(ABC):
     def heal(self, state: OuterState) -> Joined:
         """Replace ``state`` by the newest that another member holds. Blocks.
 
-        Raises Resumable when there is none, LineageSuperseded if this island must leave and rejoin as a new incarnation.
+        Raises:
+            Resumable: No member holds a state, or ``stop`` was called.
+            LineageSuperseded: The island must leave, and join again as a new incarnation.
         """
 
     @abstractmethod
@@ -280,10 +332,12 @@ class Transport(ABC):
     def leave(self, reason: str) -> str:
         """Announce the departure, so that no peer waits for this island, and release all resources. Idempotent.
 
-        ``reason`` is "done", "drain", "failure", or "rollback" if the island joins again at once.
+        Args:
+            reason: "done", "drain", "failure", or "rollback" if the island joins again at once.
 
-        Returns a warning if the island is "done" and a peer holds a different lineage (``outer.lineage.several_ends``),
-        else "".
+        Returns:
+            A warning if the island is "done" and a peer holds a different lineage (``outer.lineage.several_ends``),
+            else "".
         """
 
 
@@ -301,6 +355,7 @@ def register_transport(
     """Decorator of a class or function: make a transport selectable as ``[transport] kind = "<name>"``.
 
     Args:
+        name: The value of ``transport.kind``.
         traits: Decide which methods and settings it accepts, and which server ``run`` starts. They are not inherited.
         options: A dataclass whose fields are the keys of ``[transport.options]``. The transport finds their values in
             the dictionary ``options`` of its [transport] section.

@@ -37,9 +37,9 @@ def test_a_thawed_island_does_not_commit_what_the_others_have_given_up(
     planted: Planted[None] = Planted(
         "an island that was away takes late confirmations",
         protocol,
-        "        for offer in list(self.offers.values()):\n            if offer.phase in (Phase.CONFIRM, Phase.RESOLVE):\n"
+        "        for offer in list(self.offers.values()):\n            if offer.confirming:\n"
         "                effects += self._resolve(offer)\n            elif",
-        "        for offer in []:\n            if offer.phase in (Phase.CONFIRM, Phase.RESOLVE):\n"
+        "        for offer in []:\n            if offer.confirming:\n"
         "                effects += self._resolve(offer)\n            elif",
         None,
     )

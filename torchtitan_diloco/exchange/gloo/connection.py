@@ -41,6 +41,10 @@ class Listener(Protocol):
 class Connection:
     """Sends heartbeats and detects stalls, Lighthouse outages, cut routes and superseded lineages.
 
+    It lives on rank 0. The quorum thread of ``Membership`` handles each view, and the other threads read its
+    conclusions without a lock. The listener gets an epoch only from a primary view. Once the island is ``excluded`` or
+    ``superseded``, it needs a new connection to take part again.
+
     Args:
         awake: Whether all ranks of the island are running.
         cut_s: The silence after which the route to a peer counts as cut.
@@ -66,12 +70,13 @@ class Connection:
         self._pauses = PauseDetector(noticed_s, self._on_stall, awake=awake)
         self.is_open = False
         self.known: set[int] = set()
-        self.superseded = self._is_rolled_back = False
+        self.superseded = False
+        self._is_rolled_back = False
         self._departed: set[int] = set()  # former members that announced their departure
         self._epoch: Epoch | None = None
         self._held = (0, 0)  # next slot and standing of the published state
         self._retired = False
-        self._cut_off = False
+        self._cut_off = False  # an outage has just ended that was long enough for an eviction
         self._gave_up_at: float | None = None
         self.links = PeerLinks(cut_s, lambda: self.membership.describe(), self._on_message)
         self.overdue: tuple[int, ...] = ()
@@ -86,7 +91,9 @@ class Connection:
         """Announce this island. Raises UserError if the Lighthouse does not answer."""
         self._me = me.member
         self._listener = listener
-        hello = hello or Hello(me.island, me.incarnation, me.started, me.run_id, 1, {}, 0)
+        hello = hello or Hello(
+            me.island, me.incarnation, me.started, me.run_id, num_islands=1, settings={}, step=0
+        )
         self.primary = PrimaryComponent(hello, me.tokens_total, lambda: self.membership.phase)
         self.membership = Membership(
             self.config.address,
@@ -96,12 +103,16 @@ class Connection:
             on_change=self._on_view,
             hold_s=self.config.heartbeat_timeout_s + CONNECT_S,
             on_return=self._on_reconnect,
-            awake=lambda: self._awake() and not self.is_stalled(),  # abort open exchanges first
+            awake=self._may_send_heartbeats,
             note=self._note,
         )
         self.is_open = True
         self.membership.start(REACH_S)
         self._pauses.start()
+
+    def _may_send_heartbeats(self) -> bool:
+        # After a stall, the open exchanges must be aborted before peers see this island again.
+        return self._awake() and not self.is_stalled()
 
     def announce(self, slot: int, tokens_total: int) -> None:
         """Tell peers the next slot and the ``OuterState.standing`` of this island's state."""
@@ -109,11 +120,16 @@ class Connection:
         self.membership.update(slot=slot, tokens_total=tokens_total)
 
     @property
+    def _generation(self) -> int:
+        """The generation of the published state."""
+        return unpack(self._held[1])[0]
+
+    @property
     def is_rolled_back(self) -> bool:
         """Whether peers continue from a later generation. A finished island would not stay until they are ready."""
         peers = self.membership.peers if self.is_open and self._retired else ()
-        generation = unpack(self._held[1])[0]
-        return self._is_rolled_back or any(p.generation > generation and p.phase != "left" for p in peers)
+        has_later_peer = any(p.generation > self._generation and p.phase != "left" for p in peers)
+        return self._is_rolled_back or has_later_peer
 
     def retire(self) -> None:
         """Record that this island has no further slots."""
@@ -124,6 +140,7 @@ class Connection:
         if self.is_open:
             self.membership.update(phase=phase)
             if phase == "left":
+                # Islands that leave together must agree on the last member, even while the Lighthouse is down.
                 self.links.announce_departure()
             self.membership.close(phase)
             self.primary.close()
@@ -148,7 +165,7 @@ class Connection:
             return []
         view = {p.island: p for p in self.membership.peers if p.phase != "lost"}
         lost = set(expected) - self._departed - view.keys()
-        mine = standing(unpack(self._held[1])[0], self._held[0])
+        mine = standing(self._generation, self._held[0])
         late = {i for i, p in view.items() if p.phase != "left" and p.progress < mine}
         return sorted(lost | late)
 
@@ -159,7 +176,9 @@ class Connection:
         """
         lost_since = self.membership.lost_since if self.is_open else None
         timeout_s = self.config.patience_s
-        if lost_since is None or self._gave_up_at is not None or time.time() - lost_since < timeout_s:
+        is_too_long = lost_since is not None and time.time() - lost_since >= timeout_s
+        is_stopping = self._gave_up_at is not None
+        if is_stopping or not is_too_long:
             return
         self.give_up()
         raise Resumable(
@@ -206,20 +225,23 @@ class Connection:
 
     def _may_evict(self, absent: Collection[int]) -> bool:
         """Whether the ``absent`` members cannot have evicted this island and trained on."""
-        if self.membership.gaps == self._gaps_when_complete and not self.membership.is_offline:
+        was_in_every_quorum = self.membership.gaps == self._gaps_when_complete
+        if was_in_every_quorum and not self.membership.is_offline:
             return True
         # After an outage of the Lighthouse, the test above fails for all islands. The larger side then goes on.
         islands = [member.island for member in self.members()]
         here = [p.island for p in self.membership.peers if p.island in islands]
         away = [island for island in islands if island not in here]
-        is_larger_side = len(here) > len(away) or (len(here) == len(away) and here < away)
+        wins_tie = len(here) == len(away) and here < away  # the side with the lowest id
+        is_larger_side = len(here) > len(away) or wins_tie
         return is_larger_side and self._also_offline.issuperset(absent)
 
     def _follow_members(self, peers: list[Peer]) -> bool:
         """Update the saved membership, and return whether the view is primary."""
         self.links.follow([p for p in peers if p.island != self._me.island])
         self.primary.on_view(peers, self._may_evict)
-        if self.primary.saved.members <= {p.island for p in peers}:
+        is_complete = self.primary.saved.members <= {p.island for p in peers}
+        if is_complete:
             self._also_offline = set()
             # A peer that is saving may have removed this island during a gap, and not have said so yet.
             if not any(p.note and p.note.is_saving for p in peers):
@@ -247,28 +269,42 @@ class Connection:
             self.membership.update(phase="joining")
 
     def _on_view(self, peers: list[Peer]) -> None:
+        """Handle a view, in the quorum thread. The new epoch comes last, so that an interruption precedes it."""
         is_primary = self._follow_members(peers)
         if self.membership.phase == "ready" and not self._retired:
             self._exclude_if_needed(peers)
+        self._check_history(peers)
+        self.known |= {p.island for p in peers if p.phase == "ready"}
+        gone = {p.island for p in peers if p.phase == "left"}
+        self._departed = gone | (self._departed - {p.island for p in peers})
+        if is_primary:
+            self._enter_epoch(peers)
+
+    def _check_history(self, peers: list[Peer]) -> None:
+        """Notice if the run has continued without this island: with its successor, after a rollback, or in a fork."""
         is_member = bool(self.members())
         if is_member and (fault := replaced(self._me, peers)):
             self._listener.fail(fault)
         generations = {p.member: p.generation for p in peers if p.phase == "ready"}
-        if self._me in generations and max(generations.values()) > unpack(self._held[1])[0]:
-            is_member = self._is_rolled_back = True  # it may never have been in an epoch
-        # Cut off, or alone on its side of a fork whose other side has come back.
-        if is_member and not (self._retired or self.superseded) and self._is_superseded_by(peers):
+        if self._me in generations and max(generations.values()) > self._generation:
+            self._is_rolled_back = True
+            is_member = True  # it may never have been in an epoch
+        takes_part = is_member and not (self._retired or self.superseded)
+        # The island was cut off, or was alone on its side of a fork whose other side has come back.
+        if takes_part and self._is_superseded_by(peers):
             self.superseded = True
             self.membership.update(phase="joining")  # so that peers do not wait for it
         elif self._cut_off and any(p.phase == "ready" and p.slot > self._held[0] for p in peers):
             self._listener.interrupt("this island was cut off, and the others have continued")
         self._cut_off = False
-        self.known |= {p.island for p in peers if p.phase == "ready"}
-        gone = {p.island for p in peers if p.phase == "left"}
-        self._departed = gone | (self._departed - {p.island for p in peers})
+
+    def _enter_epoch(self, peers: list[Peer]) -> None:
+        """Pass the epoch of a primary view to the listener, if it is new."""
+        has_newcomer = any(p.phase == "ready" and p.member not in self.members() for p in peers)
         # After a crash, a file that lacks a newcomer would let this island restart without the newcomer's work.
-        awaits_disk = self.primary.is_saving and not generations.keys() <= set(self.members())
-        if is_primary and not awaits_disk and (epoch := self.membership.next_epoch(peers)) is not None:
+        if has_newcomer and self.primary.is_saving:
+            return
+        if (epoch := self.membership.next_epoch(peers)) is not None:
             self._epoch = epoch
             logger.info("membership %s: islands %s", epoch.id, list(epoch.islands()))
             self._listener.enter(epoch)

@@ -64,6 +64,9 @@ AMENDED = "amended"
 class ControlServer:
     """Serves this island's messages, settings and outer state to its peers.
 
+    The routes run in the server's thread on rank 0, and any thread may ``publish``. A snapshot never changes, and stays
+    on the shelf while a peer reads it, up to ``SHELVED``. So a download may outlast many slots.
+
     Args:
         first_with: Returns the first slot that a member may join, or None if the exchange does not know it yet. May block.
 
@@ -90,9 +93,8 @@ class ControlServer:
         # Time of the latest request or send for each pinned snapshot.
         self._read: dict[str, float] = {}
         self.step = 0  # run progress
-        self.last_served = float(
-            "-inf"
-        )  # time.monotonic() of the latest chunk of state that a peer requested
+        # The ``time.monotonic()`` of the latest chunk of state that a peer requested.
+        self.last_served = float("-inf")
         sock = bind(host, port)
         self.port: int = sock.getsockname()[1]
         self.url = url_of(host, self.port)
@@ -126,7 +128,7 @@ class ControlServer:
 
     def publish(self, state: OuterState) -> None:
         with self._lock:
-            self._shelf.pop(str(state.slot), None)
+            self._shelf.pop(str(state.slot), None)  # the latest snapshot must come last
             self._shelf[str(state.slot)] = state.copy()
             *earlier, last = self._shelf
             # Dropping a snapshot restarts its reader's heal. Of several heals, the oldest continues.
@@ -183,9 +185,8 @@ class ControlServer:
         upgrade = {UPGRADE: True} if states and states[-1].rollbacks else {}
         # They take a key whose value is None for an absent one.
         newer = {one.marker: key in changed or None for key, one in NEWER.items()}
-        return self._refused(request) or JSONResponse(
-            self._settings | upgrade | newer | ({AMENDED: changed} if changed else {})
-        )
+        amendments = {AMENDED: changed} if changed else {}
+        return self._refused(request) or JSONResponse(self._settings | upgrade | newer | amendments)
 
     async def _first(self, request: Request) -> Response:
         """Return the first slot that the requester can join: null until it is admitted, 503 while the exchange is busy."""
@@ -248,6 +249,8 @@ class Outbox:
 
     Several connections avoid head-of-line blocking when payloads saturate the link and packets are lost. Undeliverable
     messages are dropped; the protocol retransmits until it gets a reply.
+
+    Only the exchange thread sends. Each connection has a thread of its own.
     """
 
     def __init__(self, me: Member, run_id: str, timeout_s: float) -> None:
@@ -304,7 +307,10 @@ def peer_client(run_id: str, timeout_s: float, **options: Any) -> httpx.Client:
 
 
 class PeerClient:
-    """Reads settings and outer state of a peer. Raises httpx.HTTPError when it cannot, ValueError when it is malformed."""
+    """Reads settings and outer state of a peer. Raises httpx.HTTPError when it cannot, ValueError when it is malformed.
+
+    One thread uses it, as a context manager. ``state`` pins a snapshot at the peer, and a clean exit releases it.
+    """
 
     def __init__(self, url: str, run_id: str, timeout_s: float) -> None:
         """Create a client that fails after ``timeout_s`` without receiving a byte."""
@@ -337,6 +343,7 @@ class PeerClient:
     def settings(self) -> tuple[dict[str, Any], list[str]]:
         """Return the peer's settings and the run's amended settings."""
         found = dict(self._get("/settings").json())
+        # These keys are no settings. They only make older releases refuse a run that they would misread.
         for key in (UPGRADE, *(one.marker for one in NEWER.values())):
             found.pop(key, None)
         return found, list(found.pop(AMENDED, []))

@@ -7,7 +7,7 @@ from concurrent.futures import Future, wait
 from contextlib import ExitStack
 from datetime import timedelta
 from itertools import zip_longest
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -30,6 +30,22 @@ LOOK_S = 1.0  # polling interval for lost connections during an attempt
 AT_ONCE = timedelta(milliseconds=1)  # the shortest wait: 0 means the time-out of the group
 
 
+class _Held(NamedTuple):
+    """A lane's groups, with the attempt that used them last."""
+
+    slot: int
+    epoch: str
+    groups: list[Any]
+
+
+class _Receive(NamedTuple):
+    """A posted receive. ``connection`` is the sender's rank and the stream."""
+
+    connection: tuple[int, int]
+    work: Any
+    nbytes: int
+
+
 def serve_store(host: str, port: int, timeout: timedelta) -> tuple[dist.TCPStore, str]:
     """Return a store that listens only on ``host`` while referenced, and its address. Port 0 selects a free port."""
     # A socket of our own, which the store takes over: TCPStore by itself listens on every interface.
@@ -49,8 +65,8 @@ def serve_store(host: str, port: int, timeout: timedelta) -> tuple[dist.TCPStore
     return store, f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _arrived(receives: Iterable[tuple[tuple[int, int], Any, int]]) -> int:
-    """Count the bytes of completed (sender and stream, work, bytes) receives in broken groups. Streams complete in order."""
+def _arrived(receives: Iterable[_Receive]) -> int:
+    """Count the bytes of completed receives in broken groups. Streams complete in order."""
     total = 0
     over = set()
     for connection, work, size in receives:
@@ -123,12 +139,11 @@ class GlooDataPlane:
         self._traffic = traffic
         self._streams = streams
         self._stalled = stood_still
-        # By lane: slot that used the groups last, epoch, groups; attempt that has a stage to come, groups; latest attempt.
-        self._kept: dict[int, tuple[int, str, list[Any]]] = {}
-        self._between: dict[int, tuple[tuple[int, str], list[Any]]] = {}
-        self._latest: dict[int, tuple[int, str]] = {}
-        # By lane: slot, groups. Kept until the slot is finalized, so that no group closes while peers still use it.
-        self._through: dict[int, tuple[int, list[Any]]] = {}
+        # The next four are by lane.
+        self._kept: dict[int, _Held] = {}  # for the lane's next slot
+        self._between: dict[int, _Held] = {}  # for an attempt's second stage
+        self._through: dict[int, _Held] = {}  # until the slot is finalized, because peers may still use them
+        self._latest: dict[int, tuple[int, str]] = {}  # the attempt that owns the lane
         self._abandoned: set[tuple[int, str]] = set()
         self._under_way: dict[tuple[int, str], list[Any]] = {}  # groups in use by a thread
         self._store, self.address = serve_store(host, 0, self._timeout)
@@ -154,27 +169,29 @@ class GlooDataPlane:
         finally:
             del self._under_way[bulk.attempt]
             self._abandoned.discard(bulk.attempt)
-        self._through[bulk.fragment] = (bulk.attempt[0], groups)
+        held = _Held(*bulk.attempt, groups)
+        self._through[bulk.fragment] = held
         if self._latest[bulk.fragment] == bulk.attempt:  # otherwise a later attempt owns the lane
             if bulk.stage == "slices":
-                self._between[bulk.fragment] = (bulk.attempt, groups)
+                self._between[bulk.fragment] = held
             elif bulk.whole:
-                self._kept[bulk.fragment] = (*bulk.attempt, groups)
+                self._kept[bulk.fragment] = held
         return {m.island: part for m, part in zip(bulk.members, parts, strict=True)}
 
     def _begin(self, me: Member, bulk: Transfer, store: str) -> list[Any]:
         """The groups for a stage of an attempt."""
-        lane, (slot, epoch) = bulk.fragment, bulk.attempt
+        lane = bulk.fragment
+        slot, epoch = bulk.attempt
         if bulk.stage == "merged":
-            attempt, groups = self._between.pop(lane, (None, []))
-            if attempt != bulk.attempt:
+            held = self._between.pop(lane, _Held(slot=-1, epoch="", groups=[]))
+            if (held.slot, held.epoch) != bulk.attempt:
                 raise RuntimeError("given up between two stages")
-            return groups
+            return held.groups
         self._between.pop(lane, None)
         kept = self._kept.pop(lane, None) if bulk.whole else None
         self._latest[lane] = bulk.attempt
-        if kept is not None and kept[1] == epoch:
-            return kept[2]
+        if kept is not None and kept.epoch == epoch:
+            return kept.groups
         return self._configured(f"{store}/{epoch}/slot-{slot}", me, bulk)
 
     def _configured(self, prefix: str, me: Member, bulk: Transfer) -> list[Any]:
@@ -206,7 +223,8 @@ class GlooDataPlane:
 
     def _cut(self, part: torch.Tensor) -> list[torch.Tensor]:
         """Split a part into messages. Both ends know its size and split it identically."""
-        size = min(CHUNK, max(SMALL, -(-part.numel() // (MESSAGES * self._streams))))
+        even_size = -(-part.numel() // (MESSAGES * self._streams))  # rounded up
+        size = min(CHUNK, max(SMALL, even_size))
         return [part[start : start + size] for start in range(0, part.numel(), size)]
 
     def _send(self, groups: list[Any], me: Member, bulk: Transfer) -> list[torch.Tensor]:
@@ -224,15 +242,12 @@ class GlooDataPlane:
         with ExitStack() as stack:
             for group in groups:
                 stack.enter_context(group.links.in_full_packets())
-            coming = deque(
-                (
-                    (rank, number % len(groups)),
-                    groups[number % len(groups)].recv([piece], rank, 0),
-                    piece.nbytes,
-                )
-                for rank in others
-                for number, piece in enumerate(self._cut(parts[rank]))
-            )
+            coming: deque[_Receive] = deque()
+            for rank in others:
+                for number, piece in enumerate(self._cut(parts[rank])):
+                    stream = number % len(groups)
+                    work = groups[stream].recv([piece], rank, 0)
+                    coming.append(_Receive((rank, stream), work, piece.nbytes))
 
         def move() -> None:
             under_way: deque[Any] = deque()
@@ -250,8 +265,8 @@ class GlooDataPlane:
             while under_way:
                 under_way.popleft().wait()
             while coming:
-                coming[0][1].wait()
-                self._traffic.add(slot, received=coming.popleft()[2])
+                coming[0].work.wait()  # it stays queued, so that ``_arrived`` sees it after a failure
+                self._traffic.add(slot, received=coming.popleft().nbytes)
 
         try:
             _watched(move, groups)
@@ -281,12 +296,12 @@ class GlooDataPlane:
     def settled(self, slot: int) -> None:
         """Mark the slot as finalized. A thread still in one of its attempts has yet to notice the abort."""
         self._abandoned -= {a for a in self._abandoned if a[0] == slot and a not in self._under_way}
-        self._through = {lane: held for lane, held in self._through.items() if held[0] != slot}
+        self._through = {lane: held for lane, held in self._through.items() if held.slot != slot}
 
     def failed(self, slot: int) -> None:
         """Mark the slot as failed and retire its groups, which may be broken on some members."""
-        self._kept = {lane: kept for lane, kept in self._kept.items() if kept[0] != slot}
-        self._between = {lane: held for lane, held in self._between.items() if held[0][0] != slot}
+        self._kept = {lane: kept for lane, kept in self._kept.items() if kept.slot != slot}
+        self._between = {lane: held for lane, held in self._between.items() if held.slot != slot}
 
     def close(self) -> None:
         self._kept = {}

@@ -60,6 +60,8 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
 
     Connecting to a member with fewer ranks would block for the whole timeout.
 
+    Every rank has one. The Manager's quorum thread calls ``configure`` while the training thread waits in ``ask``.
+
     Args:
         listen: Address on this rank's node to which its counterparts connect.
         device_group: A TorchFT group that all-reduces device tensors. It follows this group's membership.
@@ -85,7 +87,8 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         )  # fmt: skip
         # The prefix contains the store address of the most advanced island, so it can change on its own. Existing
         # connections survive; all islands make new ones through the new store.
-        if self.wanted is None or replace(wanted, prefix=self.wanted.prefix) != self.wanted:
+        is_same_group = self.wanted is not None and replace(wanted, prefix=self.wanted.prefix) == self.wanted
+        if not is_same_group:
             self.hang_up()
         self.wanted = wanted
 
@@ -140,7 +143,7 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         return self.device_group.errored() if self._devices_connected else None
 
     def require(self) -> None:
-        """Return the connected group. Raises RuntimeError if there is none."""
+        """Raise RuntimeError unless the group is connected."""
         if not self.connected:
             raise RuntimeError("this rank has disconnected")
 
@@ -148,11 +151,15 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
         self.abort(errored=False)
         if self._devices_connected:
             self.device_group.abort(errored=False)
-        self.connected = self._devices_connected = False
+        self.connected = False
+        self._devices_connected = False
 
 
 class ManagedLockstep(Lockstep):
     """``Lockstep`` for one rank of one island.
+
+    The training thread makes all calls, except that the backward pass may call ``average``. An error sticks until the
+    next ``ask``, so the rest of a failed step does not wait for the network.
 
     Args:
         store: "host:port" of the island's store (``serve_store``), reachable by peers. Each incarnation needs a new one,
@@ -242,6 +249,7 @@ class ManagedLockstep(Lockstep):
     def gather(self, message: bytes) -> list[bytes]:
         self._group.require()
         size = len(self.islands)
+        # An all-gather needs tensors of one size, so the lengths go first.
         lengths = [torch.zeros(1, dtype=torch.int64) for _ in range(size)]
         self._group.allgather([lengths], [torch.tensor([len(message)])], AllgatherOptions()).wait()
         longest = max(int(length) for length in lengths)

@@ -62,6 +62,9 @@ class Peer:
     Attributes:
         phase: "joining" (not a member), "due" (joining, past its bootstrap timeout), "founder" (provides the initial
             state), "ready" (a member), "left" (may return eventually) or "lost" (failed, returns as soon as possible).
+        renewals: How often it has asked for a new epoch.
+        url, store: The addresses of its control server and of its store for gloo's rendezvous.
+        slot: The next slot of its state.
         tokens_total: The ``OuterState.standing`` of its state.
         succeeds: The dead incarnation that this one replaces.
         note: None under gossip, and for an island of a release before 0.6.0.
@@ -151,18 +154,23 @@ def _peer_of(participant: Any) -> Peer:
 class Membership:
     """Keeps this island in the Lighthouse's quorum and reports membership views.
 
-    One thread sends heartbeats. Another requests quorums continuously, since an island that only heartbeats blocks its
-    peers' quorum. ``changed`` is notified on every new view.
+    It runs two threads on rank 0. One sends heartbeats. The other requests quorums continuously, since an island that
+    only sends heartbeats blocks its peers' quorum. For each view, that thread replaces ``peers``, notifies ``changed``
+    and then calls ``on_change``, which must not block for long. Any thread may call ``update`` and ``renew``.
 
     A recovered or replaced Lighthouse initially knows no members. For ``hold_s``, views that lack previous members are
     ignored; otherwise the first requester would continue alone.
 
-    Attributes:
-        lost_since: Epoch seconds since which heartbeats have failed, or None.
-        marks_progress: Whether to record the slot at the Lighthouse; see ``progress_marks``.
+    Args:
         on_return: Called with the outage duration when the Lighthouse recovers, before the next view.
         awake: Whether the island is running. Nothing is sent to the Lighthouse while it is stalled.
         note: Returns the island's note for the next quorum request.
+
+    Attributes:
+        peers: The current view: one incarnation of each present island, including this one, in the order of the ids.
+        quorums: The number of views so far.
+        lost_since: Epoch seconds since which heartbeats have failed, or None.
+        marks_progress: Whether to record the slot at the Lighthouse; see ``progress_marks``.
         gaps: Counts the times at which peers may have seen a quorum without this island.
         view_gaps: The gaps that precede the current view.
     """
@@ -207,7 +215,7 @@ class Membership:
         self._epoch = ""
         self._past: set[str] = set()  # ids of all epochs until now
         self._stop = threading.Event()
-        self._kick = threading.Event()
+        self._kick = threading.Event()  # ends the pause between two quorum requests
         self._changing = threading.Lock()
         self.changed = threading.Condition()
         self.peers: list[Peer] = []
@@ -226,9 +234,7 @@ class Membership:
         deadline = time.monotonic() + patience_s
         while True:
             try:
-                self._client_class(self.address, connect_timeout=timedelta(seconds=2)).heartbeat(
-                    self._replica_id, timeout=timedelta(seconds=2)
-                )
+                self._connect().heartbeat(self._replica_id, timeout=timedelta(seconds=CONNECT_S))
                 break
             except Exception as error:
                 if time.monotonic() > deadline:
@@ -240,6 +246,9 @@ class Membership:
         self._answered_at = time.monotonic()
         for thread in self._threads:
             thread.start()
+
+    def _connect(self) -> Any:
+        return self._client_class(self.address, connect_timeout=timedelta(seconds=CONNECT_S))
 
     @property
     def _replica_id(self) -> str:
@@ -306,28 +315,27 @@ class Membership:
         overtaken = any(p.phase == "ready" and p.tokens_total > self._me.tokens_total for p in self.peers)
         if self.marks_progress and self.lost_since is None and not overtaken:
             with suppress(Exception):  # TorchFT's errors have many types
-                self._mark(self._client_class(self.address, connect_timeout=timedelta(seconds=CONNECT_S)))
+                self._mark(self._connect())
 
     def mark_end(self, budget: int, generation: int) -> None:
         """Record at the Lighthouse that this island has finished the run's token budget, or its steps."""
         with suppress(Exception):  # TorchFT's errors have many types
-            timeout = timedelta(seconds=CONNECT_S)
-            client = self._client_class(self.address, connect_timeout=timeout)
-            client.heartbeat(
-                end_mark_of(self._me.run_id, self._me.island, budget, generation), timeout=timeout
-            )
+            mark = end_mark_of(self._me.run_id, self._me.island, budget, generation)
+            self._connect().heartbeat(mark, timeout=timedelta(seconds=CONNECT_S))
 
     def _mark_is_due(self) -> bool:
         """Only one of the running islands marks, so that they keep a majority of the Lighthouse's replicas."""
         me = self._me
-        first = not any(p.phase == me.phase and p.island < me.island for p in self.peers)
-        is_new = me.progress != self._marked or (me.generation and not self._next_mark)
-        return self.marks_progress and first and bool(is_new) and time.monotonic() > self._next_mark
+        is_lowest = not any(p.phase == me.phase and p.island < me.island for p in self.peers)
+        has_unmarked_rollback = me.generation > 0 and not self._next_mark
+        is_new = me.progress != self._marked or has_unmarked_rollback
+        return self.marks_progress and is_lowest and is_new and time.monotonic() > self._next_mark
 
     def _mark(self, client: Any) -> None:
         me = self._me
         client.heartbeat(mark_of(me.run_id, me.island, me.progress), timeout=timedelta(seconds=CONNECT_S))
-        self._marked, self._next_mark = me.progress, time.monotonic() + MARK_EVERY_S
+        self._marked = me.progress
+        self._next_mark = time.monotonic() + MARK_EVERY_S
 
     def _is_alone(self) -> bool:
         return all(p.member == self._me.member or p.phase in GONE for p in self.peers)
@@ -338,19 +346,17 @@ class Membership:
             if not self._awake():
                 continue
             try:
-                client = client or self._client_class(
-                    self.address, connect_timeout=timedelta(seconds=CONNECT_S)
-                )
+                client = client or self._connect()
                 client.heartbeat(self._replica_id, timeout=timedelta(seconds=CONNECT_S))
                 if self._mark_is_due():
                     self._mark(client)
-            except Exception as error:  # noqa: BLE001 - as above
+            except Exception as error:  # noqa: BLE001 - TorchFT's errors have many types
                 client = None
                 if self.lost_since is None:
                     self.lost_since = time.time()
                     logger.warning("the Lighthouse at %s does not answer: %s", self.address, error)
                 continue
-            self.gaps += self.is_offline
+            self.gaps += self.is_offline  # before the next line ends that state
             self._answered_at = time.monotonic()
             if self.lost_since is not None:
                 seconds = time.time() - self.lost_since
@@ -369,9 +375,9 @@ class Membership:
             data = {name: getattr(me, name) for name in Peer.__dataclass_fields__}
             # Releases before 0.6.0 fail on a new key in the data, and ignore the store's address.
             note = msgspec.json.encode(data.pop("note")).decode()
-            gaps = self.gaps
+            gaps = self.gaps  # a gap during the request may be later than the view that it returns
             try:
-                client = client or self._client_class(self.address, connect_timeout=timedelta(seconds=2))
+                client = client or self._connect()
                 quorum = client.quorum(self._replica_id, timedelta(seconds=10), store_address=note, data=data)
             except Exception as error:  # noqa: BLE001 - as above; heartbeats detect outages
                 logger.debug("no quorum: %s", error)
@@ -387,17 +393,19 @@ class Membership:
             if self._is_believed(int(quorum.quorum_id), replicas, peers):
                 self._see(peers)
             # Joining islands wait for the members' next quorum request.
-            expected = self._me.phase == "ready" and any(p.phase == "joining" for p in self.peers)
-            self._kick.wait(self._quorum_interval_s / 4 if expected else self._quorum_interval_s)
+            is_awaited = self._me.phase == "ready" and any(p.phase == "joining" for p in self.peers)
+            self._kick.wait(self._quorum_interval_s / 4 if is_awaited else self._quorum_interval_s)
             self._kick.clear()
 
     def _is_believed(self, number: int, replicas: frozenset[str], peers: list[Peer]) -> bool:
         """Return False if the quorum may lack members only because they have not reconnected to the Lighthouse yet."""
-        before = self._quorum
+        last_number, last_replicas = self._quorum
         self._quorum = (number, replicas)
         # A Lighthouse that has not restarted gives each new replica set a higher id.
-        if self._was_lost or (number <= before[0] and replicas != before[1]):
-            self._was_lost, self._hold_until = False, time.monotonic() + self.hold_s
+        has_restarted = number <= last_number and replicas != last_replicas
+        if self._was_lost or has_restarted:
+            self._was_lost = False
+            self._hold_until = time.monotonic() + self.hold_s
         if self._hold_until is None:
             return True
         here = {p.island for p in peers}

@@ -24,7 +24,15 @@ class _Stored(msgspec.Struct):
 
 
 class MembershipFile:
-    """Reads and writes the files in ``folder``. An island without a folder saves nothing."""
+    """Reads and writes the files in ``folder``. An island without a folder saves nothing.
+
+    ``PrimaryComponent`` owns it on rank 0, and runs one ``write`` at a time.
+
+    Attributes:
+        override: The file with which the user lets this island resume alone.
+        is_damaged: Whether ``read`` has found an unusable file.
+        has_failed: Whether the latest write has failed.
+    """
 
     def __init__(self, folder: Path | None) -> None:
         self._path = folder and folder / FILE
@@ -61,7 +69,8 @@ class MembershipFile:
             if not self.has_failed:
                 logger.warning("%s", unwritable(self._path, error))
             self.has_failed = True
-            if saved.members - self._written.members:
+            admitted = saved.members - self._written.members
+            if admitted:
                 # The old file would let this island restart without the new members. An empty file needs no space.
                 with suppress(OSError):
                     self._path.write_bytes(b"")

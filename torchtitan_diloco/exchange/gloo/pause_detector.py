@@ -10,6 +10,8 @@ BEAT_S = 0.2
 class PauseDetector:
     """Heartbeat thread that detects gaps between its own ticks.
 
+    It runs on rank 0. ``stopped`` stays true until ``on_gap`` has returned, so no thread misses a stall.
+
     Args:
         limit_s: Minimum duration of a stall.
         on_gap: Called from the thread after a stall, with its duration in seconds.
@@ -41,7 +43,7 @@ class PauseDetector:
         self._at = self._clock()
         while not self._wait(BEAT_S):
             if not self._awake():
-                continue
+                continue  # another rank's stall counts as this process's
             now = self._clock()
             if now - self._at >= self._limit_s:
                 self._on_gap(now - self._at)

@@ -29,7 +29,8 @@ def must_yield(peers: Sequence[Peer], members: Collection[int]) -> dict[int, int
     ready = {p.island: p for p in peers if p.phase == "ready"}
     notes = {island: p.note for island, p in ready.items() if p.note}
     silences = {(i, j): share for i, note in notes.items() for j, share in note.silent.items() if j in ready}
-    if max(silences.values(), default=0.0) < 1:
+    has_timed_out = max(silences.values(), default=0.0) >= 1
+    if not has_timed_out:
         return {}
     # Routes that fail together reach their timeouts at slightly different times.
     cuts = {frozenset(pair) for pair, share in silences.items() if share >= 0.5}
@@ -76,6 +77,9 @@ class _Link:
 class PeerLinks:
     """Probes every peer from a thread of its own. In a probe, two gateways exchange their ``Peer`` descriptions.
 
+    It lives on rank 0. The quorum thread calls ``follow``, and the control server calls ``answer``. A probe's thread
+    ends when its peer leaves the view.
+
     Args:
         timeout_s: The silence after which a route counts as cut.
         describe: Returns this island's description.
@@ -114,7 +118,7 @@ class PeerLinks:
     def connects(self, peer: Peer) -> bool:
         """Whether this island and ``peer`` can each open a connection to the other."""
         link = self._links.get(peer.member)
-        is_reached = peer.member in self._probed_by or peer.note is None
+        is_reached = peer.member in self._probed_by or peer.note is None  # older releases do not probe
         return link is not None and link.has_answered and not link.silent_s and is_reached
 
     def announce_departure(self) -> None:

@@ -186,10 +186,13 @@ class PrimaryComponent:
         return self.saved.merged(p.note.saved for p in peers if p.note)
 
     def is_primary(self, peers: Sequence[Peer]) -> bool:
+        """Whether the running islands of this view hold the newest model, so that they may commit slots."""
         running = [p for p in peers if p.phase in RUNNING]
+        # No model is newer than the final one. A release before 0.6.0 trains whatever this rule says.
         if has_final_state(running) or any(p.note is None for p in running):
             return True
         group = [presence(p) for p in running]
+        # This island may have committed more than the view shows.
         group += [
             replace(each, standing=self.standing) for each in group if each.island == self._hello.island
         ]

@@ -37,7 +37,8 @@ def _held(descriptor: int) -> Iterator[socket.socket]:
 def _listener(published: bytes) -> Address:
     """Decode a member's entry in gloo's rendezvous: its host name and a ``sockaddr``, each after a 64-bit length."""
     address = published[16 + struct.unpack_from("Q", published)[0] :]
-    (family,), (port,) = struct.unpack_from("H", address), struct.unpack_from("!H", address, 2)
+    (family,) = struct.unpack_from("H", address)
+    (port,) = struct.unpack_from("!H", address, 2)
     return socket.inet_ntop(family, address[4:8] if family == socket.AF_INET else address[8:24]), port
 
 
@@ -45,11 +46,15 @@ class GroupConnections:
     """One member's connections in a group: those that it accepted, and those that it made to the other members.
 
     Gloo does not expose its sockets. They are looked up once, by the addresses that gloo itself published.
+
+    After ``learn``, any thread may use it. Each use checks the inode, so it never touches another file that has taken
+    over a descriptor.
     """
 
     def __init__(self) -> None:
         self._inodes: dict[int, int] = {}  # by descriptor, which another file may get once gloo has closed it
-        self._rank = self._made = 0
+        self._rank = 0
+        self._made = 0  # connections of the intact group
 
     def listen(self, make: Callable[[], Any]) -> Any:
         """Make this member's device."""
@@ -64,7 +69,8 @@ class GroupConnections:
         if size == 1:
             return
         peers = [_listener(entry) for entry in store.multi_get([f"0/{rank}" for rank in range(size)])]
-        host, port = mine = peers.pop(self._rank)
+        mine = peers.pop(self._rank)
+        host, port = mine
         store.set(f"listens/{self._rank}", f"{port} {host}")  # islands of earlier releases wait for this key
         for descriptor in map(int, os.listdir("/dev/fd")):
             with suppress(OSError):  # closed meanwhile, or a listening socket, which has no peer
@@ -92,11 +98,11 @@ class GroupConnections:
         trust one for a single packet that was not full (``bbr_update_min_rtt``). Gloo begins with a small request for each
         message that is to come.
         """
-        self._cork(True)
+        self._cork(hold=True)
         try:
             yield
         finally:
-            self._cork(False)
+            self._cork(hold=False)
 
     def _cork(self, hold: bool) -> None:
         if sys.platform == "linux":
@@ -131,8 +137,8 @@ def make_group_class(host: str) -> type[Any]:
             self.links = GroupConnections()
 
         def _create_pg(self, store: dist.Store, rank: int, world_size: int) -> dist.ProcessGroup:
-            self.links = links = GroupConnections()
-            return group_on(host, store, rank, world_size, self._timeout, links)
+            self.links = GroupConnections()
+            return group_on(host, store, rank, world_size, self._timeout, self.links)
 
     return IslandGroupGloo
 

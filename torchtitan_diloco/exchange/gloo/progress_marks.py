@@ -32,7 +32,9 @@ def read_marks(address: str, run_id: str) -> dict[int, int]:
             f"lighthouse.address = {address} does not say whether an absent island is ahead ({error})"
         ) from None
     marks = re.findall(rf"{_prefix(run_id)}_(\d+)_(\d+):\s+seen\s+([\d.]+)", page.text)
-    return {int(island): int(progress) for island, progress, _ in sorted(marks, key=lambda m: -float(m[2]))}
+    # The latest mark counts, not the highest, because an island can go back to an earlier checkpoint.
+    oldest_first = sorted(marks, key=lambda mark: -float(mark[2]))
+    return {int(island): int(progress) for island, progress, _age_s in oldest_first}
 
 
 def end_mark_of(run_id: str, island: int, budget: int, generation: int) -> str:

@@ -11,6 +11,9 @@ from torchtitan_diloco.outer.state import OuterState
 class PublishedState:
     """State after the last finalized slot, available ``overlap`` steps before training applies it. Thread-safe.
 
+    On rank 0, the exchange thread calls ``settle``, and the thread that trains or joins calls ``hold``. Slots may end
+    in any order, but the offered state includes only an unbroken sequence of them.
+
     Args:
         offer: Called with each new state, which is never modified afterwards.
     """
@@ -46,8 +49,9 @@ class PublishedState:
         while state.slot in self._settled:
             header, outcome = self._settled[state.slot]
             base = state.states[header.fragment]
-            same = (base.lineage, base.digest) == (header.lineage, header.digest)
-            if outcome.status not in ("committed", "failed") or not same:
+            has_same_base = (base.lineage, base.digest) == (header.lineage, header.digest)
+            is_settled = outcome.status in ("committed", "failed")
+            if not (is_settled and has_same_base):
                 break  # the island is behind or has healed; the training thread determines where to continue
             outcome.apply(state, header.fragment)
         self._offer(state)

@@ -73,6 +73,10 @@ class Rendezvous:
     Later arrivals download the state of the most advanced member and become "ready". An island that brings a rollback to a
     running run becomes "ready" at once, and the members join it.
 
+    It runs on rank 0: ``join``, ``heal`` and ``serve`` in a background thread, and the short queries in the training
+    thread. The island publishes a state before it becomes "ready", because peers wait for it in every slot from then
+    on.
+
     Args:
         adopted: Called with the state and step downloaded from another island.
         note: Called with the reason for waiting.
@@ -112,11 +116,11 @@ class Rendezvous:
         self.last_received = float("-inf")
         self._deadline = Deadline(patience_s, lambda: max(self.last_received, last_served()))
         self._downloader = StateDownloader()
-        self._bootstrapping = False
+        self._bootstrapping = False  # the state came from the founder
         self._overdue = False  # bootstrapping with fewer islands than configured
 
     def join(self, state: OuterState) -> Joined:
-        """Raises UserError naming the settings in which this island and another differ."""
+        """Get the run's state and become a member. Raises UserError naming the settings in which two islands differ."""
         self._deadline.restart()
         self._claim()
         self._deadline.restart()
@@ -124,7 +128,7 @@ class Rendezvous:
         self._generation = state.generation
         is_founder = False
         joined: Joined | None = None
-        while joined is None:
+        while joined is None:  # another try follows the loss of the source or of a founding island
             if self._brings_rollback():
                 joined = Joined(self._hello.step)
                 break
@@ -136,19 +140,16 @@ class Rendezvous:
                 joined = self._found(state)
             elif self._await_routes():
                 joined = self._take(state, whole=True)
+        return self._become_member(state, joined, is_founder=is_founder)
+
+    def _become_member(self, state: OuterState, joined: Joined, *, is_founder: bool) -> Joined:
+        """Announce that this island holds the run's state, and wait until its peers include it in their slots."""
         self._primary.file.clear_override()
         is_final = self._is_final(state)
         self._adopted(state, joined.step)  # from now on it answers only for slots before this state
         self._membership.update(phase="ready")
         self._deadline.restart()
-        # The founder may still be sending its state to another island. Its own timeout bounds this wait.
-        self._wait(
-            "admission",
-            self._is_admitted,
-            press=lambda peers: (
-                self._membership.lost_since is None and bool(in_phase(self._others(), "founder"))
-            ),
-        )
+        self._wait("admission", self._is_admitted, keep_waiting=self._is_founder_busy)
         self._deadline.restart()
         if is_founder:
             # It is late only if it stalled for so long that the others finished a slot without it.
@@ -162,9 +163,14 @@ class Rendezvous:
             self._wait("admission", lambda peers: self._membership.quorums > seen)
         else:
             joined = self._catch_up(state, joined)
+        # An island trains only once a member has saved its admission. Otherwise that member could restart without it.
         if not is_final:
             self._wait("admission", self._is_member)
         return self._with_present(joined)
+
+    def _is_founder_busy(self, peers: View) -> bool:
+        """Whether the founder may still be sending its state to another island. Its own timeout bounds that."""
+        return self._membership.lost_since is None and bool(in_phase(self._others(), "founder"))
 
     def _is_member(self, peers: View) -> bool:
         return self._connection is None or self._hello.island in self._primary.known(peers).members
@@ -172,9 +178,8 @@ class Rendezvous:
     def _brings_rollback(self) -> bool:
         """Whether the run exists, and no member has this island's generation yet."""
         peers = self._membership.peers
-        is_running = self._primary.is_primary(peers) or (
-            self._hello.was_member and not self._rule.is_restart(peers)
-        )
+        has_just_left = self._hello.was_member and not self._rule.is_restart(peers)
+        is_running = self._primary.is_primary(peers) or has_just_left
         return bool(self._generation and is_running and not self._others())
 
     def _is_final(self, state: OuterState) -> bool:
@@ -210,15 +215,18 @@ class Rendezvous:
         def held_by(peers: View) -> Peer | None:
             return other_start(me.member, [p for p in peers if p.phase not in GONE])
 
+        def is_listed(peers: View) -> bool:
+            return bool(held_by(peers)) or self._membership.seen_as("joining")
+
+        def may_be_delayed(peers: View) -> bool:
+            # Recent progress marks count as silent replicas, and can delay the first quorum.
+            return me.found != "wait_all" and time.time() < since + self._membership.hold_s
+
         while True:
-            peers = self._wait(
-                "its place in the run",
-                lambda peers: bool(held_by(peers)) or self._membership.seen_as("joining"),
-                # Recent progress marks count as silent replicas, and can delay the first quorum.
-                press=lambda _: me.found != "wait_all" and time.time() < since + self._membership.hold_s,
-            )
+            peers = self._wait("its place in the run", is_listed, keep_waiting=may_be_delayed)
             if (holder := held_by(peers)) is None:
                 return
+            # An incarnation that still answers may be shutting down.
             until = until or time.monotonic() + self._membership.hold_s
             if not self._answers(holder):
                 self._membership.update(succeeds=holder.incarnation)
@@ -228,12 +236,8 @@ class Rendezvous:
                     f"island.id: island {me.island} is in this run already, at {holder.url} since {begun}, and "
                     "alive; give this process an island.id of its own, or stop the other process first"
                 )
-            self._pause(
-                Waiting(
-                    (me.island,), since, f"an earlier incarnation of this island, at {holder.url}, to end"
-                ),
-                RETRY_S,
-            )
+            why = f"an earlier incarnation of this island, at {holder.url}, to end"
+            self._pause(Waiting((me.island,), since, why), RETRY_S)
 
     def _answers(self, peer: Peer) -> bool:
         try:
@@ -249,11 +253,15 @@ class Rendezvous:
         Peers wait for it from now on. Without this it would be behind in its first slot and waste a training window.
         """
         since = time.time()
-        while (
-            (first := self._first_slot()) is None
-            or first > state.slot
-            or any(p.slot > state.slot for p in self._others())
-        ):
+
+        def is_caught_up(first: int | None) -> bool:
+            return (
+                first is not None
+                and first <= state.slot
+                and all(p.slot <= state.slot for p in self._others())
+            )
+
+        while not is_caught_up(first := self._first_slot()):
             later = None if first is None else self._take(state, whole=True)
             if later is None or not later.heals:
                 others = tuple(p.island for p in self._others()) or "the others"
@@ -318,7 +326,7 @@ class Rendezvous:
             "the final state",
             self._patience_s,
         )
-        self._wait("islands that have not finished", lambda peers: not behind(), lambda peers: behind())
+        self._wait("islands that have not finished", lambda peers: not behind(), whom=lambda peers: behind())
         return Joined(self._hello.step)
 
     def several_ends(self, state: OuterState) -> str:
@@ -348,7 +356,7 @@ class Rendezvous:
 
         goal = partial(self._rule.describe, state, self._patience_s)
         try:
-            return self._wait(goal, is_decided, whom, self._request_bootstrap)
+            return self._wait(goal, is_decided, whom, keep_waiting=self._request_bootstrap)
         except Resumable:
             self._raise_if_ended(state)
             raise
@@ -365,7 +373,7 @@ class Rendezvous:
             return self._membership.seen_as("ready") and (not equal or time.monotonic() > until)
 
         self._deadline.restart()
-        self._wait("admission", have_joined, press=lambda _: time.monotonic() < until)
+        self._wait("admission", have_joined, keep_waiting=lambda _: time.monotonic() < until)
         return self._with_present(Joined(self._hello.step))
 
     def _await_routes(self) -> bool:
@@ -382,7 +390,8 @@ class Rendezvous:
             names = ", ".join(f"island {p.island} at {p.url}" for p in unreachable(peers))
             return f"connections to and from {names} (check the firewalls and island.advertise)"
 
-        return self._primary.is_primary(self._wait(describe, lambda peers: not unreachable(peers)))
+        peers = self._wait(describe, lambda peers: not unreachable(peers))
+        return self._primary.is_primary(peers)
 
     # ---- bootstrap -------------------------------------------------------------------------------------------------
 
@@ -408,11 +417,12 @@ class Rendezvous:
                     first.island,
                     disagreement,
                 )
-        # Or until the initial member leaves and another must be chosen.
+
+        def has_founded_or_left(peers: View) -> bool:
+            return bool(holders(peers)) or all(p.member != first.member for p in peers)
+
         self._wait(
-            f"island {first.island} to bootstrap the run",
-            lambda peers: bool(holders(peers)) or all(p.member != first.member for p in peers),
-            lambda peers: [first.island],
+            f"island {first.island} to bootstrap the run", has_founded_or_left, whom=lambda _: [first.island]
         )
         return False
 
@@ -425,10 +435,11 @@ class Rendezvous:
         present = len(founders(peers))
         if self._rule.is_restart(peers) or holders(peers):
             return False
-        if self._membership.seen_as("due") or not may_bootstrap(
-            hello.found, hello.num_islands, present, True
-        ):
+        has_requested = self._membership.seen_as("due")
+        are_enough = may_bootstrap(hello.found, hello.num_islands, present, overdue=True)
+        if has_requested or not are_enough:
             return False
+        # An island that has never joined cannot tell from its own disk that the run has started.
         recorded = read_marks(self._membership.address, hello.run_id)
         if why := absent_leader(recorded, {p.island: p.progress for p in founders(peers)}, RESET):
             raise Resumable(why)
@@ -443,11 +454,8 @@ class Rendezvous:
         ready = len(in_phase(peers, "ready"))
         if ready >= hello.num_islands - 1:
             return True
-        return (
-            self._overdue
-            and not founders(peers)
-            and may_bootstrap(hello.found, hello.num_islands, ready + 1, True)
-        )
+        are_enough = may_bootstrap(hello.found, hello.num_islands, ready + 1, overdue=True)
+        return self._overdue and are_enough and not founders(peers)
 
     def _found(self, state: OuterState) -> Joined | None:
         """Bootstrap the run from this island's state. Return None if another island is lost meanwhile.
@@ -468,7 +476,8 @@ class Rendezvous:
             logger.warning("an island was lost while bootstrapping: %s", error)
             self._pause(Waiting("the other founders", time.time(), str(error)), RETRY_S)
             return None
-        if disagreements and (outvoted or len(disagreements) == len(others)):
+        all_disagree = len(disagreements) == len(others)
+        if disagreements and (outvoted or all_disagree):
             raise disagreements[0]
         for disagreement in disagreements:
             logger.warning("the run cannot start until all islands have the same settings: %s", disagreement)
@@ -476,7 +485,7 @@ class Rendezvous:
             self._primary.take_over()
         self._membership.update(phase="founder")
         self._wait(
-            "the other founders", self._all_are_in, lambda peers: self._missing(in_phase(peers, "ready"))
+            "the other founders", self._all_are_in, whom=lambda peers: self._missing(in_phase(peers, "ready"))
         )
         return Joined(self._hello.step)
 
@@ -493,13 +502,14 @@ class Rendezvous:
         what: str | Callable[[View], str],
         ready: Callable[[View], bool],
         whom: Callable[[View], list[int]] = lambda peers: [],
-        press: Callable[[View], bool] = lambda peers: False,
+        keep_waiting: Callable[[View], bool] = lambda peers: False,
     ) -> View:
         """Wait until the membership view satisfies ``ready``.
 
         Args:
+            what: Names the goal, for messages.
             whom: The islands being waited for, if known.
-            press: Called on timeout; returns whether to keep waiting.
+            keep_waiting: Called after the timeout, which takes effect only if this returns False.
         """
         since = time.time()
         membership = self._membership
@@ -521,12 +531,13 @@ class Rendezvous:
             )
             if self._stop.is_set():
                 raise Resumable(f"stopped while waiting for {goal}")
-            if self._deadline.expired and not press(peers):
+            if self._deadline.expired and not keep_waiting(peers):
                 raise Resumable(f"waited {self._patience_s:g} s (lighthouse.patience_s) for {goal}; {why}")
 
     # ---- state download --------------------------------------------------------------------------------------------
 
     def _others(self) -> View:
+        """Return the peers that hold the run's state, except those that have yet to follow a rollback."""
         others = [p for p in holders(self._membership.peers) if p.island != self._hello.island]
         return [p for p in latest_generation(others) if p.generation >= self._generation]
 
@@ -544,7 +555,7 @@ class Rendezvous:
         last_received = self.last_received
         try:
             self._check_settings(source, state)
-            return self._copy(state, source, whole)
+            return self._copy(state, source, whole=whole)
         except (httpx.HTTPError, Unreachable, ValueError) as error:
             drop_tracebacks(error)
             if isinstance(error, ValueError):  # a corrupt state is discarded, so it is no progress
@@ -566,7 +577,7 @@ class Rendezvous:
                 step = max(step, client.step())
         return step
 
-    def _copy(self, state: OuterState, source: Peer, whole: bool) -> Joined:
+    def _copy(self, state: OuterState, source: Peer, *, whole: bool) -> Joined:
         """Copy the source's state, or only its newer fragments, into ``state``. Only differences are transferred."""
         began = time.monotonic()
         self._note(Waiting((source.island,), time.time(), f"its state, from {source.url}"))
@@ -576,8 +587,8 @@ class Rendezvous:
                 state,
                 offered,
                 partial(client.fetch, offered["key"], moved=self._received),
-                whole,
-                self._hello.clock,
+                whole=whole,
+                clock=self._hello.clock,
                 # A takeover, which can fork the run, erases the entries of the other islands.
                 is_ancestor=self._hello.island in self._primary.known([source]).islands,
             )
@@ -585,7 +596,8 @@ class Rendezvous:
         self._note(None)
         step = int(offered["step"])
         self._adopted(state, step)
-        heal = Heal(source.island, received, time.monotonic() - began, max(s.version for s in state.states))
+        version = max(fragment.version for fragment in state.states)
+        heal = Heal(source.island, received, time.monotonic() - began, version)
         return Joined(step, (heal,) if received else ())
 
     def _received(self, nbytes: int) -> None:
@@ -595,6 +607,7 @@ class Rendezvous:
             raise Resumable("stopped while downloading the run's state")
 
     def _check_settings(self, peer: Peer, state: OuterState) -> None:
+        """Raise UserError if the peer's settings differ. Amended ones may, because the run's values override them."""
         theirs, changed = self._settings_of(peer)
         if values := differing_values(self._hello.settings, theirs, {*changed, *amended(state.amendments)}):
             shown = "; ".join(

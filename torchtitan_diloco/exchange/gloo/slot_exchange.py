@@ -42,6 +42,9 @@ TICK_S = 1.0  # retransmission interval
 class SlotExchange:
     """Exchanges slots with peers. Only the exchange thread runs the protocol; other threads post events and poll.
 
+    It lives on rank 0. Merges and outer steps run in the exchange thread too, and each transfer has a thread of its
+    own. Until ``stop``, an offered slot ends with one outcome, or ``result`` raises the reason why it cannot.
+
     Attributes:
         waiting: The island's current wait.
         confirming: Whether the oldest open slot awaits only confirmations.
@@ -97,7 +100,7 @@ class SlotExchange:
         if self._outbox is not None:
             self._outbox.close()
 
-    # ---- called by the training thread -----------------------------------------------------------------------------
+    # ---- called by the transport -----------------------------------------------------------------------------------
 
     def offer(self, header: Header, payload: torch.Tensor, outer_step: OuterStep) -> None:
         self._offered[header.slot] = time.monotonic(), header
@@ -153,7 +156,7 @@ class SlotExchange:
         logger.warning("%s; aborting its open exchanges", why)
         self.data_plane.interrupt()
         self._interruption = why
-        self._events.put(list)
+        self._events.put(list)  # an event without effects, which wakes the exchange thread
 
     def fail(self, fault: Exception) -> None:
         """Make ``result`` raise ``fault``."""
@@ -180,7 +183,8 @@ class SlotExchange:
             try:
                 event = self._events.get(timeout=max(0.0, due - time.monotonic()))
             except queue.Empty:
-                event, due = self._protocol.tick, time.monotonic() + TICK_S
+                event = self._protocol.tick
+                due = time.monotonic() + TICK_S
             self._handle_interruption()
             for effect in event():
                 self._perform(effect)
@@ -201,19 +205,23 @@ class SlotExchange:
                 self._perform(effect)
 
     def _count_blocked_time(self, waited: tuple[Offer, list[int]] | None) -> None:
+        """Update ``blocked_s``, and tell the connection which islands are overdue. See ``peer_links.overdue_island``."""
         now = time.monotonic()
         if self._blocked_at is not None:
             self.blocked_s += min(now - self._blocked_at, 2 * TICK_S)  # without stalls of this process
         members = self._connection.members()
         notes = (p.note for p in self._connection.membership.peers if p.member in members)
-        if members != self._members or any(note and note.is_downloading for note in notes):
+        is_anyone_healing = any(note and note.is_downloading for note in notes)
+        if members != self._members or is_anyone_healing:
             self._members = members
             self.blocked_s = 0.0
+        # A slot's first transfer may take as long as it needs, because gloo times out if it stops advancing.
         is_blocked = waited is not None and (waited[0].phase is Phase.HEADERS or waited[0].broken)
         self._blocked_at = now if is_blocked else None
         overdue: list[int] = []
         if waited and is_blocked and 0 < self.unmerged_timeout_s < self.blocked_s:
             offer, awaited = waited
+            # A failed transfer does not show whose ports are closed.
             overdue = [member.island for member in members] if offer.broken else awaited
         self._connection.overdue = tuple(overdue)
 
@@ -262,6 +270,7 @@ class SlotExchange:
             self.data_plane.failed(outcome.slot)
         sent, received = self.traffic.close(outcome.slot)
         began, header = self._offered.pop(outcome.slot)
+        # Healing peers get the result now, up to ``overlap`` steps before training applies it.
         self._on_outcome(header, outcome)
         outcome = replace(
             outcome, exchange_s=time.monotonic() - began, bytes_sent=sent, bytes_received=received
@@ -273,7 +282,7 @@ class SlotExchange:
     def _transfer(self, transfer: Transfer) -> None:
         """Run one transfer stage in its own thread, because a stalled peer blocks gloo for the whole timeout."""
         try:
-            first = transfer.members[0]
+            first = transfer.members[0]  # serves the store
             if (peer := self._peer(first)) is None:
                 raise RuntimeError(f"island {first.island} is gone")
             payloads = self.data_plane.exchange(self._me, transfer, peer.store)

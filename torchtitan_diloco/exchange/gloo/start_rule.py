@@ -31,7 +31,8 @@ class StartRule:
         self._together = hello.together
         self._first_island = None if hello.together else first_island
         # Beside a first island, or after damage, a weaker rule could start a second model.
-        self.found = hello.found if self._first_island is None and not primary.file.is_damaged else "wait_all"
+        needs_all = self._first_island is not None or primary.file.is_damaged
+        self.found = "wait_all" if needs_all else hello.found
 
     def is_restart(self, peers: list[Peer]) -> bool:
         """Whether the saved membership decides who starts. A member of a release before 0.6.0 would not follow it."""
@@ -48,6 +49,7 @@ class StartRule:
             primary.file.clear_override()
             self._together = False
         elif self._first_island == self._hello.island:
+            # The setting stays in the site's file, so it must have no effect once there is any sign of a run.
             has_trained = state.turn or primary.file.is_damaged or any(p.slot > state.slot for p in peers)
             if not has_trained and not primary.known(peers).islands:
                 primary.found()

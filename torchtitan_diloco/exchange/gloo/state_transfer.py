@@ -22,6 +22,9 @@ LINGER_S = 60.0  # how long a finished island stays for one that was lost and ma
 class StateTransfer:
     """Transfers state in both directions.
 
+    It lives on rank 0. The exchange thread calls ``record``, and the thread that trains or joins calls the rest. The
+    standing that the restart rule announces is that of the served state, so a peer can always download it.
+
     Args:
         report_wait: Called with the reason for waiting.
 
@@ -52,16 +55,20 @@ class StateTransfer:
     def join(self, hello: Hello, state: OuterState, adopted: Callable[[OuterState, int], None]) -> Joined:
         """Implement ``Transport.join``. ``adopted`` is called with each state and step that the island continues from."""
         connection = self._connection
+
+        def must_follow_rollback() -> bool:
+            return connection.is_rolled_back and not hello.finished
+
         self.rendezvous = Rendezvous(
             hello,
             connection.membership,
             connection.config.patience_s,
-            self._stop,
-            adopted,
-            self._report_wait,
-            self._last_served,
-            lambda: connection.is_rolled_back and not hello.finished,
-            connection,
+            stop=self._stop,
+            adopted=adopted,
+            note=self._report_wait,
+            last_served=self._last_served,
+            is_rolled_back=must_follow_rollback,
+            connection=connection,
         )
         connection.last_received = lambda: self.rendezvous.last_received
         if hello.finished:

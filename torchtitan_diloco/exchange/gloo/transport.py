@@ -33,7 +33,12 @@ from torchtitan_diloco.outer.state import OuterState, OuterStep
 
 @register_transport("gloo")
 class GlooTransport(Transport):
-    """A gateway's transport, composed of a ``Connection``, a ``SlotExchange`` and a ``StateTransfer``."""
+    """A gateway's transport, on rank 0. It serves one ``join``, and the island builds another to join again.
+
+    ``Connection`` knows who is in the run, ``SlotExchange`` exchanges slots with those islands, and ``StateTransfer``
+    serves and downloads the outer state. This class has no thread of its own. It opens and closes the three in the
+    right order.
+    """
 
     def __init__(
         self, island: IslandConfig, lighthouse: LighthouseConfig, transport: TransportConfig, merge: Merge
@@ -45,17 +50,21 @@ class GlooTransport(Transport):
             )
         self._host = advertised(island.advertise, lighthouse.address)
         self._port = island.port
+        # The island assigns ``awake`` after this constructor, so it is looked up at each call.
         self._connection = Connection(lighthouse, lambda: self.awake(), transport.exchange_timeout_s)
         self._slots = SlotExchange(self._host, transport, merge, self._connection)
         self._slots.unmerged_timeout_s = island.unmerged_timeout_s
         self._states = StateTransfer(self._connection, self._slots.report_wait)
         self._drain_delay = DrainDelay()
         self._left = False
-        self._budget = self._generation = 0  # of the published state
+        self._budget = 0  # of the published state
+        self._generation = 0  # of the published state
         self._steps = 0  # of the run
         self._saved_standing = 0.0  # the island has saved, or has been asked to save, at least this much
 
     def join(self, hello: Hello, state: OuterState) -> Joined:
+        # Peers connect as soon as the Lighthouse lists this island, so it must accept messages and serve its state
+        # before the connection opens.
         slots = self._slots
         slots.open(hello, self._states.record)
         server = ControlServer(
@@ -71,9 +80,17 @@ class GlooTransport(Transport):
         # The final state needs no bootstrap agreement and is served immediately.
         phase = "ready" if hello.finished else "joining"
         me = Peer(
-            hello.island, hello.incarnation, hello.run_id, hello.started, phase, 0,
-            server.url, slots.data_plane.address, state.slot, state.standing,
-        )  # fmt: skip
+            island=hello.island,
+            incarnation=hello.incarnation,
+            run_id=hello.run_id,
+            started=hello.started,
+            phase=phase,
+            renewals=0,
+            url=server.url,
+            store=slots.data_plane.address,
+            slot=state.slot,
+            tokens_total=state.standing,
+        )
         self._connection.open(me, slots, hello)
         slots.start()
         if hello.finished:
@@ -110,6 +127,7 @@ class GlooTransport(Transport):
         self._connection.check_outage()
         if self._connection.superseded:
             return Outcome(slot, "behind", reason="the run continues from another history")
+        # A slot that has already ended keeps its outcome, because peers may have committed it too.
         if self._connection.excluded and not self._slots.has_result(slot):
             return Outcome(slot, "behind", reason=self._connection.excluded)
         if self._connection.has_given_up() and not self._slots.has_result(slot):
@@ -134,7 +152,8 @@ class GlooTransport(Transport):
     def offline_reason(self) -> str:
         timeout_s = self._slots.unmerged_timeout_s
         # Without a quorum, the islands cannot agree on which of them leaves.
-        has_no_quorum = 0 < 2 * timeout_s < self._slots.blocked_s - self._connection.config.patience_s
+        excess_s = self._slots.blocked_s - self._connection.config.patience_s
+        has_no_quorum = 0 < 2 * timeout_s < excess_s
         if not (self._connection.is_overdue or has_no_quorum):
             return ""
         why = self._connection.excluded or f"it has waited for {self._slots.waiting}"
@@ -147,11 +166,14 @@ class GlooTransport(Transport):
     def waiting(self) -> Waiting | None:
         if (waiting := self._slots.waiting) is None:
             return None
-        return waiting.more(self._slots.traffic.progress(waiting.slot) or self._states.rendezvous.progress())
+        progress = self._slots.traffic.progress(waiting.slot) or self._states.rendezvous.progress()
+        return waiting.more(progress)
 
     def lacking(self, key: str) -> str:
         members = self._connection.members()
-        for peer in (peer for peer in self._connection.membership.peers if peer.member in members):
+        for peer in self._connection.membership.peers:
+            if peer.member not in members:
+                continue
             with (
                 suppress(httpx.HTTPError, ValueError),
                 PeerClient(peer.url, peer.run_id, PEER_TIMEOUT_S) as client,
@@ -177,13 +199,16 @@ class GlooTransport(Transport):
         warning = ""
         self._connection.retire()
         if self._connection.is_open:
-            self._slots.flush()
+            self._slots.flush()  # peers may still need this island's last confirmation
             if reason == "drain":
                 self._drain_delay.stay(lambda: len(self._connection.members()) > 1)
             elif reason == "done":
                 warning = self._states.finish()
-        self._connection.close("lost" if reason in ("failure", "rollback") else "left")
-        if reason == "done" and (length := self._budget or self._steps) and self._connection.is_open:
+        returns_soon = reason in ("failure", "rollback")
+        self._connection.close("lost" if returns_soon else "left")
+        length = self._budget or self._steps
+        if reason == "done" and length and self._connection.is_open:
+            # A job that is still queued finds no peer, and learns from this mark that the run is over.
             self._connection.membership.mark_end(length, self._generation)
         self._left = True
         self._slots.stop()

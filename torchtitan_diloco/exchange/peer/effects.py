@@ -17,6 +17,8 @@ Stage = Literal["whole", "slices", "merged"]
 
 
 class Phase(Enum):
+    """What an attempt waits for. RESOLVE follows CONFIRM only if a member was lost. The values appear in messages."""
+
     HEADERS = "headers"
     BULK = "bulk"
     CONFIRM = "confirm"
@@ -76,13 +78,21 @@ Effect = Send | Transfer | Abandon | Renew | Finished
 
 @dataclass(slots=True)
 class Offer:
+    """An open slot and its current attempt. Only the thread that feeds ``SlotProtocol`` touches it.
+
+    Attributes:
+        serial: That of this attempt's ``Announce``.
+        broken: The epochs of the current members in which the transfer failed.
+        epoch: None while the slot waits for an epoch that it has not used yet.
+        confirms: The confirmed digests, by island.
+        answers: The islands that have answered that they do not know the outcome either.
+    """
+
     header: Header
     payload: torch.Tensor
     outer_step: OuterStep
     serial: int = 0
-    broken: set[str] = field(
-        default_factory=set
-    )  # epochs of the current members in which the transfer failed
+    broken: set[str] = field(default_factory=set)
     phase: Phase = Phase.HEADERS
     epoch: Epoch | None = None
     waits: int = 0  # ticks without an epoch to attempt it under

@@ -9,6 +9,9 @@ lowest survivor queries the others and decides: committed if any of them committ
 members reject late confirmations. Before confirming, an island may leave freely. An aborted attempt is retried under the
 next epoch. A slot fails after ``MAX_TRIES`` failed transfers among the same members; membership changes alone never fail
 it.
+
+An island can commit although its own confirmation never reaches the others. It then heals at the next slot, or reports
+a fork if there is none.
 """
 
 from collections.abc import Mapping
@@ -21,7 +24,7 @@ from torchtitan_diloco.exchange.peer.messages import Announce, Answer, Ask, Conf
 from torchtitan_diloco.exchange.peer.transfer_plan import first_transfer, second_transfer
 from torchtitan_diloco.exchange.transport import Merge, Outcome
 from torchtitan_diloco.outer.merge.weighted_mean import Contribution
-from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA
+from torchtitan_diloco.outer.outcome import IDLE, NO_FINITE_DELTA, NOT_FINITE
 from torchtitan_diloco.outer.outliers import describe_outliers
 from torchtitan_diloco.outer.quorum import Header, Member, select_participants, settled
 from torchtitan_diloco.outer.state import OuterStep
@@ -31,7 +34,11 @@ REMEMBERED = 64  # slot outcomes kept for late queries
 
 
 class SlotProtocol:
-    """One island's side of the exchange, with any number of slots open at once. Not thread-safe: one thread feeds it."""
+    """One island's side of the exchange, with any number of slots open at once. Not thread-safe: one thread feeds it.
+
+    Over gloo, that is the exchange thread on rank 0. The island never confirms an attempt that is ``void``, and
+    ``floor`` never passes a slot that it may still offer.
+    """
 
     def __init__(self, me: Member, merge: Merge) -> None:
         self.me = me
@@ -44,8 +51,10 @@ class SlotProtocol:
         self.committed: dict[int, tuple[str, str]] = {}  # slot -> (epoch, digest)
         self.failed: set[int] = set()
         self.behind: set[int] = set()  # slots to be offered again, unless healing takes this island past them
-        self.void: set[tuple[int, str]] = set()
-        self.headers: dict[tuple[int, str], dict[Member, Announce]] = {}
+        self.void: set[tuple[int, str]] = (
+            set()
+        )  # attempts that this island has left, or promised not to confirm
+        self.headers: dict[tuple[int, str], dict[Member, Announce]] = {}  # by attempt, even before its offer
 
     # ---- events ----------------------------------------------------------------------------------------------------
 
@@ -55,7 +64,8 @@ class SlotProtocol:
         A slot whose outcome was "behind" may be offered again.
         """
         assert header.slot not in self.offers
-        self.offers[header.slot] = offer = Offer(header, payload, outer_step)
+        offer = Offer(header, payload, outer_step)
+        self.offers[header.slot] = offer
         self.behind.discard(header.slot)
         self.floor = self._oldest(header.slot)
         return self._announce(offer)
@@ -64,11 +74,11 @@ class SlotProtocol:
         """Handle a membership change."""
         if self.epoch is not None and epoch.id == self.epoch.id:
             return []
-        before = self.epoch
+        has_other_members = self.epoch is None or epoch.members != self.epoch.members
         self.epoch = epoch
         effects: list[Effect] = []
         for offer in list(self.offers.values()):
-            if before is None or epoch.members != before.members:
+            if has_other_members:
                 offer.broken.clear()  # departed members may have caused the failures
             if offer.phase in (Phase.HEADERS, Phase.BULK):
                 effects += self._restart(offer)
@@ -109,31 +119,35 @@ class SlotProtocol:
             weights = [*offer.weights]
         advance = offer.outer_step(merged.weighted(weights))
         if not advance.finite:  # the same bytes everywhere, so everybody sees it
-            return self._fail(offer, "the outer step is not finite")
-        offer.advance, offer.weights, offer.digest = (
-            advance,
-            tuple(weights),
-            f"{advance.digest} {advance.merged}",
-        )
+            return self._fail(offer, NOT_FINITE)
+        offer.advance = advance
+        offer.weights = tuple(weights)
+        # Two merged deltas can round to the same anchor but give different momenta, so both are confirmed.
+        offer.digest = f"{advance.digest} {advance.merged}"
         offer.phase = Phase.CONFIRM
         offer.confirms[self.me.island] = offer.digest
-        return [*self._tell(offer, Confirm(attempt[1], attempt[0], offer.digest)), *self._finalize(offer)]
+        slot, epoch = attempt
+        told = self._tell(offer, Confirm(epoch, slot, offer.digest))
+        return [*told, *self._finalize(offer)]
 
     def bulk_failed(self, attempt: tuple[int, str], reason: str) -> list[Effect]:
         """The payloads could not be exchanged; this island has not confirmed, so nobody can have committed."""
         offer = self._open(attempt)
         if offer is None or offer.phase is not Phase.BULK:
             return []
-        told = self._tell(offer, Confirm(attempt[1], attempt[0], None, reason))
+        slot, epoch = attempt
+        told = self._tell(offer, Confirm(epoch, slot, digest=None, reason=reason))
         return [*told, *self._abort(offer, reason)]
 
     def lost_touch(self, reason: str) -> list[Effect]:
         """This island was frozen or cut off for so long that the others may have continued without it.
 
-        Their confirmations from before may still come: what it has not confirmed is left, the rest is asked after."""
+        Confirmations that arrive now may be outdated. So it leaves the attempts that it has not confirmed, and asks
+        its peers how the others have ended.
+        """
         effects: list[Effect] = []
         for offer in list(self.offers.values()):
-            if offer.phase in (Phase.CONFIRM, Phase.RESOLVE):
+            if offer.confirming:
                 effects += self._resolve(offer)
             elif offer.epoch is not None:
                 left = Confirm(offer.epoch.id, offer.slot, None, reason)
@@ -144,7 +158,7 @@ class SlotProtocol:
         """Abort open slots before leaving. Confirmed slots must still be finalized."""
         effects: list[Effect] = []
         for offer in list(self.offers.values()):
-            if offer.phase in (Phase.CONFIRM, Phase.RESOLVE):
+            if offer.confirming:
                 continue
             effects += self._leave(offer, "island withdrew")
             effects += self._finish(Outcome(offer.slot, "withdrawn", reason="asked to stop"))
@@ -199,7 +213,7 @@ class SlotProtocol:
         without = [
             offer.slot + 1
             for offer in self.offers.values()
-            if offer.phase in (Phase.CONFIRM, Phase.RESOLVE) and member not in offer.others(self.me)
+            if offer.confirming and member not in offer.others(self.me)
         ]
         return max([self.floor, *without])
 
@@ -209,7 +223,7 @@ class SlotProtocol:
         slot = message.slot
         key = (message.slot, message.epoch)
         passed = self._passed_by(sender, message)
-        if slot in self.committed or slot in self.failed:
+        if self._is_settled(slot):
             return [*passed, Send(sender, self._answer(slot, message.epoch))]
         if slot < self.floor:  # finalized here, and forgotten
             return [*passed, Send(sender, Answer(message.epoch, slot, "void"))]
@@ -222,7 +236,8 @@ class SlotProtocol:
         if message.epoch != offer.epoch.id and offer.phase in (Phase.BULK, Phase.CONFIRM):
             # A member that announces under a later epoch has left this attempt, which aborts unless it has confirmed.
             joined = self.headers.get((slot, offer.epoch.id), {}).get(sender)
-            if joined is not None and message.serial > joined.serial and sender.island not in offer.confirms:
+            has_moved_on = joined is not None and message.serial > joined.serial
+            if has_moved_on and sender.island not in offer.confirms:
                 return [*passed, *self._restart(offer, asks=False)]  # the later epoch comes here as well
         return [*passed, *self._count_headers(offer)]
 
@@ -244,8 +259,8 @@ class SlotProtocol:
         if message.digest is None and slot in self.offers:
             self._broke(attempt)  # also where the epoch that followed from it came first
         if offer is None:
-            settled = slot in self.committed or slot in self.failed or attempt in self.void
-            return [Send(sender, self._answer(slot, message.epoch))] if settled and message.digest else []
+            is_over = self._is_settled(slot) or attempt in self.void
+            return [Send(sender, self._answer(slot, message.epoch))] if is_over and message.digest else []
         if message.digest is None:
             return self._abort(offer, message.reason)
         offer.confirms[sender.island] = message.digest
@@ -254,13 +269,14 @@ class SlotProtocol:
     def _on_ask(self, sender: Member, message: Ask) -> list[Effect]:
         attempt = (message.slot, message.epoch)
         offer = self._open(attempt)
-        if offer is not None and offer.phase in (Phase.CONFIRM, Phase.RESOLVE):
+        if offer is not None and offer.confirming:
+            # The asker may abort on this answer, so from now on late confirmations must not commit the attempt here.
             effects = self._resolve(offer) if offer.phase is Phase.CONFIRM else []
             return [Send(sender, self._answer(*attempt)), *effects]
         effects = []
         if offer is not None:  # not confirmed yet: promise never to
             effects = self._abort(offer, f"island {sender.island} lost a member")
-        elif message.slot not in self.committed and message.slot not in self.failed:
+        elif not self._is_settled(message.slot):
             self.void.add(attempt)
         return [Send(sender, self._answer(*attempt)), *effects]
 
@@ -289,7 +305,7 @@ class SlotProtocol:
                 else "past the slot, which was committed without this island"
             )
             return self._finish(Outcome(offer.slot, "behind", reason=f"island {sender.island} is {how}"))
-        if offer.phase not in (Phase.CONFIRM, Phase.RESOLVE):
+        if not offer.confirming:
             return []
         if message.status == "committed":
             return self._commit(offer, message.digest)
@@ -305,6 +321,9 @@ class SlotProtocol:
         if slot in self.failed:
             return Answer(epoch, slot, "failed")
         return Answer(epoch, slot, "undecided" if self._open((slot, epoch)) else "void")
+
+    def _is_settled(self, slot: int) -> bool:
+        return slot in self.committed or slot in self.failed
 
     def _oldest(self, slot: int) -> int:
         """The first slot, at most ``slot``, that is not over for this island."""
@@ -324,13 +343,18 @@ class SlotProtocol:
         assert offer.epoch is not None
         return Announce(offer.epoch.id, offer.slot, offer.serial, self.floor, offer.header)
 
-    def _announce(self, offer: Offer, asks: bool = True) -> list[Effect]:
-        """Begin an attempt under the current epoch, or the next if the slot has used this one. ``asks`` requests that
-        epoch.
+    def _announce(self, offer: Offer, *, asks: bool = True) -> list[Effect]:
+        """Begin an attempt under the current epoch. If the slot has used that epoch, wait for the next.
+
+        Args:
+            asks: Whether this island requests the next epoch; see ``_renew``.
         """
-        offer.epoch = offer.participants = offer.division = None
+        offer.epoch = None
+        offer.participants = None
+        offer.division = None
         offer.phase = Phase.HEADERS
-        offer.confirms, offer.answers = {}, set()
+        offer.confirms = {}
+        offer.answers = set()
         epoch = self.epoch
         if epoch is None or self.me not in epoch.members:
             return []
@@ -345,6 +369,7 @@ class SlotProtocol:
         return [*self._tell(offer, announcement), *self._count_headers(offer)]
 
     def _count_headers(self, offer: Offer) -> list[Effect]:
+        """Once all headers are here, start the transfer or end the slot. All members decide alike from the same headers."""
         if offer.epoch is None or offer.phase is not Phase.HEADERS:
             return []
         heard = self.headers[offer.slot, offer.epoch.id]
@@ -357,14 +382,21 @@ class SlotProtocol:
             if participants.outliers:
                 return self._fail(offer, describe_outliers(participants.outliers))
             finite = any(heard[m].header.finite for m in offer.epoch.members)
-            return self._fail(offer, IDLE if finite and not participants.skipped else NO_FINITE_DELTA)
+            is_idle = finite and not participants.skipped
+            return self._fail(offer, IDLE if is_idle else NO_FINITE_DELTA)
         offer.participants = participants
         offer.phase = Phase.BULK
         return [first_transfer(offer, self.me.island, self.merge)]
 
+    def _headers_of(self, offer: Offer) -> dict[int, Header]:
+        """Return the headers of the current attempt, by island."""
+        assert offer.attempt is not None
+        return {member.island: each.header for member, each in self.headers[offer.attempt].items()}
+
     def _contributions(self, offer: Offer, payloads: Mapping[int, torch.Tensor]) -> list[Contribution]:
-        assert offer.participants is not None and offer.epoch is not None
-        headers = {m.island: a.header for m, a in self.headers[(offer.slot, offer.epoch.id)].items()}
+        assert offer.participants is not None
+        headers = self._headers_of(offer)
+        # The merge may overwrite a spare payload. This island needs its own again if the attempt is aborted.
         return [
             Contribution(i, headers[i].steps, headers[i].tokens, payloads[i], spare=i != self.me.island)
             for i in offer.participants.contributors
@@ -383,8 +415,7 @@ class SlotProtocol:
         if value != offer.digest:
             reason = "this island's result differs from the committed one"
             return self._finish(Outcome(offer.slot, "behind", reason=reason))
-        heard = {m.island: a.header for m, a in self.headers[(offer.slot, offer.epoch.id)].items()}
-        known = settled(offer.participants, heard)
+        known = settled(offer.participants, self._headers_of(offer))
         return self._finish(
             Outcome(offer.slot, "committed", advance=offer.advance, weights=offer.weights, **known)
         )
@@ -397,8 +428,9 @@ class SlotProtocol:
         del self.offers[outcome.slot]
         if outcome.status == "behind":
             self.behind.add(outcome.slot)
-        settled = outcome.status in ("committed", "failed")
-        self.floor = self._oldest(max(self.floor, outcome.slot + 1) if settled else outcome.slot)
+        is_settled = outcome.status in ("committed", "failed")
+        next_slot = max(self.floor, outcome.slot + 1) if is_settled else outcome.slot
+        self.floor = self._oldest(next_slot)
         oldest = self.floor - REMEMBERED
         self.committed = {s: v for s, v in self.committed.items() if s > oldest}
         self.failed = {s for s in self.failed if s > oldest}
@@ -430,9 +462,9 @@ class SlotProtocol:
         told = self._tell(offer, Confirm(offer.epoch.id, offer.slot, None, why))
         return [*gone, *told, *(self._renew() if self._coordinates(offer) else [])]
 
-    def _restart(self, offer: Offer, asks: bool = True) -> list[Effect]:
+    def _restart(self, offer: Offer, *, asks: bool = True) -> list[Effect]:
         """Leave an attempt that cannot commit any more, for the next epoch."""
-        return [*self._end(offer), *self._announce(offer, asks)]
+        return [*self._end(offer), *self._announce(offer, asks=asks)]
 
     def _end(self, offer: Offer) -> list[Effect]:
         """Ensure that the current attempt, if any, is never confirmed."""
@@ -456,6 +488,7 @@ class SlotProtocol:
         return [m for m in offer.others(self.me) if m in self.epoch.members]
 
     def _coordinates(self, offer: Offer) -> bool:
+        """Whether this island is the attempt's lowest survivor, which decides for all."""
         return all(self.me < member for member in self._survivors(offer))
 
     def _resolve(self, offer: Offer) -> list[Effect]:

@@ -46,10 +46,12 @@ def _slice_sizes(
     merger = cast(TensorMerger, merge)  # the widest interface; a plug-in's may have only that of ``Merge``
     if getattr(merge, "needs_owners", False):
         return merger.sizes(fragment, slot), merger.result_sizes(fragment, slot)
+    # Each of M islands sends M - 1 payloads in an all-gather, but only 2 (M - 1) / M through owners.
     sizes = merge.sizes(fragment) if members > FEW else ()
     if len(sizes) <= 1:
         return (), ()
-    return sizes, merger.result_sizes(fragment, slot) if hasattr(merge, "result_sizes") else sizes
+    result_sizes = merger.result_sizes(fragment, slot) if hasattr(merge, "result_sizes") else sizes
+    return sizes, result_sizes
 
 
 def _bulk(offer: Offer, stage: Stage, sends: Sequence[torch.Tensor], sizes: Sequence[int]) -> Transfer:
