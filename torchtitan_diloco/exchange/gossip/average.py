@@ -17,7 +17,9 @@ from torchtitan_diloco.exchange.gossip.session import Session
 from torchtitan_diloco.outer.codec.codec import Codec
 from torchtitan_diloco.outer.digest import is_finite
 
-PLAIN, ENCODED = b"p", b"e"  # last byte of a message
+# The last byte of a message.
+PLAIN = b"p"
+ENCODED = b"e"
 
 Stripe = tuple[str, int, int]
 """A block's name and a range of its elements."""
@@ -25,7 +27,7 @@ Stripe = tuple[str, int, int]
 
 @dataclass(slots=True)
 class Average:
-    """One average.
+    """One average, on the gateway.
 
     Attributes:
         values: Finite, flat float32 tensors by block. Overwritten with the result.
@@ -52,25 +54,31 @@ class Average:
         self.session.in_parallel(self._mix, stripes)
 
     def _mix(self, stripe: Stripe) -> None:
+        """Average one stripe. Several threads do so at once, and need no lock because stripes do not overlap."""
         session = self.session
         if len(session.missed) == len(session.partners):
             return
         if len(session.partners) > 1:
             self._all_reduce(stripe)
             return
-        (partner,), message = session.partners, self._encode("part", stripe)
+        (partner,) = session.partners
+        message = self._encode("part", stripe)
         session.send(partner, _topic("part", stripe), message)
         theirs = self._receive(partner, "part", stripe)
+        # Both islands average the values as the codec has rounded them, so that they get the same bits.
         mine = self._decode(message, stripe)
         if theirs is not None and mine is not None:
             self._store(stripe, self._mean({session.island: mine, partner: theirs}))
 
     def _all_reduce(self, stripe: Stripe) -> None:
-        session, (name, start, stop) = self.session, stripe
+        session = self.session
+        name, start, stop = stripe
         count = len(session.group)
         cuts = [start + (stop - start) * i // count for i in range(count + 1)]
         owned = {island: (name, cuts[i], cuts[i + 1]) for i, island in enumerate(session.group)}
         mine = owned[session.island]
+
+        # Reduce-scatter: each island averages the range that it owns.
         for peer in session.partners:
             session.send(peer, _topic("part", owned[peer]), self._encode("part", owned[peer]))
         parts = {session.island: _view(self.values, mine)}
@@ -78,6 +86,8 @@ class Average:
             if (part := self._receive(peer, "part", mine)) is not None:
                 parts[peer] = part
         self._store(mine, self._mean(parts))
+
+        # All-gather. The owner also keeps the rounded mean, as its partners will.
         message = self._encode("mean", mine)
         self._store(mine, self._decode(message, mine))
         for peer in session.partners:
@@ -90,7 +100,8 @@ class Average:
         total = math.fsum(self.weights[island] for island in parts)
         mean = torch.zeros_like(parts[self.session.island])
         for island in sorted(parts):
-            mean += parts[island] * (self.weights[island] / total if total else 1 / len(parts))
+            share = self.weights[island] / total if total else 1 / len(parts)
+            mean += parts[island] * share
         return mean
 
     def _store(self, stripe: Stripe, values: torch.Tensor | None) -> None:
@@ -120,7 +131,8 @@ class Average:
 
     def _decode(self, message: bytes, stripe: Stripe) -> torch.Tensor | None:
         """Return None unless the message holds finite values of the right length."""
-        numel = stripe[2] - stripe[1]
+        _, start, stop = stripe
+        numel = stop - start
         body = memoryview(message)[:-1]
         form = message[-1:]
         if form == PLAIN and len(body) == 4 * numel:

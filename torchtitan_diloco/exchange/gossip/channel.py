@@ -27,14 +27,21 @@ def tensor_of(data: bytes | memoryview, dtype: type = np.float32) -> torch.Tenso
 
 
 class Channel:
-    """Thread-safe. ``missed`` maps each dropped peer to the reason."""
+    """The messages of one turn, on the gateway. Thread-safe.
+
+    A dropped peer stays dropped. A peer that restarts counts as lost, because the channel is bound to its incarnation.
+
+    Attributes:
+        missed: The dropped peers, each with the first reason. The reasons are only for the log.
+    """
 
     def __init__(self, mailbox: Mailbox, turn: int, peers: Mapping[int, Status]) -> None:
         self.mailbox = mailbox
         self.turn = turn
         self.island = mailbox.status.island
         self.missed: dict[int, str] = {}
-        self.bytes_sent = self.bytes_received = 0
+        self.bytes_sent = 0
+        self.bytes_received = 0
         self._members = {island: status.member for island, status in peers.items()}
         self._lock = threading.RLock()
 
@@ -67,7 +74,7 @@ class Channel:
                 return data
             if data is not None or lost:
                 self.drop(peer, lost or "it sent a message of the wrong size")
-            elif self._on_its_way(peer):
+            elif self._on_its_way(peer):  # the timeout is for the link, not for a peer that is still training
                 deadline = time.monotonic() + self.mailbox.timeout_s
             elif time.monotonic() > deadline:
                 self.drop(peer, "no message within transport.exchange_timeout_s")
@@ -102,7 +109,9 @@ class Channel:
         """Return why the peer will send and read nothing more, or ""."""
         if self.mailbox.stopped.is_set():
             return "this island is stopping"
-        return self.missed.get(peer) or ("" if self._status(peer) else "it has left or sends no heartbeats")
+        if reason := self.missed.get(peer):
+            return reason
+        return "" if self._status(peer) else "it has left or sends no heartbeats"
 
     def _on_its_way(self, peer: int) -> bool:
         """Whether the peer is not expected to send yet."""

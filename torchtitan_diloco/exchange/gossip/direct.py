@@ -33,7 +33,11 @@ REACH_S = 10.0  # for the Lighthouse's first response
 
 
 class DirectMailbox(HttpMailbox):
-    """Connections to different peers are independent, so a failure affects only one pair."""
+    """Sends to each peer's own inbox, so that a failed connection affects only one pair.
+
+    On rank 0, one thread serves this island's inbox, and the quorum thread of ``Membership`` adds peers. Liveness comes
+    from the peers' own heartbeats, so islands keep mixing while the Lighthouse is down, but none can join.
+    """
 
     reset = RESET
 
@@ -60,12 +64,21 @@ class DirectMailbox(HttpMailbox):
         self._serving = threading.Thread(
             target=self._server.run, args=([listener],), daemon=True, name="gossip-inbox"
         )
+        me = Peer(
+            island=status.island,
+            incarnation=status.incarnation,
+            run_id=run_id,
+            started=time.time(),
+            phase="joining",  # in this phase, a second process with the same id does not displace the first
+            renewals=0,
+            url=url,
+            store="",
+            slot=status.turn,
+            tokens_total=0,
+        )
         self._members = Membership(
             lighthouse.address,
-            # In this phase, a second process with the same id does not displace the first.
-            Peer(
-                status.island, status.incarnation, run_id, time.time(), "joining", 0, url, "", status.turn, 0
-            ),
+            me,
             heartbeat_interval_s=lighthouse.heartbeat_interval_s,
             quorum_interval_s=lighthouse.quorum_interval_s,
             on_change=self._discover,
@@ -103,7 +116,7 @@ class DirectMailbox(HttpMailbox):
             if peer.island != self.status.island:
                 if peer.island not in self._clients:
                     self._clients[peer.island] = self._make_client()
-                self._urls[peer.island] = peer.url
+                self._urls[peer.island] = peer.url  # after the client, which ``_request`` then expects
                 self._start_heartbeats(peer.island)
 
     def _request(self, island: int, method: str, path: str, **arguments: Any) -> httpx.Response:

@@ -26,7 +26,11 @@ DUPLICATE_TIMEOUTS = 4  # heartbeat timeouts after which another incarnation can
 
 
 class HttpMailbox(Mailbox):
-    """Posts to remote inboxes. No heartbeats are sent while ``awake`` is false, so no peer waits for a frozen rank."""
+    """Posts to remote inboxes. No heartbeats are sent while ``awake`` is false, so no peer waits for a frozen rank.
+
+    Each remote inbox has a heartbeat thread on rank 0, which posts the latest ``status`` and ends after posting the
+    departure. These threads raise nothing: ``outage`` passes their findings to the caller's thread.
+    """
 
     def __init__(
         self,
@@ -84,7 +88,7 @@ class HttpMailbox(Mailbox):
             if status.gone:
                 return
             with self._updated:
-                if self.status is status:
+                if self.status is status:  # a change during the request is posted at once
                     self._updated.wait(self.lighthouse.heartbeat_interval_s)
 
     def _post_status(self, island: int, status: Status) -> None:
@@ -106,7 +110,8 @@ class HttpMailbox(Mailbox):
             self._duplicate_since = None
             self._rejection = None
             return
-        since = self._duplicate_since = self._duplicate_since or now
+        since = self._duplicate_since or now  # read once, because another heartbeat thread may clear it
+        self._duplicate_since = since
         if now - since > DUPLICATE_TIMEOUTS * self.lighthouse.heartbeat_timeout_s:
             self._rejection = UserError(
                 f"island.id: another process is running as island {me.island}; stop it or change the id"

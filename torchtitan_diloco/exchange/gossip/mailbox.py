@@ -16,6 +16,8 @@ STREAMS = 8
 class Mailbox(ABC):
     """A gateway's connection to the other islands. Thread-safe.
 
+    There is no commit protocol. Islands learn from each other's ``status`` whether a message can still come.
+
     Attributes:
         status: What the other islands see of this one.
         streams: Messages in flight at once.

@@ -29,7 +29,11 @@ class _RawLink(HubLink):
 
 
 class RelayMailbox(HttpMailbox):
-    """While the hub is unreachable, the island has no peers."""
+    """Sends and polls through the hub, from any thread of rank 0.
+
+    The peers' statuses come with the replies to this island's heartbeats, and expire after a heartbeat timeout. So
+    while the hub is unreachable, the island has no peers and trains alone.
+    """
 
     reset = f"stop the hub and delete {PROGRESS_FILE} in hub.dir"
 
@@ -54,7 +58,8 @@ class RelayMailbox(HttpMailbox):
 
     def offline_too_long(self) -> str:
         silent_s = time.monotonic() - self._valid_until + self.lighthouse.heartbeat_timeout_s
-        if self.statuses() or not 0 < self._offline_timeout_s < silent_s:
+        is_too_long = 0 < self._offline_timeout_s < silent_s
+        if self.statuses() or not is_too_long:
             return ""
         return f"no response from {self._link.url} for {silent_s:.0f} s (island.offline_timeout_s)"
 
@@ -66,6 +71,7 @@ class RelayMailbox(HttpMailbox):
         return super().outage() or (silent if self.is_hub_down() else "")
 
     def poll(self, peer: Member, turn: int, topic: str, wait_s: float) -> bytes | None:
+        # The hub keeps a message until a later poll acknowledges it, so a failed download can be repeated.
         key = key_of(peer, turn, topic)
         with self._lock:
             received = self._unacknowledged
@@ -91,4 +97,5 @@ class RelayMailbox(HttpMailbox):
 
     def _on_reply(self, statuses: dict[int, Status]) -> None:
         super()._on_reply(statuses)
-        self._statuses, self._valid_until = statuses, time.monotonic() + self.lighthouse.heartbeat_timeout_s
+        self._statuses = statuses
+        self._valid_until = time.monotonic() + self.lighthouse.heartbeat_timeout_s

@@ -12,6 +12,8 @@ from torchtitan_diloco.exchange.gossip.mailbox import Mailbox
 class Session(Channel):
     """Context manager that reports its progress in the island's status, so that no peer waits for it in vain.
 
+    A gateway has one open session at a time, in a background thread. The group is fixed when the session is created.
+
     Args:
         wait_s: How long to wait for a live partner to start the turn.
         choose: Selects this island's group from the live islands.
@@ -47,7 +49,8 @@ class Session(Channel):
         headers = {self.island: header}
         for peer in self.partners:
             if (received := self.receive(peer, "header")) is not None:
-                theirs = headers[peer] = json.loads(received)
+                theirs = json.loads(received)
+                headers[peer] = theirs
                 if (theirs["group"], theirs["subject"]) != (self.group, subject):
                     self.drop(peer, "it expects other islands or blocks in this mix")
         return headers
@@ -60,7 +63,9 @@ class Session(Channel):
 
     def drop(self, peer: int, reason: str) -> None:
         with self._lock:
-            if peer in self.group and self.mailbox.status.turn == self.turn:
+            # A send that hangs may fail after the session, and must not change the status of a later turn.
+            is_open = self.mailbox.status.turn == self.turn
+            if peer in self.group and is_open:
                 super().drop(peer, reason)
                 self.mailbox.update(dropped=sorted(self.missed))
 

@@ -32,7 +32,8 @@ def serve_state(mailbox: Mailbox, snapshot: Callable[[], Snapshot]) -> None:
 
 
 def _send(mailbox: Mailbox, peer: Status, snapshot: Snapshot) -> None:
-    channel, (description, tensors) = Channel(mailbox, UNORDERED, {peer.island: peer}), snapshot
+    channel = Channel(mailbox, UNORDERED, {peer.island: peer})
+    description, tensors = snapshot
     sizes = {name: len(flat) for name, flat in tensors.items()}
     channel.send(peer.island, f"state:{peer.request}", json.dumps([description, sizes]).encode())
     pieces = _pieces(tensors, peer.request)
@@ -47,7 +48,7 @@ def _send(mailbox: Mailbox, peer: Status, snapshot: Snapshot) -> None:
 def fetch_state(mailbox: Mailbox, source: Status) -> Snapshot:
     """Download the state of ``source``. Raises ConnectionError."""
     peer = source.island
-    request = mailbox.status.request + 1
+    request = mailbox.status.request + 1  # part of each topic, so that messages of an earlier try are ignored
     channel = Channel(mailbox, UNORDERED, {peer: source})
     mailbox.update(source=peer, request=request)
     header = channel.receive(peer, f"state:{request}")
@@ -58,7 +59,10 @@ def fetch_state(mailbox: Mailbox, source: Status) -> Snapshot:
     def fetch(topic: str) -> None:
         channel.send(peer, f"get:{topic}", b"")
         data = channel.receive(peer, topic, pieces[topic].nbytes)
-        if data is not None and not is_finite(pieces[topic].copy_(tensor_of(data))):
+        if data is None:
+            return
+        pieces[topic].copy_(tensor_of(data))
+        if not is_finite(pieces[topic]):
             channel.drop(peer, "its state is not finite")
 
     channel.in_parallel(fetch, pieces)

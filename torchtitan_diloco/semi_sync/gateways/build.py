@@ -40,11 +40,12 @@ def build_gateways(
     gateways = [0] if setup.gateways == 1 else gateway_ranks(setup.gateways, group.all_gather(node))
     if len(gateways) == 1:
         path = DataPath(setup.parameters)
-        if setup.background and group.size > 1 and (config.overlap or config.traits.hub_clock):
+        trains_during_exchange = config.overlap or config.traits.hub_clock
+        if setup.background and group.size > 1 and trains_during_exchange:
             path = BackgroundDataPath(setup.parameters, fragments, RankPool())
         return path, StateStorage(setup.trace.folder), make_wire()
-    checksum.library()
-    held = fragments if group.rank in gateways else ()
+    checksum.library()  # fail now, on all ranks, and not at the first digest
+    held = fragments if group.rank in gateways else ()  # the other ranks only validate the settings
     try:
         merger = build_merger(
             config.codec,

@@ -28,7 +28,8 @@ def library() -> ctypes.CDLL:
     """Load the C library. Raises UserError if this build of xxhash hides its functions."""
     try:
         loaded = ctypes.CDLL(xxhash._xxhash.__file__)
-        loaded.XXH3_128bits_reset.argtypes = loaded.XXH3_128bits_digest.argtypes = (ctypes.c_void_p,)
+        loaded.XXH3_128bits_reset.argtypes = (ctypes.c_void_p,)
+        loaded.XXH3_128bits_digest.argtypes = (ctypes.c_void_p,)
         loaded.XXH3_128bits_update.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
         loaded.XXH3_128bits_digest.restype = _Hash128
     except (OSError, AttributeError) as error:
@@ -40,7 +41,10 @@ def library() -> ctypes.CDLL:
 
 
 class ShardedChecksum:
-    """Gives the results of ``outer.digest.Checksum`` for sharded float tensors."""
+    """Gives the results of ``outer.digest.Checksum`` for sharded float tensors.
+
+    One thread of rank 0 uses it. The gateways hash their parts one after another, in the order of the values.
+    """
 
     def __init__(self) -> None:
         self._state = bytes(STATE_BYTES)
@@ -49,7 +53,8 @@ class ShardedChecksum:
     def add(self, tensor: torch.Tensor) -> "ShardedChecksum":
         assert isinstance(tensor, ShardedTensor)
         for extent in tensor.extents:
-            ((self._state, self._hash),) = tensor.ranks.run({extent.rank: (_update, tensor, self._state)})
+            (result,) = tensor.ranks.run({extent.rank: (_update, tensor, self._state)})
+            self._state, self._hash = result
         return self
 
     def hex(self) -> str:
@@ -65,10 +70,12 @@ def _update(part: torch.Tensor, saved: bytes) -> tuple[bytes, bytes]:
     A state is saved as its XOR with a fresh one. That cancels its pointer to a constant, which differs between processes.
     """
     memory = np.zeros(STATE_BYTES + ALIGNMENT, np.uint8)
-    state = memory[-memory.ctypes.data % ALIGNMENT :][:STATE_BYTES]
+    padding = -memory.ctypes.data % ALIGNMENT
+    state = memory[padding : padding + STATE_BYTES]
     library().XXH3_128bits_reset(state.ctypes.data)
     fresh = state.copy()
     state ^= np.frombuffer(saved, np.uint8)
     library().XXH3_128bits_update(state.ctypes.data, part.data_ptr(), part.nbytes)
     result = library().XXH3_128bits_digest(state.ctypes.data)
-    return (state ^ fresh).tobytes(), (result.high << 64 | result.low).to_bytes(16, "big")
+    value = (result.high << 64) | result.low
+    return (state ^ fresh).tobytes(), value.to_bytes(16, "big")

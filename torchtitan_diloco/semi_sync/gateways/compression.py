@@ -23,16 +23,20 @@ from torchtitan_diloco.semi_sync.gateways.storage import ShardedStorage
 
 
 class ShardedCompressor(Compressor):
-    """A ``Compressor`` of sharded tensors. All ranks construct it, and rank 0 uses it."""
+    """A ``Compressor`` of sharded tensors. All ranks construct it, and rank 0 uses it.
+
+    ``encode`` runs in the data path's thread, and ``_encode_part`` in a thread of each gateway's ``RankPool``. An
+    encoding error is only a candidate until ``settle`` learns that its delta was counted, so a failed slot leaves the
+    residual as it was.
+    """
 
     def __init__(self, setup: Setup, fragments: Sequence[Fragment], storage: ShardedStorage) -> None:
         self._setup = setup
         self._fragments = fragments
         self._storage = storage
         self._shared = storage.pool.share(self)
-        self.merge = cast(
-            Merger, ShardedMerger(storage, merge_weight(setup.config.merge, setup.config.outer))
-        )
+        weight = merge_weight(setup.config.merge, setup.config.outer)
+        self.merge = cast(Merger, ShardedMerger(storage, weight))
         self._residuals: dict[int, torch.Tensor] = {}
         self._candidates: dict[int, torch.Tensor] = {}
         compile_kernels(
@@ -51,7 +55,7 @@ class ShardedCompressor(Compressor):
             delta.square = sum(squares)
             delta.finite &= math.isfinite(delta.square)
         if residual is not None:
-            self._candidates[fragment] = delta.spare
+            self._candidates[fragment] = delta.spare  # the gateways have overwritten the delta with its error
         return payload
 
     def _encode_part(
@@ -74,7 +78,7 @@ class ShardedCompressor(Compressor):
             values[DELTA].add_(residual)
         seed = noise_seed(self._setup.run_id, slot, fragment, self._setup.island)
         segments = self.merge.segments(fragment, slot, chosen=values)
-        encode_part(segments, part, values, payload, seed, residual is not None)
+        encode_part(segments, part, values, payload, seed, keep_error=residual is not None)
         if residual is not None:
             decayed(values[DELTA], self._setup.config.codec.error_decay)
         return square
@@ -114,7 +118,10 @@ class ShardedCompressor(Compressor):
 
 
 class ShardedMerger:
-    """Wraps the island's ``Merger``, so that merged deltas are sharded. Slices that the island owns stay on rank 0."""
+    """Wraps the island's ``Merger``, so that merged deltas are sharded. Slices that the island owns stay on rank 0.
+
+    The transport's threads call it on rank 0, and each gateway decodes its own part.
+    """
 
     def __init__(self, storage: ShardedStorage, weight: Weight) -> None:
         self._storage = storage
@@ -129,11 +136,13 @@ class ShardedMerger:
         self._merger.settle(fragment, -1, committed=False)  # drop the residuals of an aborted attempt
         ordered = sorted(contributions, key=lambda c: c.island)
         weights = weights_of(ordered, self._weight)
-        return self._decode(fragment, 0, [c.payload for c in ordered], weights, False), weights
+        payloads = [c.payload for c in ordered]
+        return self._decode(fragment, 0, payloads, weights, result=False), weights
 
     def decode(self, fragment: int, payload: torch.Tensor) -> Merged:
         slot, consensus = self._merger.read_headers(fragment, payload)
-        merged = self._decode(fragment, slot, [payload], self._merger.weights_in(fragment, payload), True)
+        weights = self._merger.weights_in(fragment, payload)
+        merged = self._decode(fragment, slot, [payload], weights, result=True)
         return replace(merged, consensus=consensus)
 
     def _decode(
@@ -142,15 +151,19 @@ class ShardedMerger:
         slot: int,
         payloads: list[torch.Tensor],
         weights: list[float] | None,
+        *,
         result: bool,
     ) -> Merged:
+        """Decode on the gateways. ``result`` says that the payload is a slot's result, not an island's delta."""
         storage = self._storage
-        sharded = [
-            p
-            if isinstance(p, ShardedTensor)
-            else copy_bytes(storage.new_payload(fragment, slot, p.nbytes, result), p)
-            for p in payloads
-        ]
+
+        def on_gateways(payload: torch.Tensor) -> torch.Tensor:
+            if isinstance(payload, ShardedTensor):
+                return payload
+            # Over gloo, payloads arrive whole on rank 0.
+            return copy_bytes(storage.new_payload(fragment, slot, payload.nbytes, result=result), payload)
+
+        sharded = [on_gateways(payload) for payload in payloads]
         segments = self._merger.segments(fragment, slot, result, self._merger.chosen_in(payloads[0]))
         channels = dict.fromkeys(segment.channel for segment in segments)
         values = {channel: storage.new_values(fragment) for channel in channels}

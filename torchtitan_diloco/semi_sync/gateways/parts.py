@@ -21,6 +21,7 @@ def divide(merger: Merger, fragment: int, gateways: Sequence[int]) -> tuple[Exte
     cuts = []
     for number in range(len(gateways)):
         ideal = numel * number // len(gateways)
+        # The codec's blocks count from the start of a segment, not of the fragment.
         start = max(segment.start for segment in segments if segment.start <= ideal)
         cuts.append(ideal - (ideal - start) % merger.unit)
     ranges = zip(gateways, pairwise([*cuts, numel]), strict=True)
@@ -40,6 +41,7 @@ def encoded_extents(segments: Sequence[Segment], parts: Sequence[Extent], nbytes
     headers = []
     end = 0
     for segment in segments:
+        # An encoding has sections, such as scales and values, and a part has one range in each of them.
         sections = segment.codec.sections
         *bases, stop = accumulate(sections(segment.stop - segment.start), initial=segment.offset)
         headers.append(Extent(parts[0].rank, end, segment.offset))
@@ -51,7 +53,8 @@ def encoded_extents(segments: Sequence[Segment], parts: Sequence[Extent], nbytes
                 extents += [
                     Extent(part.rank, b + lo, b + hi) for b, lo, hi in zip(bases, lows, highs, strict=True)
                 ]
-    return [e for e in (*extents, *headers, Extent(parts[0].rank, end, nbytes)) if e.start < e.stop]
+    trailer = Extent(parts[0].rank, end, nbytes)
+    return [e for e in (*extents, *headers, trailer) if e.start < e.stop]
 
 
 def encode_part(

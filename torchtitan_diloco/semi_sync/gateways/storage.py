@@ -21,7 +21,15 @@ from torchtitan_diloco.semi_sync.gateways.parts import at_tensor_edges, encoded_
 
 
 class ShardedStorage(StateStorage):
-    """``parts`` gives each fragment's division among the gateways, and ``merger`` the layout of its payloads."""
+    """Keeps each fragment's tensors in parts on the gateways.
+
+    All ranks construct it. Any thread of rank 0 may use it, and sees only proxies. Between calls, all of a fragment's
+    tensors are divided alike, so elementwise work needs no communication.
+
+    Args:
+        parts: Each fragment's division among the gateways.
+        merger: Gives the layout of the payloads.
+    """
 
     def __init__(
         self, scratch: Path | None, pool: RankPool, parts: Sequence[tuple[Extent, ...]], merger: Merger
@@ -35,27 +43,24 @@ class ShardedStorage(StateStorage):
         return ShardedTensor.floats(self.pool, self.parts[fragment])
 
     def new_payload(self, fragment: int, slot: int, nbytes: int, result: bool = True) -> ShardedTensor:
-        extents = encoded_extents(
-            self.merger.segments_of_size(fragment, slot, result, nbytes), self.parts[fragment], nbytes
-        )
+        segments = self.merger.segments_of_size(fragment, slot, result, nbytes)
+        extents = encoded_extents(segments, self.parts[fragment], nbytes)
         return ShardedTensor.empty(self.pool, extents, torch.uint8)
 
     def digest(self, anchor: torch.Tensor) -> str:
-        return (
-            ShardedChecksum().add(anchor).digest()
-            if isinstance(anchor, ShardedTensor)
-            else super().digest(anchor)
-        )
+        if isinstance(anchor, ShardedTensor):
+            return ShardedChecksum().add(anchor).digest()
+        return super().digest(anchor)
 
     def outer_step(self, optimizer: OuterOptimizer, state: FragmentState, merged: Merged) -> OuterStepResult:
         delta = merged.delta
         assert isinstance(delta, ShardedTensor)
-        checksum = ShardedChecksum().add(delta)
-        extents = parts = delta.extents
+        checksum = ShardedChecksum().add(delta)  # before the step overwrites the delta with the new anchor
+        extents = delta.extents
+        parts = extents
         if pieces := optimizer.whole_tensors:  # each tensor goes to one gateway for the step, and back
-            parts = at_tensor_edges(
-                extents, [0, *(piece.slice.stop * delta.dtype.itemsize for piece in pieces)]
-            )
+            ends = [piece.slice.stop * delta.dtype.itemsize for piece in pieces]
+            parts = at_tensor_edges(extents, [0, *ends])
         old = {
             n: self._moved(each, parts) for n, each in state.buffers().items() if n in optimizer.state_names
         }
@@ -65,8 +70,10 @@ class ShardedStorage(StateStorage):
         results = self.pool.run(
             {rank: (_step_part, *arguments, start // delta.dtype.itemsize) for rank, start, _ in parts}
         )
+        # Free each moved copy before the next one is allocated.
         del arguments, old
-        delta = self._moved(delta, extents)
+        anchor = self._moved(delta, extents)
+        del delta
         new = {name: self._moved(each, extents) for name, each in new.items()}
         finite = all(part_finite for part_finite, _ in results)
         norms = StepNorms(sum(n.delta_sq for _, n in results), sum(n.update_sq for _, n in results))
@@ -76,7 +83,7 @@ class ShardedStorage(StateStorage):
             checksum.add(tensor)
             finite = finite and all(map_parts(is_finite, tensor))
         return OuterStepResult(
-            delta, momentum, self.digest(delta), checksum.hex(), finite, extra, merged.consensus, norms
+            anchor, momentum, self.digest(anchor), checksum.hex(), finite, extra, merged.consensus, norms
         )
 
     def _moved(self, tensor: torch.Tensor, extents: Sequence[Extent]) -> ShardedTensor:
@@ -100,9 +107,8 @@ class ShardedStorage(StateStorage):
         return target
 
     def _offload(self, tensor: torch.Tensor, folder: Path) -> None:
-        map_parts(
-            offload, tensor.view(torch.uint8), folder
-        )  # as bytes, a part is the stored tensor and not a view
+        # As bytes, a part is the stored tensor and not a view.
+        map_parts(offload, tensor.view(torch.uint8), folder)
 
     def release(self) -> None:
         self.pool.run_everywhere(_release)

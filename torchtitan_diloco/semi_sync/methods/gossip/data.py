@@ -14,6 +14,8 @@ from torchtitan_diloco.semi_sync.base import Setup
 class FixedShards:
     """Shard k belongs to island k modulo ``num_islands``. Call the methods on all ranks.
 
+    It runs in the training thread. No island reads an absent island's shards, so positions need no agreement.
+
     Attributes:
         lineage: Hash chain over this island's completed rounds.
         positions: Stream positions at the end of the last one.
@@ -46,12 +48,13 @@ class FixedShards:
         """Position the loader. A peer's state includes this island's earlier rounds, so those are not read again."""
         if self._feed is None:
             return
-        if healed or (restored and not self._feed.placed):
+        keeps_position = restored and self._feed.placed and not healed
+        if (healed or restored) and not keeps_position:
             self.lineage, self.positions = self._setup.group.broadcast(self._recorded(before=round_))
         if not (restored or self.lineage):  # a warm start may bring positions
             self.positions = {s: at for s, at in self._feed.positions().items() if at and s in self._streams}
             self.lineage = _hash(self.positions) if self.positions else ""
-        if healed or not (restored and self._feed.placed):
+        if not keeps_position:
             self._feed.assign({name: self.positions.get(name, 0) for name in self._streams})
         if self._ledger is not None:
             self._ledger.head(self.lineage, round_, 0, self.positions)
@@ -87,7 +90,8 @@ class FixedShards:
         lineage = self.lineage
         positions = dict(self.positions)
         folder = self._setup.trace.folder
-        for entry in read_ledger(folder / LEDGER)[0] if self._ledger and folder else ():
+        entries = read_ledger(folder / LEDGER)[0] if self._ledger and folder else ()
+        for entry in entries:
             if entry["kind"] == "head" and entry["slot"] <= before:
                 lineage = entry["lineage"]
                 positions = entry["positions"]

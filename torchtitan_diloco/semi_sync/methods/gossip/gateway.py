@@ -25,7 +25,11 @@ PROTOCOL = 1
 
 
 class Gateway:
-    """Exists on every rank. Its attributes are set by ``connect``, on the gateway rank only."""
+    """Runs network calls in a background thread of rank 0, while the training threads of all ranks wait together.
+
+    It exists on every rank, but only rank 0 is ever ``connected`` and has the three attributes below. So the work that
+    ``run`` gets must look them up when it is called, not before.
+    """
 
     mailbox: Mailbox
     mixer: Mixer
@@ -66,12 +70,14 @@ class Gateway:
             return Waiting("other islands", since, (self.connected and self.membership.obstacle) or what)
 
         def poll() -> tuple[T] | None:
+            # The tuple tells a result of None from no result.
             return (futures[0].result(),) if wait(futures, POLL_S).done else None
 
         with setup.drain.during(phase):
-            return wait_for(
+            (result,) = wait_for(
                 setup.group, setup.trace, setup.drain, poll, waiting=waiting, on_drain=self._stop
-            )[0]
+            )
+        return result
 
     def close(self, reason: str) -> None:
         if self.connected:

@@ -24,14 +24,19 @@ class Finding(NamedTuple):
     rejected: bool
 
 
+def is_rejected(finding: Finding | None) -> bool:
+    return finding is not None and finding.rejected
+
+
 def findings_in(headers: Mapping[int, Mapping[str, Any]]) -> dict[int, Finding]:
     """Judge the headers of a mix. All partners must weigh alike, so none is rejected while a release lacks the guard."""
     reports = {i: convert(header["guard"], DeltaReport) for i, header in headers.items() if "guard" in header}
     earlier = [
         convert(header["largest"], DeltaReport) for header in headers.values() if header.get("largest")
     ]
+    all_have_guard = len(reports) == len(headers)
     return {
-        i: Finding(reports[i], why, reports[i].mode == "reject" and len(reports) == len(headers))
+        i: Finding(reports[i], why, rejected=reports[i].mode == "reject" and all_have_guard)
         for i, why in find_outliers(reports, earlier).items()
     }
 
@@ -46,7 +51,9 @@ def largest_history(headers: Mapping[int, Mapping[str, Any]]) -> dict[str, Any] 
 
 
 class GossipGuard:
-    """Lives on the gateway. The mixes do not change its state, so that an interrupted round can be repeated.
+    """Judges the island's deltas, in the training thread of rank 0.
+
+    The mixes do not change its state, so that an interrupted round can be repeated.
 
     Attributes:
         in_anchor: The report of the delta that made the island's anchor.
@@ -71,12 +78,12 @@ class GossipGuard:
         """
         state = self._state
         found = None
-        if not (withheld or (of_anchor and of_anchor.rejected)):
+        if not (withheld or is_rejected(of_anchor)):
             norm = self._guard.norm_of(deltas.values())
             report = self._guard.report(0, norm, state.counts[0], state.round, state.anchor.values(), vouched)
             if not (why := judge(report, ())):
                 return report, None
-            found = Finding(report, why, report.mode == "reject")
+            found = Finding(report, why, rejected=report.mode == "reject")
         if found is None or found.rejected:
             for delta in deltas.values():
                 delta.zero_()
@@ -87,6 +94,7 @@ class GossipGuard:
         guard = self._guard
         round_ = self._state.round
         resets = self._guard.resets
+        # The previous round's delta has now had its last check, as part of the anchor.
         if of_anchor:
             guard.outlier(0, round_ - 1, *of_anchor, resets)
         elif self.in_anchor.norm:

@@ -41,21 +41,24 @@ def initial_plan(config: GossipConfig, blocks: dict[str, Fragment]) -> Mix2Plan:
     if config.mix2_subset == "auto":
         shares = _shares(blocks)
         if names := select(shares, shares, config.mix2_fraction):
-            return Mix2Plan(-1, True, names)
+            return Mix2Plan(round=-1, enabled=True, blocks=names)
         raise UserError(
             "semi_sync.gossip.mix2_fraction: every block of this model is larger than this share of the parameters; "
             "raise it"
         )
+    patterns = ["*"] if config.mix2_subset == "all" else config.mix2_subset
     try:
-        return Mix2Plan(
-            -1, True, matching(list(blocks), ["*"] if config.mix2_subset == "all" else config.mix2_subset)
-        )
+        return Mix2Plan(round=-1, enabled=True, blocks=matching(list(blocks), patterns))
     except ValueError as error:
         raise UserError(f"semi_sync.gossip.mix2_subset: {error}") from None
 
 
 class Guidance:
-    """Call the methods on all ranks, after a round's inner steps."""
+    """Probes the islands' models and updates the ``Mix2Plan``.
+
+    Call the methods in the training thread of all ranks, after a round's inner steps, because a probe is a forward
+    pass. They leave the parameters as they found them.
+    """
 
     def __init__(self, setup: Setup, state: GossipState, gateway: Gateway) -> None:
         self._setup = setup
@@ -78,7 +81,8 @@ class Guidance:
             )
             self._setup.log_metrics({"consensus/js": found.js, "consensus/l2": found.l2})
             if config.mix2 == "adaptive":
-                state.plan = Mix2Plan(state.round, found.js > config.js_threshold, state.plan.blocks)
+                have_drifted = found.js > config.js_threshold
+                state.plan = Mix2Plan(state.round, enabled=have_drifted, blocks=state.plan.blocks)
         return found
 
     def ranks_blocks(self, distance: Distance | None) -> bool:
@@ -96,10 +100,11 @@ class Guidance:
             after = self._measure(RANKING + block.index, {})
             parameters.scatter(block, local)
             if after is None or after.islands != before.islands:
-                return
+                return  # distances among different islands are not comparable, so the plan stays
             gains[name] = round(before.js - after.js, DIGITS)
         shares = _shares(state.blocks)
-        state.plan = Mix2Plan(state.round, True, select(gains, shares, self._config.mix2_fraction))
+        selected = select(gains, shares, self._config.mix2_fraction)
+        state.plan = Mix2Plan(state.round, enabled=True, blocks=selected)
         if self._setup.group.is_gateway:
             rows = [f"{'block':<24} {'share':>6} {'JS gain':>10}  Mix2"]
             for name in sorted(gains, key=lambda name: -gains[name] / shares[name]):
@@ -121,7 +126,11 @@ class Guidance:
 
 
 def _compare(session: Session, probs_TV: torch.Tensor, sample: torch.Tensor | None) -> Distance | None:
-    """Return None unless this island and another have finite distributions."""
+    """Return None unless this island and another have finite distributions.
+
+    No logits are sent. Each island samples a few tokens per position, and all exchange their probabilities of those
+    tokens, which estimates the divergence without bias. T counts positions, V the vocabulary and S the samples.
+    """
     if not is_finite(probs_TV):
         return None
     positions, vocabulary = probs_TV.shape
@@ -131,9 +140,8 @@ def _compare(session: Session, probs_TV: torch.Tensor, sample: torch.Tensor | No
     probs = session.all_gather("probs", mine_TS.numpy().tobytes())
     l2 = None
     if sample is not None:
-        samples = torch.stack(
-            [tensor_of(one) for one in session.all_gather("l2", sample.numpy().tobytes()).values()]
-        )
+        messages = session.all_gather("l2", sample.numpy().tobytes())
+        samples = torch.stack([tensor_of(one) for one in messages.values()])
         l2 = samples.double().var(0, correction=0).sum().sqrt().item()
     if len(probs) < 2 or probs.keys() != drawn.keys():
         return None

@@ -25,7 +25,14 @@ LINGER_S = 60.0  # how long the final average waits for an island that has just 
 
 
 class GossipMembership:
-    """``final_round`` is the round of the final average."""
+    """Decides from which state and in which round the island takes part.
+
+    The calls that block run in a background thread of rank 0, while training waits in ``Gateway.run``. So they may
+    replace ``state``. The island is "joining" while it does, and no peer takes the state of a joining island.
+
+    Args:
+        final_round: The round of the final average.
+    """
 
     def __init__(self, setup: Setup, state: GossipState, mailbox: Mailbox, final_round: int) -> None:
         self._config = setup.config
@@ -42,8 +49,10 @@ class GossipMembership:
     def enter(self, restored: bool, current: bool, saved_round: int = 0) -> Heal | None:
         """Start the run together with the other islands, or join it. Raises UserError if their settings differ.
 
-        ``restored``: the island has loaded a checkpoint. ``current``: it completed no round after saving that.
-        ``saved_round``: the checkpoint's round, which exceeds the state's if a finished run has been extended.
+        Args:
+            restored: The island has loaded a checkpoint.
+            current: It completed no round after saving that.
+            saved_round: The checkpoint's round, which exceeds the state's if a finished run has been extended.
         """
         mailbox = self._mailbox
         state = self._state
@@ -51,12 +60,16 @@ class GossipMembership:
             mailbox.record_turn(turn_of(state.round))
         source = self._await_source(saved_round)
         lead = round_of(source) - state.round
-        if source.phase in ("training", "done") and lead >= -1:
+        is_running = source.phase in ("training", "done")
+        is_far_ahead = lead < -1
+        if is_running and not is_far_ahead:
             return self.catch_up()
         # Islands that were stopped together may be on either side of a round's end.
         resumes = restored and lead <= int(current)
-        heal = None if resumes or source.island == mailbox.status.island else self._heal()
+        is_source = source.island == mailbox.status.island
+        heal = None if resumes or is_source else self._heal()
         mailbox.update(phase="ready", turn=turn_of(state.round))
+        # An island that finds its peers training skips a round, so those that start together wait for each other.
         self._wait(self._all_present, min(mailbox.lighthouse.heartbeat_timeout_s, self._patience_s))
         self._wait(lambda: not self._anyone_joining(), self._config.gossip.wait_s)
         mailbox.update(phase="training")
@@ -69,7 +82,8 @@ class GossipMembership:
         heal = self._heal()
         state = self._state
         if state.round <= self._final_round:
-            state.round = min(max([state.round, *map(round_of, self._members())]) + 1, self._final_round)
+            latest = max([state.round, *map(round_of, self._members())])
+            state.round = min(latest + 1, self._final_round)
         turn = turn_of(state.round)
         self._mailbox.update(phase="training", first_turn=turn, turn=turn)
         self.observe()
@@ -95,12 +109,14 @@ class GossipMembership:
             failed = status is None or status.phase == "failed"
             return failed and time.monotonic() - self._last_seen[island] < LINGER_S
 
+        def none_is_coming() -> bool:
+            return not any(map(restarting, self._last_seen)) and not self._anyone_joining()
+
         if mailbox.outage():
             if not self._wait(lambda: not mailbox.outage(), self._patience_s):
                 raise Resumable(f"the final average is pending: {mailbox.outage()}")
             self._wait(self._all_present, mailbox.lighthouse.heartbeat_timeout_s)
-        wait_s = self._config.gossip.wait_s
-        self._wait(lambda: not any(map(restarting, self._last_seen)) and not self._anyone_joining(), wait_s)
+        self._wait(none_is_coming, self._config.gossip.wait_s)
 
     def serve_final_state(self) -> None:
         """Stay available until all islands have finished, or none has joined within ``lighthouse.patience_s``."""
@@ -126,8 +142,10 @@ class GossipMembership:
         try:
             while not self._wait(can_start, min(CHECK_S, deadline - time.monotonic())):
                 count = f"{len(mailbox.peers()) + 1} of {config.num_islands} islands are present"
-                enough = can_start(overdue=True)
-                self.obstacle = self._absent_leader(saved_round) if enough else mailbox.outage() or count
+                if can_start(overdue=True):
+                    self.obstacle = self._absent_leader(saved_round)
+                else:
+                    self.obstacle = mailbox.outage() or count
                 if time.monotonic() > deadline:
                     if not self.obstacle:
                         break
@@ -160,7 +178,7 @@ class GossipMembership:
         state = self._state
         while self._wait(lambda: bool(self._members()), self._patience_s):
             members = sorted(self._members(), key=_precedence, reverse=True)
-            if not members:
+            if not members:  # the last one has left since the wait
                 continue
             source = members[attempt % len(members)]
             try:
@@ -172,7 +190,8 @@ class GossipMembership:
                     raise Resumable(str(error)) from None
             else:
                 state.load(description, tensors)
-                state.counts = state.anchor_counts = (0, 0)
+                state.counts = (0, 0)
+                state.anchor_counts = (0, 0)
                 size = sum(flat.nbytes for flat in tensors.values())
                 return Heal(source.island, size, time.monotonic() - began, state.round)
         raise Resumable("no island offered its state within lighthouse.patience_s")

@@ -24,7 +24,7 @@ from torchtitan_diloco.semi_sync.guard import round_fields
 from torchtitan_diloco.semi_sync.loss_guard import LossGuard, Verdict
 from torchtitan_diloco.semi_sync.methods.gossip.data import FixedShards
 from torchtitan_diloco.semi_sync.methods.gossip.gateway import Gateway
-from torchtitan_diloco.semi_sync.methods.gossip.guard import GossipGuard
+from torchtitan_diloco.semi_sync.methods.gossip.guard import GossipGuard, is_rejected
 from torchtitan_diloco.semi_sync.methods.gossip.guidance import Guidance, initial_plan
 from torchtitan_diloco.semi_sync.methods.gossip.mixer import digest_of
 from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState
@@ -48,6 +48,10 @@ class Gossip(SemiSync):
         anchor = OuterSGD(mixed, Mix2(deltas))  blocking
 
     The run ends with the average of all anchors.
+
+    All ranks make each call together, in the training thread. Only rank 0 holds the outer tensors and meets other
+    islands, so it broadcasts whatever decides a rank's next collective. The anchor changes only after both mixes, so a
+    job that stops during a round repeats them.
     """
 
     def __init__(self, setup: Setup) -> None:
@@ -68,7 +72,8 @@ class Gossip(SemiSync):
         self.loss_guard = LossGuard(setup)
         self.rewarm = Rewarm(setup.replica.optimizers if setup.replica else (), setup.rollback_rewarm_steps)
         self._mix1: Future[Blocks] | None = None
-        self._restored = self._pretrained = False
+        self._restored = False
+        self._pretrained = False
         self._non_finite_rounds = 0
 
     # ---- rounds ----------------------------------------------------------------------------------------------------
@@ -78,7 +83,8 @@ class Gossip(SemiSync):
         return super().inner_step(step, train)
 
     def after_inner_step(self, step: int, tokens: int) -> int:
-        self.outer.counts = self.outer.counts[0] + 1, self.outer.counts[1] + tokens
+        round_steps, round_tokens = self.outer.counts
+        self.outer.counts = (round_steps + 1, round_tokens + tokens)
         self.data.stepped()
         self.token_account.train(tokens)
         self.token_account.publish()
@@ -94,14 +100,14 @@ class Gossip(SemiSync):
                 break
             if self.outer.round < self.clock.slots:
                 began = time.monotonic()
-                if (verdict := self._check_loss(step)).action == "defer":
+                verdict = self._check_loss(step)
+                if verdict.action == "defer":
                     break  # the round waits while the island trains on
                 self._finish_round(began, verdict)
             else:
                 self._finish_run()
-            if self.group.broadcast(
-                gateway.connected and gateway.membership.is_behind(gateway.mixer.missed())
-            ):
+            is_behind = gateway.connected and gateway.membership.is_behind(gateway.mixer.missed())
+            if self.group.broadcast(is_behind):
                 heal = gateway.run(lambda: gateway.membership.catch_up(), "a peer's state", "membership wait")
                 step = self._adopt(heal, step)
                 count_merged(self.token_account, self.setup.island, self.outer.contents, "stale")
@@ -117,53 +123,69 @@ class Gossip(SemiSync):
                 self._mix1 = in_background(self.gateway.mixer.mix1)
 
     def _finish_round(self, began: float, verdict: Verdict) -> None:
+        """Mix the deltas, take the outer step and continue from the new anchor. ``verdict`` is that of the loss guard."""
         outer = self.outer
         gateway = self.gateway
         withheld = verdict.action != "send"
         deltas, finite = self._deltas()
         mixed = self._await_mix1()
-        report = alone = None
+
+        report = None
+        alone = None  # the guard's finding about the delta by itself
+        discarded = False
         if self.group.is_gateway:
-            report, alone = self.guard.screen(deltas, gateway.mixer.of_anchor, withheld, verdict.vouched)
-        discarded = self.group.is_gateway and any(f and f.rejected for f in (alone, gateway.mixer.of_anchor))
-        counts = outer.counts if finite and not (discarded or withheld) else (0, 0)
+            of_anchor = gateway.mixer.of_anchor
+            report, alone = self.guard.screen(deltas, of_anchor, withheld=withheld, vouched=verdict.vouched)
+            discarded = is_rejected(alone) or is_rejected(of_anchor)
+        is_usable = finite and not (discarded or withheld)
+        # An island without a usable delta still mixes, with no weight, and so gets its partners' deltas.
+        counts = outer.counts if is_usable else (0, 0)
+
+        # The probe comes first, because it decides whether Mix2 runs, and on which blocks.
         distance = self.guidance.probe(deltas)
         ranking = self.guidance.ranks_blocks(distance)
-        gateway.run(lambda: gateway.mixer.mix2(deltas, counts, ranking, report), "Mix2")
+        gateway.run(lambda: gateway.mixer.mix2(deltas, counts, every_block=ranking, report=report), "Mix2")
         if distance and ranking:
             self.guidance.rank_blocks(distance, deltas)
         self._stop_if_interrupted()
+
         norms = {}
         rejected = False
         if self.group.is_gateway:
-            of_anchor = gateway.mixer.of_anchor
-            of_delta = alone or gateway.mixer.of_delta
-            rejected = self.guard.settle(report, of_anchor, of_delta)
-            if of_anchor and of_anchor.rejected:
-                outer.momentum = {}  # it includes the rejected delta
-            if withheld and not any(delta.any() for delta in deltas.values()):
-                outer.skip_step(mixed)  # the momentum alone would carry the anchor away
-            else:
-                norms = outer.outer_step(self.optimizer.at(outer.round), mixed, deltas).metrics()
+            rejected = self.guard.settle(report, gateway.mixer.of_anchor, alone or gateway.mixer.of_delta)
+            norms = self._step_anchor(mixed, deltas, withheld=withheld)
+            norms |= round_fields(alone.report if alone else report)
             if verdict.is_rejected:
                 gateway.mixer.count_rejected()
-            norms |= round_fields(alone.report if alone else report)
-            outer.origin = mixed if gateway.mixer.keeps_origin else {}
         rejected = self.group.broadcast(rejected)
-        self.data.commit(outer.round, finite and not (rejected or withheld))
+
+        is_left_out = rejected or withheld
+        self.data.commit(outer.round, finite=finite and not is_left_out)
         outer.anchor_counts = outer.counts
         outer.counts = (0, 0)
-        self._advance(
-            began,
-            0 if rejected else counts[1],
-            None,
-            "rejected" if rejected or withheld else "non_finite",
-            **norms,
-        )
+        tokens = 0 if rejected else counts[1]
+        cause: Cause = "rejected" if is_left_out else "non_finite"
+        self._advance(began, tokens, digest=None, cause=cause, **norms)
         if rejected:
             self._restart_rejected()
-        if (rejected or verdict.is_rejected) and (error := self.group.broadcast(self.guard.error())):
+        was_reset = rejected or verdict.is_rejected  # the same on all ranks, as the broadcast requires
+        if was_reset and (error := self.group.broadcast(self.guard.error())):
             raise error
+
+    def _step_anchor(self, mixed: Blocks, deltas: Blocks, *, withheld: bool) -> dict[str, float]:
+        """Take the outer step from the mixed anchors, on the gateway. Return its norms for the `round` event."""
+        outer = self.outer
+        mixer = self.gateway.mixer
+        if is_rejected(mixer.of_anchor):
+            outer.momentum = {}  # it includes the rejected delta
+        norms = {}
+        has_no_delta = withheld and not any(delta.any() for delta in deltas.values())
+        if has_no_delta:
+            outer.skip_step(mixed)  # the momentum alone would carry the anchor away
+        else:
+            norms = outer.outer_step(self.optimizer.at(outer.round), mixed, deltas).metrics()
+        outer.origin = mixed if mixer.keeps_origin else {}
+        return norms
 
     def _check_loss(self, step: int) -> Verdict:
         """Judge the island's weights, and return to its anchor if they are rejected."""
@@ -209,7 +231,7 @@ class Gossip(SemiSync):
         return deltas, finite
 
     def _await_mix1(self) -> Blocks:
-        mixed: Blocks = {}
+        mixed: Blocks = {}  # filled in place, because ``run`` would broadcast a returned model to all ranks
 
         def collect() -> None:
             assert self._mix1 is not None
@@ -236,12 +258,16 @@ class Gossip(SemiSync):
                 f"the final average lacks islands {absent}, and any work that they had not shared",
             )
         rejected = self.group.is_gateway and self.guard.settle(None, self.gateway.mixer.of_anchor, None)
-        self._advance(began, 0, digest_of(mean), "rejected" if rejected else "non_finite")
+        cause: Cause = "rejected" if rejected else "non_finite"
+        self._advance(began, tokens=0, digest=digest_of(mean), cause=cause)
 
     def _stop_if_interrupted(self) -> None:
         """Leave the round open if a drain cut it short, so that the resumed run repeats its mixes."""
         draining = self.group.any(self.setup.drain.is_set())
-        if draining and self.group.broadcast(self.group.is_gateway and bool(self.gateway.mixer.missed())):
+        if not draining:
+            return
+        has_missed_partner = self.group.is_gateway and bool(self.gateway.mixer.missed())
+        if self.group.broadcast(has_missed_partner):
             raise Resumable("asked to stop during a mix")
 
     def _advance(self, began: float, tokens: int, digest: str | None, cause: Cause, **norms: float) -> None:
@@ -307,17 +333,19 @@ class Gossip(SemiSync):
             outer.anchor = self._gather()
         finished = self.complete()
 
+        def connect() -> None:
+            gateway.connect(outer, self.clock.slots, trained=restored or self._pretrained)
+
         def enter() -> Heal | None:
             if not finished:
-                return gateway.membership.enter(restored, self.data.is_current(), saved_round)
-            with suppress(Resumable):
+                return gateway.membership.enter(
+                    restored=restored, current=self.data.is_current(), saved_round=saved_round
+                )
+            with suppress(Resumable):  # this island has finished either way
                 gateway.membership.serve_final_state()
             return None
 
-        trained = restored or self._pretrained
-        gateway.run(
-            lambda: gateway.connect(outer, self.clock.slots, trained), "a connection", "membership wait"
-        )
+        gateway.run(connect, "a connection", "membership wait")
         heal = gateway.run(enter, "to join the run", "membership wait")
         if finished:
             return step
@@ -329,6 +357,7 @@ class Gossip(SemiSync):
         self.token_account.open([outer.counts[1]])
         self.setup.trace.event("join", slot=outer.round)
         self._start_round()
+        # The previous job may have stopped between a round's last step and its mixes.
         return self._exchange(step)
 
     def _adopt(self, heal: Heal, step: int) -> int:
@@ -338,7 +367,8 @@ class Gossip(SemiSync):
         self.guard.replace_anchor()
         self.data.enter(self.outer.round, self._restored, healed=True)
         self.taken += 1
-        target = self.setup.trace.step = self.clock.due(self.outer.round - 1)
+        target = self.clock.due(self.outer.round - 1)
+        self.setup.trace.step = target
         self.setup.trace.event("heal", **asdict(heal))
         log_skipped_steps(self.setup, step, target, "the other islands are ahead")
         return target
@@ -350,7 +380,7 @@ class Gossip(SemiSync):
 
     def leave(self, reason: str) -> None:
         self.token_account.close(reason)
-        self.gateway.close(reason)
+        self.gateway.close(reason)  # stops the mailbox, which ends Mix1
         if self._mix1 is not None:
             wait([self._mix1], STOP_S)
             self._mix1 = None

@@ -17,7 +17,12 @@ from torchtitan_diloco.outer.digest import digest
 from torchtitan_diloco.outer.gossip import pair_of
 from torchtitan_diloco.outer.merge.weighted_mean import weights
 from torchtitan_diloco.outer.outliers import DeltaReport
-from torchtitan_diloco.semi_sync.methods.gossip.guard import Finding, findings_in, largest_history
+from torchtitan_diloco.semi_sync.methods.gossip.guard import (
+    Finding,
+    findings_in,
+    is_rejected,
+    largest_history,
+)
 from torchtitan_diloco.semi_sync.methods.gossip.state import Blocks, GossipState, Mix2Plan
 from torchtitan_diloco.semi_sync.methods.gossip.tokens import Contents, union
 from torchtitan_diloco.semi_sync.methods.gossip.turns import MIX1, MIX2, turn_of
@@ -38,7 +43,14 @@ def _guard_field(report: DeltaReport | None) -> dict[str, Any]:
 
 
 class Mixer:
-    """``sessions`` holds the exchanges of the current round."""
+    """Runs a round's mixes on rank 0, and records who took part.
+
+    Mix1 runs in a background thread during the inner steps, and the later stages in another while training waits. They
+    never overlap, so there is no lock. No mix changes the anchor, so an interrupted round can be repeated.
+
+    Attributes:
+        sessions: The exchanges of the current round.
+    """
 
     def __init__(self, config: SemiSyncConfig, state: GossipState, mailbox: Mailbox) -> None:
         self.config = config
@@ -60,10 +72,13 @@ class Mixer:
         self._largest: dict[str, Any] | None = None  # see ``largest_history``
 
     def begin_round(self) -> None:
-        self.sessions, self._weights = [], {self.mailbox.status.island: 1.0}
+        self.sessions = []
+        self._weights = {self.mailbox.status.island: 1.0}
         self._anchor_contents = []
         self._delta_contents = {}
-        self.of_anchor, self.of_delta, self._rejected = None, None, set()
+        self.of_anchor = None
+        self.of_delta = None
+        self._rejected = set()
         self.mailbox.update(turn=turn_of(self.state.round))
         if self.config.found != "wait_all":
             self.mailbox.record_turn(turn_of(self.state.round))
@@ -90,9 +105,10 @@ class Mixer:
         with self.session(MIX1, pairs=kind == "pair") as session:
             origin = digest_of(state.origin) if state.origin else None
             headers = self._greet_with_anchor(session, origin=origin)
+            # An island that missed the previous Mix1 has another origin, and could not decode a difference.
             shared = origin is not None and all(header["origin"] == origin for header in headers.values())
             mixed = self._copy_anchor()
-            self._average(session, headers, mixed, shared, state.origin)
+            self._average(session, headers, mixed, compress=shared, origin=state.origin)
         return mixed
 
     def mix2(
@@ -117,23 +133,24 @@ class Mixer:
             self.state.plan = max(Mix2Plan(*header["plan"]) for header in headers.values())
             if names:
                 self.of_delta = self._screen(headers)
-                for delta in deltas.values() if self.of_delta and self.of_delta.rejected else ():
-                    delta.zero_()
-                self._average(
-                    session, headers, {name: deltas[name] for name in names}, not self._codec.is_plain, {}
-                )
+                if is_rejected(self.of_delta):
+                    # A weight of zero is not enough: the island keeps its own values wherever nothing is mixed.
+                    for delta in deltas.values():
+                        delta.zero_()
+                planned = {name: deltas[name] for name in names}
+                self._average(session, headers, planned, compress=not self._codec.is_plain, origin={})
 
     def final_average(self) -> Blocks:
         """Return the uncompressed mean of all live islands' anchors. Raises Resumable if they cannot agree on it."""
-        mean = (
-            self._copy_anchor()
-        )  # a retry continues from the last result, which a peer may have finished with
+        # A retry continues from the last result, which a peer may have finished with.
+        mean = self._copy_anchor()
         for attempt in range(FINAL_ATTEMPTS):
             with self.session(attempt) as session:
                 headers = self._greet_with_anchor(session)
-                self._average(session, headers, mean, False, {})
+                self._average(session, headers, mean, compress=False, origin={})
                 digests = session.all_gather("digest", digest_of(mean).encode())
-            if not session.missed and len(set(digests.values())) == 1:
+            all_agree = len(set(digests.values())) == 1
+            if all_agree and not session.missed:
                 return mean
             if self.mailbox.stopped.is_set() or self.mailbox.outage():
                 break
@@ -149,7 +166,7 @@ class Mixer:
 
     def contents(self, tokens: int) -> Contents:
         """Return the contents of the anchor after this round's mixes and an own delta of ``tokens``."""
-        own = {} if self.of_anchor and self.of_anchor.rejected else self.state.contents
+        own = {} if is_rejected(self.of_anchor) else self.state.contents
         mixed = union([own, *self._anchor_contents])
         return dict(Counter(mixed) + Counter(self._delta_contents | {self.stretch: tokens}))
 
@@ -175,26 +192,29 @@ class Mixer:
         state = self.state
         guard = _guard_field(self.anchor_report)
         headers = session.greet(counts=state.anchor_counts, contents=state.contents, **fields, **guard)
-        self.of_anchor, self._largest = self._screen(headers), largest_history(headers)
+        self.of_anchor = self._screen(headers)
+        self._largest = largest_history(headers)
         return headers
 
     def _screen(self, headers: Headers) -> Finding | None:
         """Take the weight and the tokens out of the rejected islands' headers. Return the finding about this island."""
         findings = findings_in(headers)
-        for island in (island for island, finding in findings.items() if finding.rejected):
-            headers[island] = headers[island] | {"counts": (0, 0), "contents": {}}
-            self._rejected.add(island)
+        for island, finding in findings.items():
+            if finding.rejected:
+                headers[island] = headers[island] | {"counts": (0, 0), "contents": {}}
+                self._rejected.add(island)
         return findings.get(self.mailbox.status.island)
 
     def _copy_anchor(self) -> Blocks:
         return {name: flat.clone() for name, flat in self.state.anchor.items()}
 
     def _average(
-        self, session: Session, headers: Headers, values: Blocks, compress: bool, origin: Blocks
+        self, session: Session, headers: Headers, values: Blocks, *, compress: bool, origin: Blocks
     ) -> None:
         Average(session, values, self._weigh(headers), self._codec, compress, origin).run()
         arrived = {i: header for i, header in headers.items() if i not in session.missed}
         self._weights = self._weigh(arrived)
+        # A Mix2 of some blocks passes on only that share of a partner's tokens.
         share = sum(map(len, values.values())) / sum(block.numel for block in self.state.blocks.values())
         for header in arrived.values():  # islands of 0.1.0 send neither field
             self._anchor_contents.append(header.get("contents", {}))

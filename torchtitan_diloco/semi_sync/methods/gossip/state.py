@@ -27,7 +27,10 @@ class Mix2Plan(NamedTuple):
 
 @dataclass(slots=True)
 class GossipState:
-    """Tensors exist on the gateway only. They are replaced, never modified, so saves and joiners can read them.
+    """Every rank has one, but only rank 0's holds tensors.
+
+    The training thread changes it, or a background thread while training waits. Tensors are replaced, never modified,
+    so Mix1, saves and joiners can read them meanwhile. The lock keeps a snapshot from seeing half an outer step.
 
     Attributes:
         round: The current round. The final average counts as a round after the last regular one.
@@ -58,7 +61,7 @@ class GossipState:
                 momentum = torch.empty_like(delta) if optimizer.keeps_momentum else None
                 scratch = torch.empty_like(delta)
                 norms.add_delta(delta)
-                optimizer.step(mixed[name], delta, old, momentum, scratch)
+                optimizer.step(mixed[name], delta, old, momentum, scratch)  # ``delta`` becomes the new anchor
                 norms.add_update(mixed[name], delta, scratch)
                 finite = is_finite(delta)
                 self.anchor[name] = delta if finite else mixed[name]
@@ -86,11 +89,10 @@ class GossipState:
         if description["layout"] != self.layout():
             raise ValueError("it belongs to a model with other parameters")
         with self._lock:
-            self.round, self.plan = description["round"], Mix2Plan(*description["plan"])
-            self.counts, self.anchor_counts = (
-                tuple(description["counts"]),
-                tuple(description["anchor_counts"]),
-            )
+            self.round = description["round"]
+            self.plan = Mix2Plan(*description["plan"])
+            self.counts = tuple(description["counts"])
+            self.anchor_counts = tuple(description["anchor_counts"])
             self.contents = description.get("contents", self.contents)
             for kind, held in self._kinds():
                 held.clear()

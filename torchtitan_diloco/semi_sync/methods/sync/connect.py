@@ -70,6 +70,7 @@ def open_lockstep(
                 f"lighthouse.address = {lighthouse.address}: no Lighthouse answers there ({error}); start one with "
                 "`torchtitan-diloco lighthouse` or correct the address"
             )
+    # The gateway's error is broadcast instead of the address, so that no rank is left waiting here.
     where = group.broadcast(where)
     if isinstance(where, UserError):
         raise where

@@ -80,11 +80,13 @@ def elect(records: Sequence[Record], num_islands: int) -> Election:
         for i, r in enumerate(records)
         if i not in refused and r.account.identity != reference.account.identity
     )
-    complete = any(r.member for r in records) or len(records) - len(refused) >= num_islands
-    return Election(records, source, behind, refused, complete)
+    is_running = any(r.member for r in records)
+    can_bootstrap = len(records) - len(refused) >= num_islands
+    return Election(records, source, behind, refused, complete=is_running or can_bootstrap)
 
 
 def _misfit(record: Record, reference: Record, records: Sequence[Record]) -> str | None:
+    """Return why the island of ``record`` cannot train with that of ``reference``, or None."""
     if record.run_id != reference.run_id:
         return (
             f"lighthouse.address: the islands of another run ({reference.run_id}) use this Lighthouse; with "

@@ -32,7 +32,11 @@ logger = logging.getLogger(__name__)
 
 @register_semi_sync("sync")
 class GradientSync(SemiSync):
-    """Per-step gradient averaging. In the trace, ``semi_sync.sync_every`` steps are one slot."""
+    """Per-step gradient averaging. In the trace, ``semi_sync.sync_every`` steps are one slot.
+
+    It runs in the training thread of every rank, and all ranks make each call together. ``account`` advances only with
+    a committed step or a heal, so it always describes the parameters that the next step starts from.
+    """
 
     def __init__(self, setup: Setup) -> None:
         assert setup.replica is not None and setup.make_lockstep is not None
@@ -44,7 +48,7 @@ class GradientSync(SemiSync):
         self.assembly: Quorum | None = None
         self.aligned = False  # the next step has its quorum; islands request each quorum once
         self.hooked = False  # FSDP averages the gradients, in the backward pass
-        self.backwards = 0
+        self.backwards = 0  # backward passes of the current step
         self.streams: list[str] = []  # of all members, in the order of the ballot
         self.elected: dict[str, int] = {}  # positions committed by the last vote
         self.stall_s = 0.0
@@ -53,7 +57,7 @@ class GradientSync(SemiSync):
 
     def begin(self, progress: int) -> int:
         positions = self.setup.feed.positions() if self.setup.feed else {}
-        origin = combine(self.group.all_gather(self.replica.digest()))
+        origin = self._digest()
         self.account.begin(progress, self.clock.reached(progress), origin, positions)
         return progress
 
@@ -64,7 +68,8 @@ class GradientSync(SemiSync):
             return step
         assert step == self.account.step, "the account is that of the checkpoint which the trainer has loaded"
         if step == 0:
-            self.account.origin = combine(self.group.all_gather(self.replica.digest()))
+            self.account.origin = self._digest()
+        # Each rank averages with the same rank of the other islands, so their shards must match.
         layouts = json.dumps(self.group.all_gather(self.replica.layout()))
         settings = {
             **setup.settings,
@@ -92,6 +97,10 @@ class GradientSync(SemiSync):
         setup.trace.step = self.account.step
         setup.trace.event("join", slot=self.account.slot)
         return self.account.step
+
+    def _digest(self) -> str:
+        """Return the digest of the island's parameters. Collective."""
+        return combine(self.group.all_gather(self.replica.digest()))
 
     def _align(self) -> None:
         """Wait for the quorum of the next step, and heal if this island is behind."""
@@ -148,6 +157,7 @@ class GradientSync(SemiSync):
                 if not self.aligned:
                     self._align()
             except Resumable as stopped:
+                # No step is in progress, so the island can save and leave as it does at its walltime.
                 if not self.setup.drain.is_set():
                     self.setup.drain.request(str(stopped))
                 return self.account.step
@@ -168,7 +178,7 @@ class GradientSync(SemiSync):
                     ) from None
                 self.assembly.break_up(str(reason))
                 self.replica.forget_routing()
-                self._assign()
+                self._assign()  # rewinds the data, so that the step's samples are read again
 
     @torch.no_grad()
     def after_backward(self) -> None:
@@ -176,6 +186,7 @@ class GradientSync(SemiSync):
         self.backwards += 1
         if self.backwards < self.replica.backwards:
             return
+        # With expert parallelism or gradient accumulation, one flat buffer is averaged after the last pass.
         if not self.hooked:
             self.replica.average_gradients(self.assembly.link.average)
         self.replica.average_routing(self.assembly.link.average)
@@ -188,7 +199,7 @@ class GradientSync(SemiSync):
 
         The maxima of the first two entries are opposite only if all islands have the same history.
         """
-        key = int(self.account.identity[:14], 16)
+        key = int(self.account.identity[:14], 16)  # 56 bits fit into an int64
         read = self.setup.feed.positions() if self.setup.feed else {}
         return torch.tensor([key, -key, *(read.get(name, -1) for name in self.streams)], dtype=torch.int64)
 
@@ -210,8 +221,9 @@ class GradientSync(SemiSync):
                     reason = "the islands do not hold the same parameters"
         if reason:
             link.fail(reason)
+        # Every rank gets here, because one rank's vote can fail while another's succeeds.
         if not link.commit():
-            cause = self._first_cause()
+            cause = self._first_cause()  # a collective, so even a rank with a reason of its own calls it
             raise Discarded(reason or f"the vote failed ({cause})")
 
     def _first_cause(self) -> str:
@@ -222,7 +234,8 @@ class GradientSync(SemiSync):
 
     def after_inner_step(self, step: int, tokens: int) -> int:
         assert self.assembly is not None
-        if step > self.account.step:
+        has_trained = step > self.account.step  # ``inner_step`` may have stopped, or healed to the last step
+        if has_trained:
             self._account_for(step, tokens)
             if step >= self.setup.steps:
                 self._serve_final_state()
@@ -236,10 +249,9 @@ class GradientSync(SemiSync):
         account.made(step, self.members.keys(), tokens, self.elected)
         if ledger is not None:
             read = {name: (before.get(name, 0), end) for name, end in self.elected.items()}
+            advanced = {name: (start, end) for name, (start, end) in read.items() if start < end}
             consumed = {
-                island: {
-                    n: read[n] for n in self._share(island, holds) if n in read and read[n][0] < read[n][1]
-                }
+                island: {name: advanced[name] for name in self._share(island, holds) if name in advanced}
                 for island, holds in self.members.items()
             }
             ledger.commit(
@@ -260,7 +272,8 @@ class GradientSync(SemiSync):
         began = time.monotonic()
         account = self.account
         cost = self.assembly.link.cost
-        digest = combine(self.group.all_gather(self.replica.digest()))
+        # The digest enters the next vote, so islands that have drifted apart on different hardware are healed.
+        digest = self._digest()
         ranks = self.group.all_gather((cost.sent, cost.seconds))
         sent = sum(sent for sent, _ in ranks)
         exchange_s = max(seconds for _, seconds in ranks)

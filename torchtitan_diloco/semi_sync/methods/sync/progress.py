@@ -15,6 +15,8 @@ FORMAT = 1
 class ProgressState:
     """Progress state, identical on islands that ran the same steps on the same parameters.
 
+    Every rank has an equal copy, which only its training thread changes.
+
     Attributes:
         step: Completed inner steps.
         slot: The next slot to close.
@@ -45,7 +47,7 @@ class ProgressState:
         self.step = step
         self.slot = slot
         self.origin = origin
-        self.tokens_total = 1
+        self.tokens_total = 1  # so that pretrained weights win the election against random ones
         self.positions = {name: position for name, position in positions.items() if position}
         self.lineage = self._beginning
 
@@ -82,7 +84,7 @@ class ProgressState:
         return {island: share / steps for island, share in sorted(self.share.items())}
 
     def take(self, other: "ProgressState") -> None:
-        """Copy another island's progress state."""
+        """Copy another progress state in place, because the method and its ``Quorum`` share this object."""
         for name in self.__slots__:
             setattr(self, name, getattr(other, name))
 

@@ -31,6 +31,9 @@ LINGER_S = 60.0  # how long a finished island waits for a lost island to return
 class Quorum:
     """One rank's view of the quorum. All ranks of the island make each call together.
 
+    It runs in the training thread. A rank's clock, stop request and connection are its own, so each such condition goes
+    through ``group.any`` before it decides a branch with collectives. All ranks thus take the same path.
+
     Args:
         settings: Values that must match on all islands.
         account: This island's progress state, overwritten by a heal.
@@ -57,7 +60,7 @@ class Quorum:
         self._settle = settle
         self._member = False  # has been a member of a training group
         self._settled = False  # the current group holds identical state
-        self._known: set[int] = set()
+        self._known: set[int] = set()  # islands that have been members
 
     def align(self) -> None:
         """Wait for a quorum whose islands hold identical state.
@@ -68,14 +71,16 @@ class Quorum:
         reported = time.monotonic()
         since = time.time()
         while True:
-            asked = self.link.ask(self._account.step)
-            if not self._group.any(not asked or self.link.is_new or not self._settled):
+            has_quorum = self.link.ask(self._account.step)
+            is_aligned = has_quorum and not self.link.is_new and self._settled
+            if not self._group.any(not is_aligned):
                 return
-            awaited = "a quorum" if self._group.any(not asked) else self._rendezvous()
+            lacks_quorum = self._group.any(not has_quorum)
+            awaited = "a quorum" if lacks_quorum else self._rendezvous()
             if self._group.any(self._setup.drain.is_set()):
                 raise Resumable(f"stopped while waiting for {awaited or 'the other islands'}")
             if awaited is None:
-                continue
+                continue  # the rendezvous has used up this quorum, so the step needs another
             if cause := self.link.cause:
                 awaited += f" ({cause})"
             if self._group.any(time.monotonic() - began > self.link.patience_s):
@@ -149,22 +154,30 @@ class Quorum:
             return f"island {verdict.records[min(verdict.refused)].island}, which was refused, to leave"
         if not verdict.complete:
             return f"{self._setup.config.num_islands} islands"
+        if problem := self._connect_ranks():
+            return self._abort_group(problem)
+        if verdict.behind and not self._heal(verdict, me):
+            return self._abort_group("a connection was lost")
+        if not self.link.commit():  # also stops the quorum renewal that a failure started
+            return "the other islands"
+        self._member = True
+        self._settled = True
+        self._known |= self.members.keys()
+        has_healed = me in verdict.behind
+        self._settle(has_healed)
+        logger.info("islands %s train synchronously from step %d", sorted(self.members), self._account.step)
+        return None
+
+    def _connect_ranks(self) -> str:
+        """Connect every rank to its peers. Return the lowest rank's error on all ranks, or ""."""
         problem = ""
         try:
             self.link.connect()
             self.link.connect_devices()
         except RuntimeError as error:
             problem = str(error)
-        problem = next(filter(None, self._group.all_gather(problem)), "")
-        if problem or (verdict.behind and not self._heal(verdict, me)):
-            return self._abort_group(problem or "a connection was lost")
-        if not self.link.commit():  # also stops the quorum renewal that a failure started
-            return "the other islands"
-        self._member = self._settled = True
-        self._known |= self.members.keys()
-        self._settle(me in verdict.behind)
-        logger.info("islands %s train synchronously from step %d", sorted(self.members), self._account.step)
-        return None
+        problems = self._group.all_gather(problem)
+        return next(filter(None, problems), "")
 
     def _gather_records(self) -> Election | str:
         """Gather the records on the gateway. Return the election, or the reason why gathering failed."""
@@ -217,7 +230,7 @@ class Quorum:
             if behind:
                 taken.append((tensor, buffer))
         if self._group.any(broken):
-            if not had_moments:
+            if not had_moments:  # ``tensors`` has created them to receive into
                 self._replica.drop_moments()
             return False
         if behind:
@@ -237,7 +250,8 @@ class Quorum:
             )
         self._account.take(source.account)
         size = sum(self._group.all_gather(sum(buffer.nbytes for _, buffer in taken)))
-        self._setup.trace.step = step = self._account.step
+        step = self._account.step
+        self._setup.trace.step = step
         self._setup.trace.event(
             "heal", source=source.island, bytes=size, seconds=time.monotonic() - began, version=step
         )
