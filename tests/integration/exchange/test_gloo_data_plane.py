@@ -68,6 +68,27 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(data_plane, "CHUNK", CHUNK)
 
 
+@pytest.mark.parametrize("end_slot", [GlooDataPlane.settled, GlooDataPlane.failed])
+def test_a_transfer_may_finish_while_another_slot_ends(end_slot: Callable[..., None]) -> None:
+    ends = Ends(2)
+    sizes = [[0, 5], [5, 0]]
+    together(*ends.calls(0, 0, sizes))
+    transfer = threading.Thread(target=together, args=ends.calls(1, 1, sizes))
+
+    class Preempted(int):
+        """A slot number that lets the transfer run when it is compared with that of a lane."""
+
+        def __ne__(self, other: object) -> bool:
+            transfer.start()
+            transfer.join(0.5)
+            return int(self) != other
+
+    end_slot(ends.ends[0], Preempted(0))
+    transfer.join()
+    received, _ = together(*ends.calls(3, 1, sizes))
+    assert torch.equal(received[1], contents(1, 0, 1, 5))
+
+
 @pytest.mark.parametrize("streams", [1, 3])
 def test_parts_of_any_length_of_several_fragments_at_once_arrive_whole_and_are_counted(streams: int) -> None:
     ends = Ends(3, streams)

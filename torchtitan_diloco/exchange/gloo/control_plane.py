@@ -289,14 +289,16 @@ class Outbox:
     def flush(self, timeout_s: float) -> bool:
         """Wait until everything was sent or dropped; False if that took longer than ``timeout_s``."""
         deadline = time.monotonic() + timeout_s
-        while any(q.unfinished_tasks for q in self._queues.values()):
+        while any(
+            q.unfinished_tasks for q in list(self._queues.values())
+        ):  # ``send`` may add a peer meanwhile
             if time.monotonic() > deadline:
                 return False
             time.sleep(0.01)
         return True
 
     def close(self) -> None:
-        for waiting in self._queues.values():
+        for waiting in list(self._queues.values()):
             for _ in range(LINES):
                 waiting.put(None)
 

@@ -121,6 +121,9 @@ class GlooDataPlane:
     ``failed``; a slot that excludes members gets its own groups. The stages of an attempt share groups. All members apply
     the same rules. The lowest member serves the store. Prefixes are never reused, because of a race in gloo's rendezvous
     and stale keys from broken groups.
+
+    It lives on rank 0. Each ``exchange`` runs in a thread of its own, while the exchange thread ends other attempts and
+    slots. A lock guards the tables of groups, and no transfer holds it while it waits for a peer.
     """
 
     def __init__(
@@ -139,6 +142,7 @@ class GlooDataPlane:
         self._traffic = traffic
         self._streams = streams
         self._stalled = stood_still
+        self._lock = threading.Lock()
         # The next four are by lane.
         self._kept: dict[int, _Held] = {}  # for the lane's next slot
         self._between: dict[int, _Held] = {}  # for an attempt's second stage
@@ -167,29 +171,32 @@ class GlooDataPlane:
             _end(self._under_way[bulk.attempt])
             raise
         finally:
-            del self._under_way[bulk.attempt]
-            self._abandoned.discard(bulk.attempt)
+            with self._lock:
+                del self._under_way[bulk.attempt]
+                self._abandoned.discard(bulk.attempt)
         held = _Held(*bulk.attempt, groups)
-        self._through[bulk.fragment] = held
-        if self._latest[bulk.fragment] == bulk.attempt:  # otherwise a later attempt owns the lane
-            if bulk.stage == "slices":
-                self._between[bulk.fragment] = held
-            elif bulk.whole:
-                self._kept[bulk.fragment] = held
+        with self._lock:
+            self._through[bulk.fragment] = held
+            if self._latest[bulk.fragment] == bulk.attempt:  # otherwise a later attempt owns the lane
+                if bulk.stage == "slices":
+                    self._between[bulk.fragment] = held
+                elif bulk.whole:
+                    self._kept[bulk.fragment] = held
         return {m.island: part for m, part in zip(bulk.members, parts, strict=True)}
 
     def _begin(self, me: Member, bulk: Transfer, store: str) -> list[Any]:
         """The groups for a stage of an attempt."""
         lane = bulk.fragment
         slot, epoch = bulk.attempt
-        if bulk.stage == "merged":
-            held = self._between.pop(lane, _Held(slot=-1, epoch="", groups=[]))
-            if (held.slot, held.epoch) != bulk.attempt:
-                raise RuntimeError("given up between two stages")
-            return held.groups
-        self._between.pop(lane, None)
-        kept = self._kept.pop(lane, None) if bulk.whole else None
-        self._latest[lane] = bulk.attempt
+        with self._lock:
+            if bulk.stage == "merged":
+                held = self._between.pop(lane, None)
+                if held is None or (held.slot, held.epoch) != bulk.attempt:
+                    raise RuntimeError("given up between two stages")
+                return held.groups
+            self._between.pop(lane, None)
+            kept = self._kept.pop(lane, None) if bulk.whole else None
+            self._latest[lane] = bulk.attempt
         if kept is not None and kept.epoch == epoch:
             return kept.groups
         return self._configured(f"{store}/{epoch}/slot-{slot}", me, bulk)
@@ -281,27 +288,33 @@ class GlooDataPlane:
         Otherwise a stalled or partitioned member would hold this island's thread and buffers for the whole timeout, and
         resume sending when it returns.
         """
-        self._abandoned.add(attempt)
-        if attempt in self._under_way:
-            timer = threading.Timer(CUT_S, _end, [self._under_way[attempt]])
+        with self._lock:
+            self._abandoned.add(attempt)
+            groups = self._under_way.get(attempt)
+        if groups is not None:
+            timer = threading.Timer(CUT_S, _end, [groups])
             timer.daemon = True
             timer.start()
 
     def interrupt(self) -> None:
         """Abort all transfers immediately."""
-        for attempt, groups in list(self._under_way.items()):
-            self._abandoned.add(attempt)
+        with self._lock:
+            under_way = self._under_way.copy()
+            self._abandoned.update(under_way)
+        for groups in under_way.values():
             _end(groups)
 
     def settled(self, slot: int) -> None:
         """Mark the slot as finalized. A thread still in one of its attempts has yet to notice the abort."""
-        self._abandoned -= {a for a in self._abandoned if a[0] == slot and a not in self._under_way}
-        self._through = {lane: held for lane, held in self._through.items() if held.slot != slot}
+        with self._lock:
+            self._abandoned -= {a for a in self._abandoned if a[0] == slot and a not in self._under_way}
+            self._through = {lane: held for lane, held in self._through.items() if held.slot != slot}
 
     def failed(self, slot: int) -> None:
         """Mark the slot as failed and retire its groups, which may be broken on some members."""
-        self._kept = {lane: kept for lane, kept in self._kept.items() if kept.slot != slot}
-        self._between = {lane: held for lane, held in self._between.items() if held.slot != slot}
+        with self._lock:
+            self._kept = {lane: kept for lane, kept in self._kept.items() if kept.slot != slot}
+            self._between = {lane: held for lane, held in self._between.items() if held.slot != slot}
 
     def close(self) -> None:
         self._kept = {}
