@@ -231,7 +231,7 @@ def test_an_island_whose_removal_a_stalled_disk_hides_does_not_train(run, monkey
     mend = run.network.cut([(1, LIGHTHOUSE)])
     run.run(40)
     mend()
-    assert removed not in training(run)
+    assert removed not in training(run, 40)
     run.kill(last)
     assert training(run, PATIENCE_S + 60) == []
     run.start_job(last)
