@@ -93,7 +93,7 @@ class Link(ManagedLockstep):
         result = super().vote(ballot)
         self.votes += 1
         if self.votes in self.lost_votes:
-            raise RuntimeError("the result was lost")
+            raise RuntimeError  # a failure must count even without a message
         return result
 
     def average(self, tensor: torch.Tensor) -> None:

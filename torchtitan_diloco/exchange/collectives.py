@@ -10,6 +10,11 @@ from dataclasses import dataclass
 import torch
 
 
+def first_line(error: BaseException) -> str:
+    """Describe a collective's error without its C++ stack trace. The result is never "", which would mean success."""
+    return str(error).strip().partition("\n")[0] or type(error).__name__
+
+
 @dataclass(slots=True)
 class Cost:
     """This rank's all-reduce cost: seconds waited and bytes sent (equal to bytes received)."""

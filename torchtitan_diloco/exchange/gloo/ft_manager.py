@@ -20,7 +20,7 @@ from torchft.manager import Manager
 from torchft.process_group import ManagedProcessGroup, ProcessGroupGloo, create_store_client
 
 from torchtitan_diloco.config.schema.diloco import IslandConfig, LighthouseConfig
-from torchtitan_diloco.exchange.collectives import Cost, Lockstep
+from torchtitan_diloco.exchange.collectives import Cost, Lockstep, first_line
 from torchtitan_diloco.exchange.gloo.process_group import group_on
 
 logger = logging.getLogger(__name__)
@@ -115,7 +115,7 @@ class DeferredGroup(ProcessGroupGloo):  # type: ignore[misc]
                 wanted.quorum, wanted.group_rank, wanted.group_size, list(wanted.ranks),
             )  # fmt: skip
         except Exception as error:
-            raise RuntimeError(f"quorum {wanted.quorum}: {_first_line(error)}") from error
+            raise RuntimeError(f"quorum {wanted.quorum}: {first_line(error)}") from error
         finally:
             self.set_timeout(timeout)
         self.connected = True
@@ -214,7 +214,7 @@ class ManagedLockstep(Lockstep):
         try:
             self._manager.start_quorum(allow_heal=False)
         except Exception as error:  # noqa: BLE001 - time-outs and lost connections have many types
-            self._no_quorum = _first_line(error)
+            self._no_quorum = first_line(error)
             logger.debug("no quorum: %s", self._no_quorum)
             # Without this, every later start_quorum raises the old error again (torchft 0.2.0).
             self._manager._quorum_future = None
@@ -297,7 +297,7 @@ class ManagedLockstep(Lockstep):
     @property
     def cause(self) -> str:
         error = self._manager.errored() or self._group.errored()
-        return self._no_quorum or (_first_line(error) if error else "")
+        return self._no_quorum or (first_line(error) if error else "")
 
     def fail(self, reason: str) -> None:
         self._manager.report_error(RuntimeError(reason))
@@ -324,7 +324,3 @@ class NoTransport:
 
     def shutdown(self, wait: bool = True) -> None:
         pass
-
-
-def _first_line(error: BaseException) -> str:
-    return (str(error) or type(error).__name__).splitlines()[0]

@@ -12,6 +12,7 @@ from functools import partial
 import torch
 
 from torchtitan_diloco.config.schema.diloco import TransportConfig
+from torchtitan_diloco.exchange.collectives import first_line
 from torchtitan_diloco.exchange.gloo.connection import Connection
 from torchtitan_diloco.exchange.gloo.control_plane import PEER_TIMEOUT_S, Outbox
 from torchtitan_diloco.exchange.gloo.data_plane import GlooDataPlane
@@ -287,7 +288,7 @@ class SlotExchange:
                 raise RuntimeError(f"island {first.island} is gone")
             payloads = self.data_plane.exchange(self._me, transfer, peer.store)
         except RuntimeError as error:
-            reason = str(error).splitlines()[0]
+            reason = first_line(error)
             logger.warning("payload transfer of slot %d failed: %s", transfer.attempt[0], reason)
             self._events.put(partial(self._protocol.bulk_failed, transfer.attempt, reason))
         else:

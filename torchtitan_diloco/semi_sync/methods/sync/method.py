@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.errors import Resumable, UserError
+from torchtitan_diloco.exchange.collectives import first_line
 from torchtitan_diloco.island.replica import combine
 from torchtitan_diloco.outer.data_assignment import expand, share_of, stream
 from torchtitan_diloco.outer.features import markers
@@ -214,7 +215,7 @@ class GradientSync(SemiSync):
             try:
                 high, low, *positions = link.vote(self._ballot()).tolist()
             except RuntimeError as error:
-                reason = str(error).partition("\n")[0]
+                reason = first_line(error)
             else:
                 self.elected = {n: p for n, p in zip(self.streams, positions, strict=True) if p >= 0}
                 if high != -low:

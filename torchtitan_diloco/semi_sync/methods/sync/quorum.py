@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from torchtitan_diloco.errors import Resumable, UserError
-from torchtitan_diloco.exchange.collectives import Lockstep
+from torchtitan_diloco.exchange.collectives import Lockstep, first_line
 from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.island.replica import Replica
 from torchtitan_diloco.semi_sync.base import Setup
@@ -175,7 +175,7 @@ class Quorum:
             self.link.connect()
             self.link.connect_devices()
         except RuntimeError as error:
-            problem = str(error)
+            problem = str(error) or first_line(error)  # NCCL gives its cause in the later lines
         problems = self._group.all_gather(problem)
         return next(filter(None, problems), "")
 
@@ -186,7 +186,7 @@ class Quorum:
             records = self.link.gather(json.dumps(self._record().to_json()).encode())
             return elect([Record.from_json(json.loads(r)) for r in records], self._setup.config.num_islands)
         except (RuntimeError, ValueError, KeyError, TypeError) as error:
-            return str(error).partition("\n")[0]
+            return first_line(error)
 
     def _record(self) -> Record:
         setup = self._setup
