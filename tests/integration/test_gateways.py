@@ -203,6 +203,8 @@ def test_a_restart_changes_the_count_and_a_sharded_peer_heals_another(runs):
     runs.train()
     for name, gateways in (("one", 1), ("many", 3)):
         shutil.rmtree(runs.island(name, 1))
+        # Otherwise island 0 resumes alone, and the step at which its peer joins depends on timing.
+        (runs.island(name) / "membership.json").unlink()
         runs.add(
             name, "gloo", f"{settings} --training.steps 16", (3, gateways, ""), (2, min(gateways, 2), "")
         )
