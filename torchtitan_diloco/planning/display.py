@@ -54,7 +54,7 @@ def show_plan(plan: Estimate, advice: Recommendation, console: Console, storage:
         if row[1]:
             summary.add_row(row[0], str(row[1]))
     console.print(summary)
-    console.print(_islands(plan))
+    console.print(_islands(plan, console.width))
     fullest = max(plan.islands, key=lambda island: sum(island.host_memory.values()))
     largest = max(plan.islands, key=lambda island: sum(island.disk.values()))
     sources = dict.fromkeys(island.step_source for island in plan.islands)
@@ -187,8 +187,9 @@ def _gpu_lines(plan: Estimate) -> Iterator[str]:
         yield f"GPU memory: {items}; {', '.join(islands)}"
 
 
-def _islands(plan: Estimate) -> Table:
-    table = Table(box=box.SIMPLE, pad_edge=False, collapse_padding=True)
+def _islands(plan: Estimate, width: int) -> Table:
+    padding = 0 if width < 100 else 1  # with padding, the cells of a large run would fold at 80 columns
+    table = Table(box=box.SIMPLE, padding=(0, padding), pad_edge=False, collapse_padding=True)
     for heading in ("Island", "GPUs", "Step", "Busy", "Tokens", "Node-hours", "Rejoin", "Host RAM", "Disk"):
         table.add_column(heading, overflow="fold")
     for island in plan.islands:
