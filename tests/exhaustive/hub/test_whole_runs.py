@@ -24,6 +24,7 @@ REGRESSIONS = (
     1382,  # after a rollback, a joiner's heartbeat still has its slot of the discarded history
     2387,  # a "diloco" island heals past many empty slots, and keeps its own steps
     2497,  # an island joins for a final slot that ends empty without it
+    2780,  # a slow "decoupled" island returns after the one that had advanced the run has died
 )
 
 

@@ -79,7 +79,10 @@ class QuorumRounds(RoundPolicy):
 
     def announcement(self) -> dict[str, Any]:
         """Return the run's progress and the slots that accept deltas."""
-        return Announcement(self._progress, [each.slot for each in self.announced]).to_json()
+        # The island that took the run this far may be gone, and no slot is due until another skips ahead. The latest
+        # slot was announced one step before it was due.
+        passed = self.last_valid_step() - 1 if self._run.state else 0
+        return Announcement(max(self._progress, passed), [each.slot for each in self.announced]).to_json()
 
     def announce(self, member: Member, header: Header) -> dict[str, Any]:
         """Accept a submission's header and return ``outcome``. Raises RequestError."""
