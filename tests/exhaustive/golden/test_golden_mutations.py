@@ -14,7 +14,7 @@ from torchtitan_diloco.island import parameters
 from torchtitan_diloco.outer import delta, fragments, quorum, shares, slots, state
 from torchtitan_diloco.outer.merge import weighted_mean
 from torchtitan_diloco.outer.optim import lr_schedule, sgd
-from torchtitan_diloco.semi_sync import counters, outer_loop, session
+from torchtitan_diloco.semi_sync import counters, loop_state, session
 from torchtitan_diloco.semi_sync.methods import diloco
 
 # Three islands, since of two the sum is the same in either order; unequal windows and batches.
@@ -100,16 +100,16 @@ FAULTS = [
           "self.clock.due(slot) + self.setup.config.overlap + 1", STREAMING),
     Fault("applied after sending", diloco, FIRST_APPLY, SEND_FIRST, STREAMING),
     Fault("only one result applied", diloco, "while self.flights:", "for _ in self.flights[:1]:", SEVERAL),
-    Fault("counters of the fragment not restarted", outer_loop, "self.counters.reset(index)", "pass", STREAMING),
-    Fault("counters of all fragments restarted", counters, "self.steps[index] = self.tokens[index] = 0",
+    Fault("counters of the fragment not restarted", loop_state, "self.counters.reset(index)", "pass", STREAMING),
+    Fault("counters of all fragments restarted", counters, "self.steps[index] = 0",
           "self.steps = [0] * len(self.steps)", STREAMING),
-    Fault("counters restarted at the send", outer_loop, "self.counters.reset(index)",
+    Fault("counters restarted at the send", loop_state, "self.counters.reset(index)",
           "self.counters.steps[index] = self.setup.config.overlap", STREAMING),
     Fault("delta from the anchor of another fragment", diloco, "PseudoGradient(fragment, state.anchor, local())",
           "PseudoGradient(fragment, state.anchor.roll(1), local())", STREAMING),
     Fault("base version stale", session, '"version": state.version,',
           '"version": state.version - (self._setup.island == 1),', STREAMING),
-    Fault("anchor of another fragment scattered", outer_loop, "return self.outer.states[index].anchor if",
+    Fault("anchor of another fragment scattered", loop_state, "return self.outer.states[index].anchor if",
           "return self.outer.states[index - 1].anchor.repeat(9)[: self.fragments[index].numel] if", STREAMING),
     Fault("alpha swapped", parameters, "* alpha + values * (1.0 - alpha)", "* (1.0 - alpha) + values * alpha", QUARTER),
     Fault("alpha as one rounding", parameters, "values = held.float() * alpha + values * (1.0 - alpha)",
