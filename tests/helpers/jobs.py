@@ -133,7 +133,7 @@ class Cluster:
         """Wait for all initial members before the first exchange, since the in-memory transport has no rendezvous."""
         method = trainer.method
         assert isinstance(method, DiLoCo)
-        take = method.entry.load
+        take = method.run_entry.load
 
         def met() -> bool:
             assert isinstance(method.transport, TurnsTransport)
@@ -147,7 +147,7 @@ class Cluster:
             self.founders = 1  # the run is now bootstrapped
             return step
 
-        method.entry.load = entered  # type: ignore[method-assign]
+        method.run_entry.load = entered  # type: ignore[method-assign]
 
 
 def asked_when(trainer: DiLoCoTrainer, holds: Callable[[], bool]) -> None:

@@ -74,7 +74,7 @@ class Learner:
 
     def fresh(self) -> OuterState:
         fragments = self.method.fragments
-        return self.method.entry.gateway.initial_state(
+        return self.method.run_entry.gateway.initial_state(
             [torch.full((f.numel,), self.value) for f in fragments]
         )
 

@@ -201,7 +201,7 @@ class Actor:
 
     def enter(self, checkpoint: "tuple[Any, ...] | None") -> None:
         sim, method = self.sim, self.method
-        method.outer = method.entry.gateway.initial_state(
+        method.outer = method.run_entry.gateway.initial_state(
             [whole(self.weights.present(f)) for f in method.fragments]
         )
         self.since = [[] for _ in method.fragments]
@@ -211,7 +211,7 @@ class Actor:
             method.restore(description, tensors)
             self.feed.assign(positions)
         before = self.history(), self.feed.positions()
-        method.entry.load(method.entry._connect, 0)
+        method.run_entry.load(method.run_entry._connect, 0)
         if (self.history(), self.feed.positions()) != before:
             self.pending = []
         self.forget()

@@ -22,8 +22,8 @@ def adopt(
     loop: OuterLoop, joined: Any, change: healing.StateChange, sent: Mapping[int, PendingSync], step: int
 ) -> int:
     run = RunFacts(joined, change)
-    plan = loop.entry.decide(step, run)
-    loop.entry.adopt(plan, run, sent, step)
+    plan = loop.run_entry.decide(step, run)
+    loop.run_entry.adopt(plan, run, sent, step)
     return plan.step
 
 

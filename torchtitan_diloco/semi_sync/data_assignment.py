@@ -39,7 +39,10 @@ class DataMove(Enum):
     CONTINUE = auto()
     """The samples after its own positions. An island without positions starts its share at the committed ones."""
     REREAD = auto()
-    """Its share, from the run's committed positions. The uncommitted samples are read again, as their progress is gone."""
+    """Its share, from the run's committed positions. The uncommitted samples are read again, as their progress is gone.
+
+    With leases, the island gives up those that are about to expire or that a delta in flight may still commit.
+    """
     SKIP_COMMITTED = auto()
     """With permanent shards: in each stream, the samples after its own position or the committed one, whichever is later."""
     RESUME_PAST_COMMITTED = auto()

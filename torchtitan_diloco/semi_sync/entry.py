@@ -5,6 +5,8 @@ Every entry has three stages, which ``Entry.load`` shows:
 1. The gateway reaches the run and takes its outer state (``entry_gateway``). A conflicting state is stored first (``forks``).
 2. ``entry_plan.plan_entry`` names the situation, and decides on the weights, the deltas in flight and the data.
 3. All ranks carry that plan out.
+
+A running decoupled island that falls behind does not enter again; ``methods.decoupled.entry`` says what it does instead.
 """
 
 import logging
@@ -168,8 +170,11 @@ class Entry:
 
         The outer state is already the target's: the anchors, the outer optimizer, the slot, the amendments, the merged
         tokens and the committed data positions. The rest of ``load`` moves the weights, the step (and with it the
-        learning-rate schedule) and the data there, and drops the deltas in flight and the error feedback. An island whose
-        checkpoint is the target itself has no changed fragment, and resumes from that checkpoint.
+        learning-rate schedule) and the data there, and drops the deltas in flight and the error feedback. The
+        discarded samples are thus read again, unless ``rollback --skip-data`` has moved the committed positions past them.
+
+        An island whose checkpoint is the target itself keeps its inner optimizer's state. It keeps its weights too, except
+        under "decoupled", where every entry restarts from the anchors.
         """
         loop = self._loop
         setup = loop.setup

@@ -28,7 +28,7 @@ class Situation(Enum):
     REPLACED = auto()
     """The run is ahead, and every fragment restarts from the run's anchor."""
     FORKED = auto()
-    """The histories conflict, and the run's wins. ``forks`` has stored the island's before it was overwritten."""
+    """The histories conflict, or are too far apart to compare. The run's wins, and ``forks`` may store the island's."""
     ROLLED_BACK = auto()
     """The run has a rollback that the island has yet to follow."""
     FINISHED = auto()

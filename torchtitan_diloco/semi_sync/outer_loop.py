@@ -40,7 +40,7 @@ class OuterLoop(LoopState):
         # Without a reference cycle, the outer state's memory is freed as soon as the loop is dropped.
         state = weakref.proxy(self)
         self.progress_resets = Resets(state)
-        self.entry = self.entry_class(state, self.progress_resets)
+        self.run_entry = self.entry_class(state, self.progress_resets)
 
     @abstractmethod
     def exchange(self, step: int, at_once: bool = False) -> int:
@@ -55,8 +55,8 @@ class OuterLoop(LoopState):
         return self.clock.own_step(progress)
 
     def join(self, step: int) -> int:
-        step = self.entry.join(step)
-        if self.entry.situation is Situation.FINISHED:
+        step = self.run_entry.join(step)
+        if self.run_entry.situation is Situation.FINISHED:
             return step
         self.setup.trace.step = step
         self.setup.trace.event("join", slot=self.next_slot)
@@ -73,7 +73,7 @@ class OuterLoop(LoopState):
         """
         if (step_s := self.catch_up.step_time()) is None:
             return step
-        return self.entry.skip_ahead(step, step_s)
+        return self.run_entry.skip_ahead(step, step_s)
 
     # ---- guarding ----------------------------------------------------------------------------------------------------
 
@@ -136,7 +136,7 @@ class OuterLoop(LoopState):
         return self.storage.new_values(int(index)) if known else None
 
     def restore(self, description: dict[str, Any], tensors: dict[str, torch.Tensor]) -> None:
-        restore_loop(self, self.entry.gateway, description, tensors)
+        restore_loop(self, self.run_entry.gateway, description, tensors)
 
     def _dump(self, name: str, flats: list[tuple[int, torch.Tensor]]) -> None:
         """Write flat fragments, given with their indices, for ``debug.dump_sends``."""

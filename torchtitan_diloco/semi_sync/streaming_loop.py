@@ -173,7 +173,7 @@ class StreamingLoop(OuterLoop):
             self._apply_commit(flight, outcome)
         elif outcome.status == "behind":
             step = self._heal_and_retry(flight, step)
-            if self.entry.situation is Situation.ROLLED_BACK:  # the slot belongs to the discarded history
+            if self.run_entry.situation is Situation.ROLLED_BACK:  # the slot belongs to the discarded history
                 return step
         elif outcome.status == "withdrawn":
             self.withdrawn = True
@@ -214,9 +214,9 @@ class StreamingLoop(OuterLoop):
             # A new member continues at the run's next slot anyway.
             return session.state.slot <= flight.slot and session.rejoins == rejoins
 
-        step = self.entry.heal(step, settled=[flight])
+        step = self.run_entry.heal(step, settled=[flight])
         self._abandon_feedback(flight)
-        if self.entry.situation is Situation.ROLLED_BACK:
+        if self.run_entry.situation is Situation.ROLLED_BACK:
             return step
         self.count_lost("stale")
         # After an outage, the others may have passed many empty slots. Training up to the next would keep them waiting.
@@ -286,6 +286,8 @@ class StreamingLoop(OuterLoop):
             else:
                 self.settle(outcome, step, time.monotonic())
         self.flights.sort(key=lambda each: each.slot)
+        if self.budget and self.complete():  # the next job will find the run finished, and change nothing
+            self._drop_unmerged_steps()
         # Judge the loss now, because the next job may send before it has a batch.
         verdict = self.check_loss(step, self.next_slot, may_exit=False)
         if verdict.is_rejected:

@@ -48,7 +48,7 @@ def job(*, run: str, settings: str, heals: bool = False, per_pass: bool = False)
         if heals and trainer.step == HEALED:  # as if it had missed a slot
             if method.session:
                 method.session.adopt(earlier.pop())
-            method.entry.heal(trainer.step)
+            method.run_entry.heal(trainer.step)
         if trainer.step == DAMAGED:
             trainer.model_parts[0].norm.weight.data.mul_(-5)
         if trainer.step == STOPPED:

@@ -39,7 +39,7 @@ def island(
 def with_history(number: int, folder: Path, net: MemoryNet, value: float, slots: int) -> DiLoCo:
     """As restored from its own disk after so many slots, with parameters that are all ``value``."""
     method = island(number, folder, net, value)
-    state = method.entry.gateway.initial_state([torch.full((SIZE,), value)])
+    state = method.run_entry.gateway.initial_state([torch.full((SIZE,), value)])
     for slot in range(slots):
         advance = state.outer_step(0, slot)(Merged.of(torch.zeros(SIZE)))
         state.commit(slot, 0, advance, [number], 100, {}, {number: {}})

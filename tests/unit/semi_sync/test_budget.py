@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.harness.virtual_sites import virtual_network
+from benchmarks.harness.virtual_sites import VirtualClient, virtual_network
 from tests.helpers.counting_sites import TOKENS, Fleet
 from tests.helpers.leasing_sites import LeasingFleet
 from tests.unit.semi_sync.test_rollback import Run as RollbackRun
@@ -49,6 +49,34 @@ def assert_ended(fleet, budget, islands=2, sites=None):
     for site in sites or fleet.sites:
         assert site.done and site.method.outer.describe()["fragments"] == state.describe()["fragments"]
         assert site.method.clock.slots == state.slot
+
+
+def test_an_island_that_learns_of_the_end_while_it_stops_saves_the_final_model(
+    network, tmp_path, monkeypatch
+):
+    fleet = fleet_of(network, tmp_path, "fragments", tokens=20 * TOKENS)
+    peer, site = fleet.sites
+    peer.batch_share = 10
+    result = VirtualClient.result
+    withdraw = VirtualClient.withdraw
+    stopping = []
+
+    def end_outage_and_withdraw(client):
+        stopping.append(client)
+        withdraw(client)
+
+    def is_cut_off(client):
+        return client is site.method.transport and not stopping
+
+    def result_unless_cut_off(client, slot, seconds):
+        return fleet.clock.sleep(seconds) if client.is_cut_off else result(client, slot, seconds)
+
+    monkeypatch.setattr(VirtualClient, "is_cut_off", property(is_cut_off))
+    monkeypatch.setattr(VirtualClient, "result", result_unless_cut_off)
+    monkeypatch.setattr(VirtualClient, "withdraw", end_outage_and_withdraw)
+    fleet.run(peer.run_job, lambda: (site.run_job(11), site.run_job()), limit_s=800)
+    anchors = [state.anchor.tolist() for state in network.hub.run.state.states]
+    assert site.done and [weight.tolist() for weight in site.learner.model] == anchors
 
 
 @pytest.mark.parametrize("mode", MODES)

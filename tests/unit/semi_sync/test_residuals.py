@@ -102,7 +102,7 @@ def test_a_slot_that_the_run_has_gone_past_leaves_no_proposal_open(tmp_path):
         method.outer.fail(4)
         return Joined(step)
 
-    method.entry.load(heal, 1)
+    method.run_entry.load(heal, 1)
     assert method.flights == [] and method.next_slot == 5
     train(0, model, method, range(2, 10))
     assert method.outer is not None and [state.version for state in method.outer.states] == [1, 2]

@@ -1,4 +1,12 @@
-"""Enter a decoupled run: restart from the run's anchors, and add the checkpoint's deltas that can still be merged."""
+"""Enter a decoupled run: restart from the run's anchors, and add the checkpoint's deltas that can still be merged.
+
+The island then reads on from its checkpoint's positions if it has kept a delta, and otherwise from the committed ones.
+
+Only a new job and a rollback enter this way. If a running island falls behind, its follower downloads the state, and the
+next turn applies the new anchors like any results (``gateway.Gateway._plan_results``). The island reads on where it was.
+Only if its progress is too stale, or another island has leased its samples, does it discard that progress and return to the
+committed positions, without the samples of its deltas in flight.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

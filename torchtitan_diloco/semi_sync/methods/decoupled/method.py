@@ -42,7 +42,7 @@ class Decoupled(DecoupledState):
     """
 
     entry_class = DecoupledEntry
-    entry: DecoupledEntry
+    run_entry: DecoupledEntry
     now: Callable[[], float] = staticmethod(time.monotonic)
 
     def __init__(self, setup: Setup) -> None:
@@ -185,7 +185,7 @@ class Decoupled(DecoupledState):
         self.gateway = None
         self._in_flight = {}
         self.hub_keeps_deltas = False
-        return self.entry.rejoin(step, reason)
+        return self.run_entry.rejoin(step, reason)
 
     def _rebase(self, index: int, alpha: float) -> None:
         """Put the fragment's unsent progress on top of its new anchor."""
@@ -291,7 +291,8 @@ class Decoupled(DecoupledState):
         ``deadline`` allows, and the hub merges them in their fragments' next slots. The next job learns from the hub's
         receipts which were merged, and sends the others again unless they are lost (``unmerged.fates``).
 
-        If the hub's release has no receipts, the island only saves the deltas.
+        If the hub's release has no receipts, the island uploads nothing more. The hub may still merge what it has, so the
+        next job drops a sent delta once its fragment has advanced.
         """
         if not self.group.broadcast(self.hub_keeps_deltas):
             super().save_and_leave(save, deadline)
