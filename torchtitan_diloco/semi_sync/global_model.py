@@ -22,7 +22,8 @@ def global_model(method: SemiSync, setup: Setup) -> Iterator[None]:
     try:
         for fragment, values in fragments:
             load(fragment, values)
-        setup.group.any(False)  # wait for the scatter here, since model collectives have a short timeout
+        # Wait for the scatter here, since model collectives have a short timeout.
+        setup.group.any(flag=False)
         yield
     finally:
         setup.replica.reshard()

@@ -375,8 +375,9 @@ class Gossip(SemiSync):
 
     def pause(self) -> None:
         """Judge the weights now, because the next job may finish the round before it has a batch."""
-        # A reset outdates a checkpoint of this step.
-        self.taken += self._check_loss(self.setup.trace.step).is_rejected
+        verdict = self._check_loss(self.setup.trace.step)
+        if verdict.is_rejected:
+            self.mark_checkpoint_outdated()
 
     def leave(self, reason: str) -> None:
         self.token_account.close(reason)
