@@ -12,11 +12,11 @@ from torchtitan_diloco import api
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("text", help="a text, JSONL, CSV or Parquet file, or a folder of them")
-parser.add_argument("--steps", type=int, default=800)
+parser.add_argument("--steps", type=int, help="by default, up to 800, depending on the length of the text")
 args = parser.parse_args()
 
 file = api.init("my_text.toml", text=args.text)
-run = api.train(file, {"training.steps": args.steps})
+run = api.train(file, {"training.steps": args.steps} if args.steps else {})
 print(run.evaluate())
 
 generate = pipeline("text-generation", str(run.export("model")))

@@ -21,6 +21,10 @@ RECIPES = Path(assets.__file__).parent / "configs"
 
 BUNDLED_TEXT = 'prepare_from = "bundled:kjv"'
 """The setting that --text replaces."""
+TOKENS_PER_CHARACTER = 1.0
+"""Tokens to train for each character of a short text. That is up to four epochs with the bundled tokenizer."""
+LONG_TEXT = 1_000_000
+"""Characters that suffice for every recipe."""
 
 DEFAULT_RECIPE = "quickstart"
 FIRST_RECIPES = (
@@ -44,7 +48,7 @@ class InitOptions:
     output: Annotated[Path | None, shown_as_output("FILE", "RECIPE.toml")] = None
     """The file to create. An existing file is never overwritten."""
     text: Annotated[str | None, shown("PATH", "the recipe's own data")] = None
-    """Train on this text, JSONL, CSV or Parquet file, or on a folder of them. The first run tokenizes the text."""
+    """Train on this text, JSONL, CSV or Parquet file, or on a folder of them. A short text gets fewer steps."""
     list: tyro.conf.FlagCreatePairsOff[bool] = False
     """List the recipes and exit."""
 
@@ -97,7 +101,11 @@ def starting_file(recipe: str, output: Path, text: str | None) -> str:
                 f'--text: the recipe "{recipe}" does not tokenize text on first use; choose one that does, such as '
                 f"{DEFAULT_RECIPE}, or leave out --text and name your data in the file"
             )
-        replacements[BUNDLED_TEXT] = _text_setting(text)
+        if not text or not text.isprintable():
+            raise UserError(f"--text: give the path of a file or folder, not {text[:60]!r}")
+        text = os.path.expanduser(text)
+        replacements |= _fewer_steps(known[recipe], _count_characters(text))
+        replacements[BUNDLED_TEXT] = tomli_w.dumps({"prepare_from": as_written(text)}).strip()
         replacements["the bundled text"] = "your text"
         # The corpus is named after the run, so that runs on different texts can share a folder.
         replacements["data/kjv-"] = "data/{}-".format(re.sub(r"[^\w-]", "_", output.stem))
@@ -105,26 +113,42 @@ def starting_file(recipe: str, output: Path, text: str | None) -> str:
     return re.sub("|".join(map(re.escape, replacements)), lambda found: replacements[found[0]], known[recipe])
 
 
-def _text_setting(text: str) -> str:
-    """Return the TOML setting that names the user's text. Raises UserError unless its first document can be read."""
+def _fewer_steps(toml: str, characters: int) -> dict[str, str]:
+    """Return the replacement that fits a recipe to a short text. A model that overfits would end as diverged."""
+    recipe = tomllib.loads(toml)
+    training = recipe["training"]
+    if "tokens" in training:
+        return {}
+    sync = recipe["semi_sync"]
+    tokens_per_step = training["local_batch_size"] * training["seq_len"] * sync["num_islands"]
+    fewest = 2 * max(recipe["lr_scheduler"]["warmup_steps"], sync.get("sync_every", 1))
+    steps = max(fewest, round(int(TOKENS_PER_CHARACTER * characters / tokens_per_step), -1))
+    if steps >= training["steps"]:
+        return {}
+    return {f"\nsteps = {training['steps']}": f"\nsteps = {steps} # more would overfit so short a text"}
+
+
+def _count_characters(text: str) -> int:
+    """Count the characters of the user's text, up to ``LONG_TEXT``. Raises UserError if those cannot be read."""
     from torchtitan_diloco.data.preparing.documents import DocumentReader
     from torchtitan_diloco.data.preparing.sources import named_files
 
-    if not text or not text.isprintable():
-        raise UserError(f"--text: give the path of a file or folder, not {text[:60]!r}")
-    text = os.path.expanduser(text)
-    _, first = next(named_files([text], "--text"))
-    if not first.is_file():
-        raise UserError(f"--text: there is no file or folder {text}")
-    try:
-        with DocumentReader(first, text_key="text", setting="--text") as reader:
-            next(reader.pieces(), None)
-    except UserError as error:
-        raise UserError(
-            f"{error}\nIf the input needs options, make a corpus with `torchtitan-diloco data prepare`, and name "
-            "that corpus in data.sources"
-        ) from error
-    return tomli_w.dumps({"prepare_from": as_written(text)}).strip()
+    characters = 0
+    for _, file in named_files([text], "--text"):
+        if not file.is_file():
+            raise UserError(f"--text: there is no file or folder {text}")
+        try:
+            with DocumentReader(file, text_key="text", setting="--text") as reader:
+                for piece in reader.pieces():
+                    characters += len(piece)
+                    if characters >= LONG_TEXT:
+                        return LONG_TEXT
+        except UserError as error:
+            raise UserError(
+                f"{error}\nIf the input needs options, make a corpus with `torchtitan-diloco data prepare`, and name "
+                "that corpus in data.sources"
+            ) from error
+    return characters
 
 
 def create(path: Path, text: str) -> None:

@@ -88,7 +88,7 @@ def test_version_matches_the_package_metadata(capsys):
 @pytest.mark.parametrize("recipe", ["quickstart", "streaming"])
 @pytest.mark.parametrize("name", ["notes.txt", '"$HOME" \\1 [é] #.txt', "the bundled text"])
 def test_text_replaces_the_source_and_nothing_else(recipe, name):
-    Path(name).write_text("Some words.")
+    Path(name).write_text("Some words.\n" * 30_000)
     assert dispatch(["init", recipe, "--text", name]) == 0
     expected = load_config(REPO / "train_configs" / f"{recipe}.toml").config
     expected.data.sources[0].path = f"outputs/data/{recipe}-bpe2048-128"
@@ -111,3 +111,21 @@ def test_unusable_text_is_refused_before_a_file_is_written(arguments, message, c
     assert dispatch(["init", *arguments]) == 2
     assert message in capsys.readouterr().err
     assert not list(Path().glob("*.toml"))
+
+
+@pytest.mark.parametrize(
+    "recipe, lines, steps",
+    [
+        ("quickstart", 1500, 140),
+        ("quickstart", 1, 20),
+        ("decoupled", 1, 48),
+        ("hsdp", 1, 20),
+        ("laptop_decoupled", 1, 750),
+    ],
+)
+def test_a_short_text_gets_fewer_steps_unless_the_recipe_has_a_token_budget(recipe, lines, steps):
+    Path("texts").mkdir()
+    for name in ("a.txt", "b.txt"):
+        Path("texts", name).write_text("Some words.\n" * lines)
+    assert dispatch(["init", recipe, "--text", "texts"]) == 0
+    assert load_config(f"{recipe}.toml").config.training.steps == steps
