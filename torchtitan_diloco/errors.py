@@ -57,6 +57,10 @@ class Finding(str):
     def with_severity(self, severity: Severity) -> "Finding":
         return Finding(self.message, self.remedy, severity=severity, key=self.key)
 
+    def within(self, subject: str) -> "Finding":
+        """Return this finding with "subject: " before its message."""
+        return Finding(f"{subject}: {self.message}", self.remedy, severity=self.severity)
+
     @property
     def line(self) -> str:
         """The finding as commands print it."""

@@ -13,7 +13,7 @@ from typing import Any
 from torchtitan_diloco.checkpoint.branch_point import SETTING, BranchPoint
 from torchtitan_diloco.checkpoint.branch_sources import former_names
 from torchtitan_diloco.config.schema.diloco import SemiSyncConfig
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.amendments import LR_SCALE, SYNC_EVERY, WEIGHTS
 
 SWITCH = "checkpoint.initial_load_amendments"
@@ -76,7 +76,10 @@ def _inherit_value(found: Inheritance, key: str, first: Any, last: Any, config: 
         found.in_file.append(f"{key} = {last}")
     else:
         found.warnings.append(
-            f"the run's {key} was amended to {last}, and the branch sets it to {configured}"
+            Finding(
+                f"the run's {key} was amended to {last}, and the branch sets it to {configured}",
+                f"set it to {last} to follow the run",
+            )
         )
 
 
@@ -86,16 +89,22 @@ def _inherit_lr_scale(found: Inheritance, scale: float, point: BranchPoint, lr: 
     trained = point.configured_lr()
     if trained is None or lr is None:
         found.warnings.append(
-            f"the run was amended with --lr-scale {scale:g}, but its optimizer.lr is not recorded, so the branch does "
-            "not inherit the factor; make sure that the branch's optimizer.lr includes it"
+            Finding(
+                f"the run was amended with --lr-scale {scale:g}, but its optimizer.lr is not recorded, so the branch does "
+                "not inherit the factor",
+                "make sure that the branch's optimizer.lr includes it",
+            )
         )
     elif lr == trained:
         found.changes[LR_SCALE] = [1.0, scale]
         found.in_file.append(f"optimizer.lr = {trained * scale:g}")
     elif not math.isclose(lr, trained * scale, rel_tol=1e-5):
         found.warnings.append(
-            f"the run's learning rate was amended to {trained * scale:g}, and the branch sets optimizer.lr = {lr:g}, "
-            f"which is used without the factor of {scale:g}"
+            Finding(
+                f"the run's learning rate was amended to {trained * scale:g}, and the branch sets optimizer.lr = {lr:g}, "
+                f"which is used without the factor of {scale:g}",
+                f"set it to {trained * scale:g} to follow the run",
+            )
         )
 
 
@@ -111,15 +120,21 @@ def _inherit_weights(
                 found.changes[WEIGHTS] = [{}, dict(amended)]
         elif own.sources:
             found.warnings.append(
-                "the run's mixture was amended, but the branch has other sources, or another training.seq_len or "
-                "data.held_out, so it uses the weights in its file"
+                Finding(
+                    "the run's mixture was amended, but the branch has other sources, or another training.seq_len or "
+                    "data.held_out, so it uses the weights in its file",
+                    "check those weights",
+                )
             )
         return
     if len(former) < min(len(amended), len(own.sources)):
         others = ", ".join(source["path"] for name, source in own.sources.items() if name not in former)
         found.warnings.append(
-            f"the run's mixture was amended, but {others} matches none of its sources, so it has the share that the "
-            "branch's file gives it"
+            Finding(
+                f"the run's mixture was amended, but {others} matches none of its sources, so it has the share that the "
+                "branch's file gives it",
+                "check its weight",
+            )
         )
     configured = {name: own.sources[name]["weight"] for name in former}
     weights = {name: amended[before] for name, before in former.items()}
@@ -143,7 +158,10 @@ def _inherit_weights(
         found.in_file.append(f"{WEIGHTS} = {listed}")
     else:
         found.warnings.append(
-            f"the run's {WEIGHTS} was amended to {listed}, and the branch uses the other weights that its file sets"
+            Finding(
+                f"the run's {WEIGHTS} was amended to {listed}, and the branch uses the other weights that its file sets",
+                "set the amended weights to follow the run",
+            )
         )
 
 

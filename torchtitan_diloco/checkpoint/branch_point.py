@@ -11,7 +11,7 @@ from typing import Any
 from torchtitan_diloco.checkpoint import milestones
 from torchtitan_diloco.checkpoint.commit_marker import SEAL, Files, read_marker
 from torchtitan_diloco.checkpoint.model_record import ModelRecord
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.amendments import Amendment, amended, history, in_order
 from torchtitan_diloco.outer.budget import AgreedBudget, merged_tokens
 from torchtitan_diloco.outer.description import amendments_of
@@ -149,9 +149,10 @@ class BranchPoint:
         start = max(schedule["warmup_steps"], 0 if ratio is None else end * (1 - ratio))
         reached = min(end, steps * (self.merged_tokens() or 0) / budget)
         if reached > start + 0.01 * abs(end - start):
-            yield (
+            yield Finding(
                 f"the run was {(reached - start) / (end - start):.0%} through its {schedule['decay_type']} decay, and the "
-                f"cooldown starts again from optimizer.lr = {lr:g}; to avoid the jump, set it to the run's last rate"
+                f"cooldown starts again from optimizer.lr = {lr:g}",
+                "to avoid the jump, set it to the run's last rate",
             )
 
     def anchors(self) -> list[tuple[Stored, float]]:
@@ -191,16 +192,16 @@ class BranchPoint:
         """Yield the ways in which this state is not the run's global one."""
         description = self.stored.description
         if "outer" in description and not any(one["version"] for one in description["outer"]["fragments"]):
-            yield (
-                "it was saved before the first sync, so the global model has none of its training; give a later "
-                "checkpoint"
+            yield Finding(
+                "it was saved before the first sync, so the global model has none of its training",
+                "give a later checkpoint",
             )
         if "gossip" in description and (absent := self._gossip_islands - len(self._islands)) > 0:
             model = "" if self.record.get("complete") else "the model is not the mean of all anchors, and "
-            yield (
+            yield Finding(
                 f"under gossip each island saves only its own state, and that of {absent} other island(s) is not here: "
-                f"{model}their data positions are estimated; copy their checkpoints of this round to the same place "
-                "in their island-N folders"
+                f"{model}their data positions are estimated",
+                "copy their checkpoints of this round to the same place in their island-N folders",
             )
 
     @property

@@ -27,7 +27,7 @@ from torchtitan_diloco.checkpoint.commit_marker import (
     step_of,
 )
 from torchtitan_diloco.durable import sync, write_whole
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.slots import SlotClock
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class Milestone:
         try:
             state = OuterParts().read(self.path, tensors, allocate)
         except UserError as error:
-            why = str(error).removeprefix("checkpoint.folder: ").rpartition("; remove")[0]
+            why = Finding.of(error).message.removeprefix("checkpoint.folder: ")
             raise UserError(f"{why}; choose another milestone") from error
         if state is None:
             raise UserError(f"the milestone {self.path} has no outer state; choose another milestone")

@@ -20,7 +20,7 @@ import xxhash
 
 from torchtitan_diloco.checkpoint.commit_marker import DESCRIPTION
 from torchtitan_diloco.durable import sync, write_whole
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer import safetensors_io
 from torchtitan_diloco.outer.sharded import ShardedTensor
 
@@ -187,7 +187,10 @@ def _read(path: Path, size: int, digest: str) -> torch.Tensor:
 
 def _damaged(path: Path, why: str) -> UserError:
     return UserError(
-        f"checkpoint.folder: {path} is damaged ({why}); remove {path.parent} to resume from an older one"
+        Finding(
+            f"checkpoint.folder: {path} is damaged ({why})",
+            f"remove {path.parent} to resume from an older one",
+        )
     )
 
 

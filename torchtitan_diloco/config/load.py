@@ -37,7 +37,7 @@ from torchtitan_diloco.config.validation.consistency import OWN_KEY, agreement, 
 from torchtitan_diloco.config.validation.errors import COMMAND_LINE, ConfigError, Problems
 from torchtitan_diloco.config.validation.rules import WORLD, broken_ranges, broken_relations
 from torchtitan_diloco.config.validation.warnings import notes
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer import adaptive
 from torchtitan_diloco.outer.plugin_options import TABLES, is_option, options_in
 from torchtitan_diloco.outer.registry import OUTER, is_known
@@ -175,6 +175,9 @@ class _Loader:
         if self.islands and self.islands[0].where is not None:
             layer.where[KEY] = self.islands[0].where
 
+    def note(self, message: str, remedy: str) -> None:
+        self.notes.append(Finding(message, remedy, severity="note"))
+
     # ---- the command line
 
     def read_command_line(self, argv: Sequence[str]) -> None:
@@ -198,7 +201,7 @@ class _Loader:
             if override.key in _ADDING:
                 value = [*self.command.values.get(override.key, ()), *value]
             elif isinstance(value, list) and self.command.values.get(override.key, value) != value:
-                self.notes.append(f"--{name} is repeated; only the last list is used")
+                self.note(f"--{name} is repeated; only the last list is used", "give all items in one list")
             if override.key == KEY:
                 self.command.where[KEY] = COMMAND_LINE
                 self.add_islands(value, {}, COMMAND_LINE)
@@ -234,7 +237,10 @@ class _Loader:
                 del island.layer.values[key]
             if beaten:
                 ids = ", ".join(str(island.table.id) for island in beaten)
-                self.notes.append(f"{key}: the command line wins over the [[islands]] tables of island {ids}")
+                self.note(
+                    f"{key}: the command line wins over the [[islands]] tables of island {ids}",
+                    "leave out the flag to use their values",
+                )
         self.settle_shared_data()
         self.settle_sizes()
         for island in self.islands:
@@ -268,7 +274,7 @@ class _Loader:
                 if needs_plugins and (given or setting == OUTER):
                     self.problems.add(place(setting, shared), setting, str(error))
                 else:  # a transport of an earlier release may work only on the compute nodes
-                    self.notes.append(f"{setting}: {error}")
+                    self.note(f"{setting}: {error}", "check that the compute nodes can load the plug-in")
                 self.written.bad.add(setting)
             if not is_usable:
                 self.written.bad |= set() if needs_plugins else {setting}  # the rules skip it then
@@ -335,9 +341,9 @@ class _Loader:
         for island, paths in zip(self.islands[1:], others, strict=True):
             if paths != first:
                 self.written.put(_SHARED, False, island.layer.where.get(_SOURCES, island.where))
-                self.notes.append(
-                    f"{_SHARED} is false, since the [[islands]] name different {_SOURCES}: each island reads its "
-                    f"own. If the paths hold copies of the same corpora, set {_SHARED} = true to have that checked"
+                self.note(
+                    f"{_SHARED} is false, since the [[islands]] name different {_SOURCES}: each island reads its own",
+                    f"if the paths hold copies of the same corpora, set {_SHARED} = true to have that checked",
                 )
                 return
 
@@ -371,7 +377,7 @@ class _Loader:
         if not run.model.hf_config:
             return
         if all(f"model.{key}" in self.written.values for key in hf_config.KEYS):
-            self.notes.append("model.hf_config: is not read, because [model] sets the whole shape")
+            self.note("model.hf_config: is not read, because [model] sets the whole shape", "remove it")
             return
         expand_paths(run)
         try:
@@ -395,7 +401,7 @@ class _Loader:
         reported = {(key, where) for key, where, _ in found}
         for old in (*self.deferred, *(old for island in self.islands for old in island.deferred)):
             if (old.key, old.where) not in reported and old.note():
-                self.notes.append(old.note())
+                self.note(old.note(), "remove it")
         self.check_lockstep()
 
     def check_lockstep(self) -> None:

@@ -118,7 +118,7 @@ def test_all_defaults_of_v02_written_out_load(tmp_path: Path) -> None:
     file.write_text(text)
     notes = [note for note in load_config(file).notes if "is not used" in note]
     assert len(notes) == 6
-    assert notes[-1].endswith('is not used: "quantize.grouped_mm.mx" is not in model.converters')
+    assert notes[-1].message.endswith('is not used: "quantize.grouped_mm.mx" is not in model.converters')
     for converter, count in (("quantize.linear.mx", 3), ("quantize.grouped_mm.mx", 2)):
         with pytest.raises(ConfigError) as caught:
             load_config(file, ["--model.converters", f'["{converter}"]'])

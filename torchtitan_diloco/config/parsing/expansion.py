@@ -61,7 +61,7 @@ _SOURCE_PATHS = ("path", "prepare_from")
 class Unexpanded(str):
     """A path, as written, that cannot be expanded on this machine."""
 
-    reason = ""
+    reason = Finding("")
 
 
 class Malformed(Unexpanded):
@@ -134,7 +134,10 @@ def path_items(config: RunConfig, keys: Collection[str] = PATHS) -> Iterator[tup
 def unexpanded(config: RunConfig, keys: Collection[str] = PATHS) -> list[str]:
     """Return one message for each path in ``keys`` that could not be expanded on this machine."""
     return [
-        without_secrets(f'{display_name(key)}: cannot expand "{path}": {path.reason}')
+        Finding(
+            without_secrets(f'{display_name(key)}: cannot expand "{path}": {path.reason.message}'),
+            path.reason.remedy,
+        )
         for key, path in path_items(config, keys)
         if isinstance(path, Unexpanded)
     ]
@@ -168,11 +171,11 @@ def _try_expand(path: str) -> str:
         return expanded
     except UnicodeEncodeError as error:
         kept = Unexpanded(path)
-        kept.reason = f"the locale limits file names to {error.encoding}; set PYTHONUTF8=1"
+        kept.reason = Finding(f"the locale limits file names to {error.encoding}", "set PYTHONUTF8=1")
         return kept
     except (Undefined, UnsupportedSyntax) as error:
         kept = Unexpanded(path) if isinstance(error, Undefined) else Malformed(path)
-        kept.reason = str(error)
+        kept.reason = Finding.of(error)
         return kept
 
 

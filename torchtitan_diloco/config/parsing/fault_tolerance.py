@@ -36,7 +36,7 @@ def read_fault_tolerance(reader: Reader, written: Any) -> None:
         elif key in FAULT_TOLERANCE_RETIRED and enable:
             harmless, remedy = FAULT_TOLERANCE_RETIRED[key]
             if type(value) is type(harmless) and value == harmless:
-                reader.note(path, "has no effect: it matches the current behaviour")
+                reader.note(path, "has no effect: it matches the current behaviour", "remove it")
             else:
                 reader.problem(path, remedy)
     if enable is False:
@@ -66,4 +66,5 @@ def _complete(reader: Reader, written: dict[str, Any]) -> None:
         reader.note(
             (*reader.root, *key),
             f"({total}) counted all islands with [{SECTION}]; it is read as {total // islands} per island",
+            "write that value when you move to [semi_sync]",
         )

@@ -29,6 +29,7 @@ from torchtitan_diloco.config.schema.legacy import (
 )
 from torchtitan_diloco.config.validation.errors import Problems
 from torchtitan_diloco.config.validation.ranges import TABLE_RANGES
+from torchtitan_diloco.errors import Finding
 from torchtitan_diloco.outer.plugin_options import TABLES, is_option
 
 Refusal = Callable[[str], str | None]
@@ -215,7 +216,7 @@ class Reader:
         if self.substitute(here, value):
             return
         if any(type(v) is type(value) and v == value for v in HARMLESS.get(key, ())):
-            self.note(here, "has no effect: TorchTitan 0.3 has no such setting")
+            self.note(here, "has no effect: TorchTitan 0.3 has no such setting", "remove it")
         elif depends_on_others(key, value):
             self.defer(key, here, value, f"gone in TorchTitan 0.3: {RETIRED[key]}")
         else:
@@ -256,8 +257,9 @@ class Reader:
         self.renamed[to.new] = old
         self.note(here, f"is {to.new} now")
 
-    def note(self, here: KeyPath, text: str) -> None:
-        self.notes.append(f"{dotted(here)} at {self.place(here)} {text}")
+    def note(self, here: KeyPath, text: str, remedy: str = "update it") -> None:
+        key = dotted(here)
+        self.notes.append(Finding(f"{key} at {self.place(here)} {text}", remedy, severity="note", key=key))
 
     def unknown(self, key: str, here: KeyPath, value: Any) -> None:
         is_table = isinstance(value, dict) or (

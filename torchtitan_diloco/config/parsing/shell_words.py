@@ -8,6 +8,8 @@ import os
 import re
 from dataclasses import dataclass
 
+from torchtitan_diloco.errors import Finding
+
 _NAME = r"[A-Za-z_][A-Za-z0-9_]*"
 _TOKEN = re.compile(
     rf"""\\(?P<escaped>[$~`])
@@ -18,9 +20,9 @@ _TOKEN = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _MAX_DEPTH = 8
-_SYNTAX = (
-    r"only ~, $NAME, ${NAME} and ${NAME:-default} are expanded, and commands are never run; "
-    r"write \$ for a literal $"
+_SYNTAX = Finding(
+    r"only ~, $NAME, ${NAME} and ${NAME:-default} are expanded, and commands are never run",
+    r"write \$ for a literal $",
 )
 
 
@@ -91,7 +93,7 @@ def _parse(text: str, at: int = 0, depth: int = 0) -> tuple[tuple[str | _Variabl
         else:
             parts.append(_Variable(token[0], token["bare"]) if token["bare"] else token[0])
     if depth:
-        raise UnsupportedSyntax('"${" is not closed; add "}"')
+        raise UnsupportedSyntax(Finding('"${" is not closed', 'add "}"'))
     return tuple(parts), at
 
 
@@ -100,7 +102,9 @@ def _evaluate(parts: tuple[str | _Variable, ...]) -> str:
     if parts[:1] != ("~",):
         return text
     if (expanded := os.path.expanduser(text) if "\0" not in text else text) == text:
-        raise Undefined(f"there is no home directory {text.partition('/')[0]}; correct the user name")
+        raise Undefined(
+            Finding(f"there is no home directory {text.partition('/')[0]}", "correct the user name")
+        )
     return expanded
 
 
@@ -112,6 +116,8 @@ def _value(variable: _Variable) -> str:
         return _evaluate(variable.argument)
     # An empty $SCRATCH would turn $SCRATCH/runs into /runs.
     raise Undefined(
-        f"the environment variable {variable.name} is {'not set' if value is None else 'empty'}; "
-        f"export it, or give a default as ${{{variable.name}:-default}}"
+        Finding(
+            f"the environment variable {variable.name} is {'not set' if value is None else 'empty'}",
+            f"export it, or give a default as ${{{variable.name}:-default}}",
+        )
     )

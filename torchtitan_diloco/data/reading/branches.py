@@ -16,7 +16,7 @@ from torchtitan_diloco.data.reading.run_sources import held_out_placement, retir
 from torchtitan_diloco.data.reading.samples import is_verified, reopen
 from torchtitan_diloco.data.reading.streams import NAME_LENGTH
 from torchtitan_diloco.data.tokens.listing import is_present
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 
 
 def branch_positions(point: BranchPoint, order: SampleOrder, keep: bool) -> tuple[dict[str, int], list[str]]:
@@ -24,15 +24,20 @@ def branch_positions(point: BranchPoint, order: SampleOrder, keep: bool) -> tupl
     stored = point.positions()
     if stored is None:
         return {}, [
-            "the checkpoint has no position in [[data.sources]], so they are read from the beginning"
+            Finding(
+                "the checkpoint has no position in [[data.sources]], so they are read from the beginning",
+                "use other data to avoid repeats",
+            )
         ] * keep
     positions, warnings = carry_over(stored[0], SampleOrder(**stored[1]), order)
     if keep:
         return positions, warnings
     repeated = [s["path"] for name, s in order.sources.items() if any(n.startswith(name) for n in positions)]
     return {}, [
-        f"the earlier run has read from {', '.join(repeated)}, and this run starts at the beginning; set "
-        "checkpoint.initial_load_model_only = false to continue from the earlier run's data position"
+        Finding(
+            f"the earlier run has read from {', '.join(repeated)}, and this run starts at the beginning",
+            "set checkpoint.initial_load_model_only = false to continue from the earlier run's data position",
+        )
     ] * bool(repeated)
 
 
@@ -44,9 +49,12 @@ def branch_warnings(views: Sequence[RunConfig]) -> list[str]:
         without = [str(view.island.id) for view in views if not view.checkpoint.initial_load_path]
         if without and not all(view.checkpoint.initial_load_model_only for view in views):
             found.append(
-                f"island {', '.join(without)} does not set it, and reads its data from the beginning"
+                Finding(
+                    f"island {', '.join(without)} does not set it, and reads its data from the beginning",
+                    "set it for all islands",
+                )
             )
-    return [f"{SETTING}: {warning}" for warning in dict.fromkeys(found)]
+    return [Finding.of(warning).within(SETTING) for warning in dict.fromkeys(found)]
 
 
 def _island_warnings(config: RunConfig) -> Iterator[str]:
@@ -65,7 +73,10 @@ def _island_warnings(config: RunConfig) -> Iterator[str]:
     sources = _ready_sources(config)
     unchecked = {one.path for one in config.data.sources} - {one["path"] for one in sources.values()}
     for name in () if checkpoint.initial_load_model_only else sorted(filter(is_present, unchecked)):
-        yield f"{name} is not verified, so only the job can tell whether it keeps its position; run `data verify` first"
+        yield Finding(
+            f"{name} is not verified, so only the job can tell whether it keeps its position",
+            "run `data verify` first",
+        )
     if config.data.sources and "dataloader" not in checkpoint.exclude_from_loading:
         order = SampleOrder(config.data.seed, config.data.shards, sources)
         yield from branch_positions(point, order, not checkpoint.initial_load_model_only)[1]
@@ -74,9 +85,9 @@ def _island_warnings(config: RunConfig) -> Iterator[str]:
         inherited = inheritance(point, BranchSettings(config.semi_sync, config.optimizer.lr, sources))
         yield from inherited.warnings
         if inherited.in_file:
-            yield (
-                f"the branch inherits the run's amendments, as if its file had {' and '.join(inherited.in_file)}; set "
-                f"{SWITCH} = false to drop them"
+            yield Finding(
+                f"the branch inherits the run's amendments, as if its file had {' and '.join(inherited.in_file)}",
+                f"set {SWITCH} = false to drop them",
             )
 
 

@@ -11,7 +11,7 @@ from torchtitan_diloco.data.manifest import load_manifest
 from torchtitan_diloco.data.reading.streams import shard_size
 from torchtitan_diloco.data.tokens.listing import is_token_source
 from torchtitan_diloco.data.tokens.source import TokenSource
-from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.outer.data_assignment import split, stream
 
 
@@ -62,13 +62,15 @@ def carry_over(
             read[owner][shard] = position
     if old.seed != new.seed and read:
         return {}, [
-            f"data.seed was {old.seed} and is {new.seed}, so all sources are read from the beginning; set it back to "
-            "continue from the stored data position"
+            Finding(
+                f"data.seed was {old.seed} and is {new.seed}, so all sources are read from the beginning",
+                "set it back to continue from the stored data position",
+            )
         ]
     carried = {name: at for name, at in positions.items() if at and old.shards == new.shards}
     former = former_names(old.sources, new.sources)
     gone = read.keys() - new.sources.keys() - {*former.values()}
-    warnings = []
+    warnings: list[str] = []
     for name, source in new.sources.items():
         samples = source["samples"]
         if name in read:
@@ -80,25 +82,37 @@ def carry_over(
             start = f"{source['path']} continues after {epochs:.3g} epochs, but"
             if source["text"] == old.sources[before]["text"] and samples != old.sources[before]["samples"]:
                 warnings.append(
-                    f"{start} with another training.seq_len or data.held_out its sequences are reshuffled: about "
-                    f"{min(epochs, 1):.0%} of their text has been trained on"
+                    Finding(
+                        f"{start} with another training.seq_len or data.held_out its sequences are reshuffled: about "
+                        f"{min(epochs, 1):.0%} of their text has been trained on",
+                        "keep both settings to avoid that",
+                    )
                 )
             else:
                 warnings.append(
-                    f"{start} its files or its held-out blocks have changed, so it is reshuffled: about "
-                    f"{min(epochs, 1):.0%} of the text that it still has, held-out samples included, has been trained "
-                    "on (docs/guides/data.md#change-the-data-of-a-run)"
+                    Finding(
+                        f"{start} its files or its held-out blocks have changed, so it is reshuffled: about "
+                        f"{min(epochs, 1):.0%} of the text that it still has, held-out samples included, has been trained "
+                        "on (docs/guides/data.md#change-the-data-of-a-run)",
+                        "keep the run's files and data.held_out to avoid that",
+                    )
                 )
         elif name not in former and gone & old.sources.keys():
             paths = ", ".join(sorted(old.sources[each]["path"] for each in gone & old.sources.keys()))
             warnings.append(
-                f"{source['path']} is read from the beginning, and the run's {paths} is no longer a source; any text "
-                "that they share is trained on again"
+                Finding(
+                    f"{source['path']} is read from the beginning, and the run's {paths} is no longer a source; any text "
+                    "that they share is trained on again",
+                    "check that they do not overlap",
+                )
             )
         elif name not in former and gone:
             warnings.append(
-                f"{source['path']} has no stored position and is read from the beginning; if the run has read it "
-                "with another training.seq_len or data.held_out, or with other files, that text is trained on again"
+                Finding(
+                    f"{source['path']} has no stored position and is read from the beginning; if the run has read it "
+                    "with another training.seq_len or data.held_out, or with other files, that text is trained on again",
+                    "check that its text is new",
+                )
             )
     return carried, warnings
 

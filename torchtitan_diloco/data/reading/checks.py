@@ -104,10 +104,13 @@ def document_warnings(config: RunConfig) -> list[str]:
             source = TokenSource(path, setting)
             files = source.describe()
             if not _refuses_suspects(config, path):
-                found += source.suspicions(files).splitlines()
-            found += [f"{setting}: {one}" for one in duplicates([file for file in files if file.sha256])]
+                suspicions = Finding.of(source.suspicions(files))
+                found += [Finding(line, suspicions.remedy) for line in suspicions.message.splitlines()]
+            found += [
+                Finding.of(one).within(setting) for one in duplicates([file for file in files if file.sha256])
+            ]
             vocabulary = vocabulary_of(config.model.hf_assets_path)
-            found += [f"{setting}: {one}" for one in tokenizer_warnings(files, vocabulary)]
+            found += [Finding.of(one).within(setting) for one in tokenizer_warnings(files, vocabulary)]
     return [*found, *framing_warnings(config)]
 
 
@@ -161,7 +164,7 @@ def initial_load_warnings(config: RunConfig) -> list[str]:
     try:
         return branch_warnings([with_cooldown(view) for view in views])
     except UserError as error:  # an island with a checkpoint of its own does not need it
-        return [str(error)]
+        return [Finding.of(error)]
 
 
 def _token_sources(config: RunConfig) -> Iterator[tuple[str, str]]:

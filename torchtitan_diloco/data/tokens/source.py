@@ -26,7 +26,7 @@ from torchtitan_diloco.data.tokens.formats import (
 )
 from torchtitan_diloco.data.tokens.listing import SETTING, Location, companions, find_files
 from torchtitan_diloco.data.tokens.suspicions import incomplete, repeated_text, zero_filled
-from torchtitan_diloco.errors import Absent, UserError
+from torchtitan_diloco.errors import Absent, Finding, UserError
 
 logger = logging.getLogger(__name__)
 
@@ -94,9 +94,10 @@ class TokenSource:
         lines = "\n".join(f"{self._setting}: {one}" for one in found[:_NAMED])
         more = f", and {len(found) - _NAMED} more such files" if found[_NAMED:] else ""
         flags = "--update --accept" if self._update else "--accept"
-        return (
-            f"{lines}{more}. If the files are sound, run `torchtitan-diloco data verify {shlex.quote(str(self.path))} "
-            f"{flags}`"
+        return Finding(
+            f"{lines}{more}",
+            f"if the files are sound, run `torchtitan-diloco data verify {shlex.quote(str(self.path))} "
+            f"{flags}`",
         )
 
     def record(self, files: Sequence[TokenFile]) -> None:
@@ -173,9 +174,10 @@ def duplicates(files: Sequence[TokenFile]) -> Iterator[str]:
     first: dict[str, TokenFile] = {}
     copies = [file for file in files if file.tokens and first.setdefault(file.sha256, file) is not file]
     if copies:
-        yield (
+        yield Finding(
             f"{len(copies)} file(s) repeat another, so an epoch has their tokens twice: {copies[0].path} equals "
-            f"{first[copies[0].sha256].path}"
+            f"{first[copies[0].sha256].path}",
+            "remove the copies before a new run",
         )
 
 

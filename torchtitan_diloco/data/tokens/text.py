@@ -9,6 +9,7 @@ import numpy as np
 from torchtitan_diloco.data.tokens.formats import TokenFile, recorded_tokenizer
 from torchtitan_diloco.data.tokens.reader import MappedFile
 from torchtitan_diloco.data.tokens.vocabulary import Vocabulary
+from torchtitan_diloco.errors import Finding
 
 SHOWN_TOKENS = 40
 SAMPLED_FILES = 32
@@ -44,17 +45,17 @@ def tokenizer_warnings(
     limit = int(np.iinfo(files[0].dtype).max) + 1
     # Special tokens may have been added after the corpus was made.
     if any(number not in vocabulary.special_ids for number in range(limit, vocabulary.entries)):
-        yield (
+        yield Finding(
             f"{files[0].path} has {files[0].width} bytes per id, too few for the tokenizer's {vocabulary.entries:,} "
-            f"entries, so its ids have wrapped or are another tokenizer's{named}; check the tokenizer, or write "
-            "the files with 4 bytes per id"
+            f"entries, so its ids have wrapped or are another tokenizer's{named}",
+            "check the tokenizer, or write the files with 4 bytes per id",
         )
     elif foreign := [file for file in sample if agreement(file, vocabulary) < LEAST_AGREEMENT]:
         others = f" and {len(foreign) - 1} more of {len(sample)} sampled files" if foreign[1:] else ""
-        yield (
+        yield Finding(
             f"the ids of {foreign[0].path}{others} are not what this tokenizer makes of any text, so they seem to be "
-            f"another tokenizer's{named}. They begin {decoded(first_ids(foreign[0]), vocabulary)}; use the tokenizer "
-            "that made the files"
+            f"another tokenizer's{named}. They begin {decoded(first_ids(foreign[0]), vocabulary)}",
+            "use the tokenizer that made the files",
         )
 
 
