@@ -62,7 +62,7 @@ def test_a_run_needs_a_folder():
 def test_mistakes_are_raised_with_the_commands_messages():
     with pytest.raises(api.UserError, match=r"training\.step: .*did you mean"):
         api.train(api.init("run.toml"), {"training.step": 1})
-    with pytest.raises(api.UserError, match="gguf"):
+    with pytest.raises(api.UserError, match=r"^format: must be .*gguf"):
         api.Run(".").export("model", format="gguf")
 
 

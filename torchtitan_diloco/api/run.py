@@ -33,6 +33,12 @@ class Evaluation:
     sources: dict[str, float]
 
 
+def _require_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
+    if value not in choices:
+        listed = " or ".join(f'"{choice}"' for choice in choices)
+        raise UserError(f"{name}: must be {listed}, not {value!r}")
+
+
 class Run:
     """A run on this machine's disks, whoever started it. Each method reads the files anew, so training may go on.
 
@@ -96,8 +102,7 @@ class Run:
         Raises:
             UserError: The kind is unknown, or the island has no folder here.
         """
-        if kind not in ("training", "validation"):
-            raise UserError(f'kind: must be "training" or "validation", not {kind!r}')
+        _require_choice("kind", kind, ("training", "validation"))
         logged = curve(self.events(island=island), "inner" if kind == "training" else kind)
         return {step: nan if event.get("loss") is None else event["loss"] for step, event in logged.items()}
 
@@ -155,6 +160,8 @@ class Run:
         Raises:
             UserError: There is no such checkpoint, or the folder exists or cannot be written.
         """
+        _require_choice("format", format or "hf", ("hf", "safetensors", "dcp"))
+        _require_choice("dtype", dtype, ("float32", "bfloat16"))
         output = Path(output).expanduser().absolute()
         call(
             "export",

@@ -95,7 +95,11 @@ def main(argv: list[str]) -> int:
     lists_keys = options.all or not sys.stdout.isatty()
     for resolved, found in checked:
         head = [*render(resolved), *render_islands(resolved)] if lists_keys else [_summary(resolved.config)]
-        for line in (*head, *remarks(resolved, found), _verdict(resolved, found, lists_keys=lists_keys)):
+        for line in (
+            *head,
+            *remarks(resolved, found, brief=not lists_keys),
+            _verdict(resolved, found, lists_keys=lists_keys),
+        ):
             console.print(line)
     return 0
 
@@ -154,7 +158,9 @@ def render_islands(resolved: Resolved) -> Iterator[Text]:
             )
 
 
-def remarks(resolved: Resolved, found: Sequence[Finding] | None = None) -> Iterator[Text]:
+def remarks(
+    resolved: Resolved, found: Sequence[Finding] | None = None, *, brief: bool = False
+) -> Iterator[Text]:
     """Yield the islands' and sources' shares, and then the findings. ``found`` saves checking again."""
     config = resolved.config
     shares = estimated_shares(config, resolved.path)
@@ -162,6 +168,8 @@ def remarks(resolved: Resolved, found: Sequence[Finding] | None = None) -> Itera
         yield Text("  Estimated shares while all islands train; `plan --step-s` takes measured step times:")
     yield from (Text(f"    {line}") for line in share_lines(shares))
     uses = source_uses(config, estimated_island_tokens(config, resolved.path))
+    if brief and len(uses) == 1 and uses[0].epochs is None:  # its share is all that is known
+        uses = []
     if uses:
         yield Text(
             "  Sources at the run's length; an island whose size the file leaves open counts as one rank:"
