@@ -17,7 +17,7 @@ from torchtitan_diloco.data.reading.checks import (
     initial_load_warnings,
     unprepared_sources,
 )
-from torchtitan_diloco.errors import Finding
+from torchtitan_diloco.errors import Finding, UserError
 from torchtitan_diloco.findings.model import ModelFacts
 from torchtitan_diloco.net.reachability import NO_SPOOL_FOLDER, no_spool_folder
 from torchtitan_diloco.observe.callbacks import callback_errors
@@ -35,6 +35,7 @@ class Subject:
     Attributes:
         config: The settings of the selected island, or else of the run.
         views: The settings of the selected island, or else of each island.
+        wrong_names: Errors from building the model that any machine would give. `tensors` reports them.
     """
 
     def __init__(self, resolved: Resolved, island: int | None, *, may_import_torch: bool) -> None:
@@ -48,6 +49,7 @@ class Subject:
             [config] if self.is_one_island else [for_island(config, table.id) for table in config.islands]
         )
         self.model = ModelFacts(config)
+        self.wrong_names: list[Finding] = []
 
 
 Check = Callable[[Subject], Iterable[str]]
@@ -86,12 +88,18 @@ def software(run: Subject) -> Iterable[str]:
         if not (view.slurm.python or view.slurm.image or view.island.id in elsewhere):
             require_supported(view)
     if run.may_import_torch:
-        run.model.build()
+        try:
+            run.model.build()
+        except UserError as error:
+            if (finding := Finding.of(error)).key != "model.freeze":
+                raise
+            run.wrong_names.append(finding)
     return ()
 
 
 def tensors(run: Subject) -> Iterator[str]:
-    """Check the model's shape, parameter groups and fragments."""
+    """Check the model's shape, frozen modules, parameter groups and fragments."""
+    yield from _errors(run.wrong_names)
     run.model.shape()
     for view in run.views:
         yield from run.model.group_findings(view)
