@@ -10,6 +10,7 @@ from torchtitan_diloco.config.load import Resolved
 from torchtitan_diloco.config.schema.run import RunConfig
 from torchtitan_diloco.config.validation.cuda_graphs import graphs_off_note
 from torchtitan_diloco.config.validation.titan_version import require_supported
+from torchtitan_diloco.data.reading.checks import document_warnings
 from torchtitan_diloco.island.accelerator import require_allocated_gpus
 from torchtitan_diloco.planning.resources import checkpoint_size
 from torchtitan_diloco.titan import cpu
@@ -18,8 +19,10 @@ from torchtitan_diloco.titan.version import V04
 logger = logging.getLogger(__name__)
 
 
-def trainer_config(resolved: Resolved) -> Any:
+def trainer_config(resolved: Resolved, *, quiet: bool = False) -> Any:
     """Return the island's ``DiLoCoTrainer.Config``. Imports TorchTitan, which takes seconds.
+
+    Rank 0 warns about CUDA graphs and the corpora's documents. A caller that prints all findings passes ``quiet``.
 
     Raises UserError for problems only detectable at startup: missing data or tokenizer, an unknown model, or a setting that
     the device does not support.
@@ -56,8 +59,9 @@ def trainer_config(resolved: Resolved) -> Any:
         shared |= lockstep_agreement(config)
         if V04:  # the versions lay out their gradients differently
             shared["the TorchTitan version (absent = 0.3)"] = "0.4"
+    warns = not quiet and os.environ.get("RANK", "0") == "0"
     if note := graphs_off_note(config):
-        if os.environ.get("RANK", "0") == "0":  # a program that builds its own trainer sees no findings
+        if warns:
             logger.warning("%s", note)
         config.training.disable_cuda_graphs = True
     spec = run_model(config)
@@ -65,6 +69,8 @@ def trainer_config(resolved: Resolved) -> Any:
     corpora: dict[str, Any] = {}
     if config.data.sources:
         corpora = _open_corpora(config)
+        for warning in document_warnings(config) if warns else ():
+            logger.warning("%s", warning)
         digests = [one["digest"] for one in corpora.values()]
         config.data.held_out_from = placement = held_out_placement(config)
         if config.data.held_out and placement != "end":

@@ -108,7 +108,7 @@ class FlaggedConfig(DiLoCoTrainer.Config):
         config = DiLoCoTrainer.Config(**_fields_of(self))
         config.lighthouse = resolved.config.lighthouse  # it may have moved
         if any(not key.startswith(("island.", "lighthouse.")) for key in self._changes()):
-            changed = trainer_config(resolved)
+            changed = trainer_config(resolved, quiet=True)
             config.recorded_settings = changed.recorded_settings
             config.inner_settings = changed.inner_settings
         is_moved = Path(self.dump_folder) != island_folder(resolved.config)
@@ -130,7 +130,7 @@ def island_config(file: Path, settings: Mapping[str, Any]) -> FlaggedConfig:
         resolved = origin.load({})
     _require_one_dump_folder(resolved.one_island())
     try:
-        config = trainer_config(resolved)
+        config = trainer_config(resolved, quiet=_in_entry_point())
     except Exception:
         if not _in_entry_point() or flags.keys() & {"dump_folder", "output_dir"}:
             raise

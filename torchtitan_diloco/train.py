@@ -31,7 +31,7 @@ from torchtitan_diloco.island.accelerator import UnusableAccelerator, require_al
 from torchtitan_diloco.island.lifecycle.failures import classify_failure
 from torchtitan_diloco.island.lifecycle.lease import Lease, LeaseHeld
 from torchtitan_diloco.island.lifecycle.watchdog import watched
-from torchtitan_diloco.net.reachability import ADDRESS_FILE, await_lighthouse, moved_address, needs_lighthouse
+from torchtitan_diloco.net.reachability import ADDRESS_FILE, await_lighthouse, moved_address
 from torchtitan_diloco.observe.callbacks import Callbacks, require_callbacks
 from torchtitan_diloco.observe.events import INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.observe.logs import hush_clients
@@ -151,13 +151,10 @@ def report(
         say(f"error: {message}")
     if first and resolved is not None and not isinstance(error, LeaseHeld):  # not our folder
         with suppress(OSError):  # the folder may be unwritable
-            trace = Trace(
-                folder or island_folder(resolved.config),
-                resolved.config.island.id,
-                os.environ[INCARNATION],
-            )
+            folder = folder or island_folder(resolved.config)
+            trace = Trace(folder, resolved.config.island.id, os.environ[INCARNATION])
             trace.event("error", kind=kind, message=message)
-            if isinstance(error, Unanswered) and needs_lighthouse(resolved.config):
+            if _waits_for_next_start(error, resolved, folder):
                 # As after any other wait in vain, the island has not failed, and its next start may join.
                 trace.event("alert", kind=NOT_JOINED, message=f"its job could not join the run: {message}")
                 trace.event("drain", reason=message, phase="membership wait", deadline=None)
@@ -169,6 +166,21 @@ def report(
             elif kind == "config":
                 trace.state("fatal", message, "access" if may_pass(error) else "")
             trace.close()
+
+
+def _waits_for_next_start(error: Exception, resolved: Resolved, folder: Path) -> bool:
+    """Return whether the island could not join, and is started again. ``slurm.supervisor`` requeues by the same rule."""
+    if isinstance(error, HubRefusal):
+        return _is_slurm_job() and _has_checkpoint(resolved, folder)
+    return isinstance(error, Unanswered)
+
+
+def _is_slurm_job() -> bool:
+    return "SLURM_JOB_ID" in os.environ and LAUNCHER_PID not in os.environ
+
+
+def _has_checkpoint(resolved: Resolved, folder: Path) -> bool:
+    return last_checkpoint(folder / resolved.config.checkpoint.folder) is not None
 
 
 def end(code: int) -> NoReturn:
@@ -281,8 +293,8 @@ class IslandProcess:
         self.claim(resolved, folder)
         StackWriter(folder, int(os.environ["RANK"])).start()
         if self._lease is not None and (names := resolved.config.job.callbacks):
-            # A callback that breaks later, as after an update of its packages, must not end a chain of jobs.
-            if last_checkpoint(folder / resolved.config.checkpoint.folder) is None:
+            # A broken callback must not end a run, or cancel jobs that have waited in a queue.
+            if not (_is_slurm_job() or _has_checkpoint(resolved, folder)):
                 require_callbacks(names)
             self._callbacks = Callbacks(names, folder)
         require_allocated_gpus()
@@ -328,7 +340,7 @@ class IslandProcess:
 def _configure(resolved: Resolved) -> Any:
     from torchtitan_diloco.configure import trainer_config
 
-    return trainer_config(resolved)
+    return trainer_config(resolved, quiet=True)
 
 
 def main(argv: Sequence[str] | None = None) -> None:

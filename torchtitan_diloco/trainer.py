@@ -30,7 +30,7 @@ from torchtitan_diloco.island.lifecycle.drain import drain_flag, outlast_signals
 from torchtitan_diloco.island.lifecycle.walltime import Walltime
 from torchtitan_diloco.island.muon import choose_products, create_stage_groups
 from torchtitan_diloco.island.slow_ranks import SlowRankWatch
-from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, Trace
+from torchtitan_diloco.observe.events import FEWER_NODES, INCARNATION, NOT_JOINED, Trace
 from torchtitan_diloco.observe.logs import without_message
 from torchtitan_diloco.observe.reading import HUB
 from torchtitan_diloco.outer.identity import as_settings
@@ -241,6 +241,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         except RunEnded as ended:
             self._end_without_training(str(ended))
         except Resumable as stopped:
+            if isinstance(stopped, HubUnavailable):  # that hub cannot raise an alert about this site
+                self.trace.alert(NOT_JOINED, f"its job could not join the run: {stopped}")
             self._ensure_drain(stopped)
             self._stop_early(saved=True)  # this job has not trained, so its checkpoint still stands
         if self.config.validator.enable:

@@ -108,6 +108,7 @@ OPTIONAL: dict[str, dict[str, Check]] = {
         "last_step": maybe(POSITIVE),
     },
     "alert": {"source": TEXT},
+    "waiting": {"brief": TEXT},
     "outlier": {"norm": SECONDS},
     "inner": {"mfu": SECONDS, "deadline": SECONDS, "steps": POSITIVE},
     "validation": {

@@ -1,10 +1,12 @@
 """The entry point reports startup errors in one line and records whether a restart may help."""
 
+import io
 import json
 import os
 import socket
 import subprocess
 import sys
+from contextlib import redirect_stdout
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,6 +17,8 @@ from tests.helpers import tiny
 from tests.helpers.timeouts import HANG_S
 from torchtitan_diloco import train
 from torchtitan_diloco.cli import dispatch
+from torchtitan_diloco.config.load import load_config
+from torchtitan_diloco.errors import HubRefusal
 from torchtitan_diloco.observe.events import INCARNATION
 from torchtitan_diloco.observe.reading import HUB, read_state
 
@@ -104,6 +108,30 @@ def test_a_trainer_records_that_its_hub_is_down(
             train.main(["--job.config_file", str(QUICKSTART), *words])
     state = read_state(tmp_path / "outputs" / "trial" / "island-0")
     assert (state.state, state.phase, state.cause) == ("resume", "membership wait", HUB), state
+    assert state_and_alerts("outputs/trial") == ("stopped", ["not_joined"])
+
+
+def state_and_alerts(run: str) -> tuple[str, list[str]]:
+    """Return the state of island 0 and the kinds of the alerts, for a run that fails `status --check`."""
+    with redirect_stdout(io.StringIO()) as output:
+        assert dispatch(["status", run, "--json"]) == 0
+    assert dispatch(["status", run, "--check"]) not in (0, 2)
+    status = json.loads(output.getvalue())
+    return status["islands"][0]["state"], [alert["kind"] for alert in status["alerts"]]
+
+
+@pytest.mark.parametrize(
+    "saved, expected", [(4, ("stopped", ["not_joined"])), (None, ("failed", ["failed"]))]
+)
+def test_a_job_that_its_hub_refuses_has_failed_only_if_it_does_not_requeue(
+    tmp_path, monkeypatch, saved, expected
+):
+    monkeypatch.setenv(INCARNATION, "first")
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(train, "last_checkpoint", lambda folder: saved)
+    train.report(HubRefusal(), load_config(QUICKSTART), "config", "wrong token", tmp_path / "island-0")
+    assert state_and_alerts(str(tmp_path)) == expected
+    assert read_state(tmp_path / "island-0").cause == HUB
 
 
 def test_an_island_whose_lighthouse_is_down_has_stopped_and_not_failed(

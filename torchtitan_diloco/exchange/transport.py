@@ -156,16 +156,18 @@ class Waiting:
         target: Island ids, or a description.
         why: The expected data, its source addresses and its progress.
         slot: The slot concerned, if any.
+        brief: ``why`` before `more` added to it; "" if nothing was added.
     """
 
     target: str | tuple[int, ...]
     since: float
     why: str
     slot: int | None = None
+    brief: str = ""
 
     def more(self, words: str) -> "Waiting":
         """Return a copy with text appended to the reason."""
-        return replace(self, why=f"{self.why}; {words}") if words else self
+        return replace(self, why=f"{self.why}; {words}", brief=self.brief or self.why) if words else self
 
     def __str__(self) -> str:
         if isinstance(self.target, str):

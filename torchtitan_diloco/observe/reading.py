@@ -391,10 +391,9 @@ def current_step(island_folder: str | Path) -> int:
 
 def describe_wait(event: Event) -> str:
     """Format a `waiting` event as "whom (why)"."""
-    whom, why = (
-        event.get("for"),
-        str(event.get("why") or "").partition(";")[0],
-    )  # addresses and numbers come after it
+    whom = event.get("for")
+    # Before 0.6.0, only a semicolon marked where the addresses and the progress begin.
+    why = str(event.get("brief") or str(event.get("why") or "").partition(";")[0])
     names = ", ".join(map(str, whom)) if isinstance(whom, list) else str(whom or "")
     if isinstance(whom, list) and whom:
         names = f"island{'s' * (len(whom) > 1)} {names}"

@@ -69,5 +69,6 @@ def wait_for(
 
 def report(trace: Trace, waiting: Waiting) -> None:
     """Trace and log what the island is waiting for."""
-    trace.event("waiting", **{"for": waiting.target, "since": waiting.since, "why": waiting.why})
+    fields = {"for": waiting.target, "since": waiting.since, "why": waiting.why}
+    trace.event("waiting", **fields, brief=waiting.brief or waiting.why)
     logger.info("waiting (%.0f s so far) for %s", time.time() - waiting.since, waiting)

@@ -12,7 +12,7 @@ import pytest
 
 from tests.helpers import tiny
 from tests.helpers.timeouts import HANG_S
-from torchtitan_diloco import findings, train
+from torchtitan_diloco import configure, findings, train
 from torchtitan_diloco.cli import dispatch, preflight
 from torchtitan_diloco.config.load import load_config
 from torchtitan_diloco.errors import Finding, UserError
@@ -193,3 +193,44 @@ def test_a_probe_keeps_a_remedy_whole_and_may_find_nothing():
     probes = [Probe("name", "here", "", "", each) for each in (refuse, lambda until: [])]
     (row,) = look(probes, time.monotonic() + HANG_S)
     assert (row.seen, row.remedy) == (finding.message, finding.remedy)
+
+
+def test_unset_variables_and_the_loaders_notes_have_remedies():
+    written(('"corpus", prepare_from = "text.txt"', '"$UNSET_SCRATCH/corpus"'))
+    resolved = load_config("run.toml", ["--job.callbacks=os:getenv", "--job.callbacks=[]"])
+    warning, note = findings.check(resolved, findings.SUBMIT)
+    assert warning.message.endswith("is not set") and warning.remedy.startswith("export it")
+    assert (note.key, note.remedy) == ("job.callbacks", "give all items in one list")
+
+
+@pytest.mark.ci
+def test_submit_refuses_to_freeze_an_unknown_module(capsys):
+    written(("n_layers = 1", 'n_layers = 1, freeze = ["embed_tokens"]'))
+    assert dispatch(COMMANDS["slurm submit"].split()) == 2
+    assert "error: model.freeze" in capsys.readouterr().err
+
+
+@pytest.mark.ci
+def test_the_trainer_and_a_program_that_builds_its_own_each_warn_once(monkeypatch, capsys, caplog):
+    resolved = written()
+    monkeypatch.setattr(
+        "torchtitan_diloco.config.validation.warnings.graphs_off_note", lambda config: "no graphs"
+    )
+    monkeypatch.setattr(configure, "graphs_off_note", lambda config: "no graphs")
+    for module in (checks, configure):
+        monkeypatch.setattr(module, "document_warnings", lambda view: ["odd documents"])
+    with tiny.single_rank():
+        with pytest.raises(SystemExit, match=r"^0$"):
+            train.main(["--job.config_file", "run.toml"])
+        configure.trainer_config(resolved)
+    for output in (capsys.readouterr().err, caplog.text):
+        assert output.count("no graphs") == output.count("odd documents") == 1
+
+
+@pytest.mark.ci
+def test_a_broken_callback_does_not_cancel_a_job_that_has_queued(monkeypatch, caplog):
+    written(more='job.callbacks = ["absent:hook"]')
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    with tiny.single_rank(), pytest.raises(SystemExit, match=r"^0$"):
+        train.main(["--job.config_file", "run.toml"])
+    assert '"absent:hook" has crashed' in caplog.text

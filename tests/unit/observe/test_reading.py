@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 
 from benchmarks.harness.event_logs import EventLog
+from torchtitan_diloco.exchange.transport import Waiting
 from torchtitan_diloco.observe import reading
+from torchtitan_diloco.observe.events import Trace
 from torchtitan_diloco.observe.reading import (
     EventTail,
     IslandFigures,
@@ -16,6 +18,7 @@ from torchtitan_diloco.observe.reading import (
     read_island,
     read_state,
 )
+from torchtitan_diloco.semi_sync.waiting import report
 
 
 def inner(step: int, t: float, loss: float = 1.0, incarnation: str = "a", **more: Any) -> dict[str, Any]:
@@ -267,3 +270,10 @@ def test_a_log_is_read_in_blocks_and_its_end_gives_the_current_step(tmp_path, mo
     for _ in range(30):  # jobs that never joined fill the last block
         log.start().write(tmp_path)
     assert reading.current_step(folder) == 53
+
+
+def test_a_wait_keeps_its_remedy_and_leaves_out_its_progress(tmp_path):
+    trace = Trace(tmp_path, 0, "first")
+    report(trace, Waiting("the hub", 0.0, "wrong token; copy the new one").more("at a:1").more("so far 1 MB"))
+    trace.close()
+    assert read_island(tmp_path).waiting == "the hub (wrong token; copy the new one)"

@@ -191,3 +191,12 @@ def test_the_last_event_needs_no_newline(tmp_path):
     path = EventLog().start().train(2).event("end").write(tmp_path)
     path.write_bytes(path.read_bytes().rstrip())
     assert rows(tmp_path, EPOCH + 9999)[0]["state"] == "done"
+
+
+@pytest.mark.parametrize("transport, kinds", [("gloo", ["not_joined"]), ("hub", [])])
+def test_a_hub_is_not_alerted_to_a_join_that_failed_in_the_previous_job(tmp_path, transport, kinds):
+    log = EventLog().start().event("alert", 1, kind="not_joined", message="no answer")
+    log.start(transport=transport).write(tmp_path)
+    island = IslandLog(tmp_path / "island-0", 0)
+    island.update()
+    assert list(island.summary.alerts) == kinds

@@ -7,7 +7,7 @@ from typing import Any, get_args
 
 from msgspec.structs import replace
 
-from torchtitan_diloco.config.traits import method_traits
+from torchtitan_diloco.config.traits import method_traits, transport_traits
 from torchtitan_diloco.observe.events import NOT_JOINED
 from torchtitan_diloco.observe.reading import describe_wait
 from torchtitan_diloco.observe.summary import records
@@ -363,7 +363,8 @@ class SummaryBuilder:
         summary = self.summary
         if summary.state in ACTIVE:
             summary.state = "healing" if event.why.startswith(DOWNLOADS) else "waiting"
-            summary.waiting_for = describe_wait({"for": event.target, "why": event.why})[:TEXT_LIMIT]
+            wait = {"for": event.target, "why": event.why, "brief": event.brief}
+            summary.waiting_for = describe_wait(wait)[:TEXT_LIMIT]
         self._booked_s += self._book(self._wait_cause(), event.since - self.zero if self._joined else 0.0, t)
 
     def _heal(self, event: records.Heal, t: float) -> None:
@@ -411,7 +412,9 @@ class SummaryBuilder:
         if summary.state in ("stopped", "done"):
             summary.resumed_t = t
         summary.totals.starts += 1
-        summary.alerts = {kind: text for kind, text in summary.alerts.items() if kind == NOT_JOINED}
+        # A hub that can be reached again must not send an alert about the previous job.
+        kept = () if transport_traits(event.transport).uses_hub else (NOT_JOINED,)
+        summary.alerts = {kind: text for kind, text in summary.alerts.items() if kind in kept}
         summary.hub_alerts = {}
         summary.guard_state = "healthy"
         summary.optimizer = event.optimizer

@@ -139,6 +139,7 @@ class Waiting(Record):
     since: float
     target: str | list[int] = msgspec.field(default="", name="for")
     why: str = ""
+    brief: str = ""
 
 
 class Heal(Record):
