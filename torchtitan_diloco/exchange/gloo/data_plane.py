@@ -123,7 +123,7 @@ class GlooDataPlane:
     and stale keys from broken groups.
 
     It lives on rank 0. Each ``exchange`` runs in a thread of its own, while the exchange thread ends other attempts and
-    slots. A lock guards the tables of groups, and no transfer holds it while it waits for a peer.
+    slots. A lock keeps a table of groups from changing during a loop over it. No transfer holds the lock while it waits.
     """
 
     def __init__(

@@ -74,7 +74,10 @@ class PrimaryComponent:
                 # Peers may remove an island that waits or leaves, so they must first learn whom it has removed.
                 self._flush()
             hello = self._hello
-            return Note(self._announced, self.standing, hello.site, hello.finished, is_saving=self.is_saving)
+            announced = self._announced  # read once, because a background write sets it without the lock
+            return Note(
+                announced, self.standing, hello.site, hello.finished, is_saving=self.saved != announced
+            )
 
     def close(self) -> None:
         """Ignore later views, because the island's next connection may own the file by then."""
