@@ -94,7 +94,7 @@ def test_a_purged_island_uploads_a_sample_but_never_the_runs_state():
     thread = hub.in_thread()
 
     def job(name, transport_class):
-        island = HubIsland(0, [hub.url], 1, (10, 20), incarnation=name, transport_class=transport_class)
+        island = HubIsland(0, [hub.url], 1, (20,), incarnation=name, transport_class=transport_class)
         try:
             return island.join()
         finally:

@@ -136,7 +136,9 @@ class StateUploads:
         name = f"anchor.{largest}"
         coming = self._coming.setdefault(member, {})
         if name not in coming:
-            coming[name] = self._backend.upload("anchor", largest, min(SAMPLE, 4 * sizes[largest]), member)
+            # Less than the whole anchor, so that an island can tell a sample from a request for a small model's state.
+            nbytes = min(SAMPLE, 4 * max(1, sizes[largest] - 1))
+            coming[name] = self._backend.upload("anchor", largest, nbytes, member)
         if missing := coming[name].missing():
             return {name: missing}
         self._owing.discard(member.island)
