@@ -173,8 +173,9 @@ class Entry:
         learning-rate schedule) and the data there, and drops the deltas in flight and the error feedback. The
         discarded samples are thus read again, unless ``rollback --skip-data`` has moved the committed positions past them.
 
-        An island whose checkpoint is the target itself keeps its inner optimizer's state. It keeps its weights too, except
-        under "decoupled", where every entry restarts from the anchors.
+        An island that has not passed the target keeps its inner optimizer's state, apart from loading the run's averaged
+        moments. It keeps its weights and landed syncs only if ``RollbackRequests.accept_in_place`` accepts its checkpoint.
+        Otherwise, and always under "decoupled", it restarts from the anchors.
         """
         loop = self._loop
         setup = loop.setup

@@ -178,6 +178,7 @@ def _data_move(island: IslandFacts, run: RunFacts, *, keeps_flights: bool) -> Da
         # The fragments that keep their progress have trained on the leases of an abandoned history.
         return DataMove.GIVE_UP if change.diverged else DataMove.CONTINUE
 
+    # A kept sync may still merge its samples, even if every fragment is replaced.
     keeps_progress = keeps_flights or not replaces_all
     if island.sharing is Sharing.PERMANENT_SHARDS and keeps_progress and not change.diverged:
         if not joined.new_member:

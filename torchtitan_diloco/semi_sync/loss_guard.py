@@ -44,6 +44,7 @@ BLOW_UP = 5.0
 """A training loss that rises by this multiple of ``loss_rise`` fails the probation of a suspect learning rate.
 
 Ruined weights can relearn the loss of young anchors before the probation ends, and their delta would still do harm.
+A change to much harder data looks the same, but fails only one probation, because each comparison resets the usual loss.
 """
 PROOF_SHARE = 0.25
 """The share of ``loss_rise`` that an island must stay within to show that its larger deltas are useful."""
@@ -124,7 +125,7 @@ class Countdown:
 
 
 class LossLevel:
-    """The usual training loss and its noise. They only decide when a comparison is worth its cost."""
+    """The usual training loss and its noise. They decide when a comparison is worth its cost, and show a ``BLOW_UP``."""
 
     def __init__(self) -> None:
         self._level = math.inf

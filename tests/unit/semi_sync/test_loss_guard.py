@@ -183,6 +183,12 @@ def test_a_probation_gives_a_higher_rate_no_time_to_relearn_the_anchors_loss(rat
     assert island.train([2.8] * H, rate=rate).action == "send", "one calm probation clears the rate"
 
 
+def test_much_harder_data_costs_a_suspect_rate_only_one_probation():
+    island = Scripted(rewarm=20)
+    assert island.train([8.0] * 3, rate=10.0, can_wait=False).is_rejected
+    assert [island.train([5.0] * H, anchors=5.0, rate=10.0).action for _ in range(2)] == ["reject", "send"]
+
+
 def test_a_new_job_is_judged_by_its_latest_update_too():
     assert Scripted().resumed().train([3.0], present=9.0) == DEFER
 

@@ -4,8 +4,9 @@ The island then reads on from its checkpoint's positions if it has kept a delta,
 
 Only a new job and a rollback enter this way. If a running island falls behind, its follower downloads the state, and the
 next turn applies the new anchors like any results (``gateway.Gateway._plan_results``). The island reads on where it was.
-Only if its progress is too stale, or another island has leased its samples, does it discard that progress and return to the
-committed positions, without the samples of its deltas in flight.
+It discards its progress only if that is too stale, if another island has leased its samples, or if it uses leases and the
+downloaded history has diverged. It then returns to the committed positions, without skipped samples or those of deltas
+that can still be merged.
 """
 
 from collections.abc import Sequence
