@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tomllib
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -107,7 +108,11 @@ def test_the_run_finishes_although_all_jobs_end_and_the_stale_site_starts_first(
         assert not runs[1].steps(stale) and sorted(clusters[1].jobs()) == jobs[1][1:]
         assert "for island 0 (" in logins[1](*guide("--check"), code=1)
         clusters[0]("scontrol", "release", str(jobs[0][1]))
-        runs[1].hurry(stale)
+        # On a slow machine, the controller's fast clock is already past the delay of the requeue.
+        listing = partial(clusters[1], "squeue", "-h", "-j", str(stale), "-o", "%T %r")
+        clusters[1].until(lambda: listing().startswith(("RUNNING", "PENDING BeginTime")))
+        if "BeginTime" in listing():
+            runs[1].hurry(stale)
         assert "is not the run's final model" in logins[1](*guide("export")[:-1], "early", timeout_s=HANG_S)
         for cluster in clusters:
             cluster.until(lambda cluster=cluster: not cluster.jobs(), 2 * HANG_S)
