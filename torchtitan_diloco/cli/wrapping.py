@@ -27,8 +27,8 @@ _WORD = re.compile(
     )""",
     re.VERBOSE,
 )
-_VERBATIM = re.compile(r" *(--\w+\.|[\w.\[\]]+ += |[{\"#/])")
-"""The start of a line of overrides, TOML, JSON or a script, or of a line that begins with a path."""
+_VERBATIM = re.compile(r" *(--\w+\.|[\w.\[\]]+ += |[{\"#/]|\*/\d)")
+"""The start of a line of overrides, TOML, JSON, a crontab or a script, or of a line that begins with a path."""
 
 
 def wrap(text: str, width: int) -> str:

@@ -90,6 +90,7 @@ def test_json_and_job_scripts_stay_whole_in_a_terminal(capsys):
         ("  ", "export HTTPS_PROXY=http://login:1 NO_PROXY=a"),
         ("  ", "--semi_sync.sync_every 100 --semi_sync.overlap 3"),
         ("  ", 'slurm.setup = ["module load a", "module load b"]'),
+        ("", "*/5 * * * * /scratch/run/restart-mirror.sh >/dev/null"),
         ("Start the hub with: ", "cd hub && torchtitan-diloco hub serve hub.toml"),
         ("it isn't private; run ", "`chmod 600 the/token/of/this/island`"),
         ("nothing is saved; set ", "checkpoint.enable = true"),
