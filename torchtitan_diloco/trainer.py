@@ -175,9 +175,8 @@ class DiLoCoTrainer(GraphSafeTrainer):
         nbytes = int(each * sum(spec.numel for spec in specs.values()))
         steps = 0
         anchor = 0
-        if (
-            self._losses
-        ):  # the guard's last comparison loads the anchors, and scores some batches with both models
+        if self._losses:
+            # The guard's last comparison loads the anchors, and scores some batches with both models.
             steps = 2 * COMPARED_STEPS
             anchor = sum(spec.numel for spec in self._exchanged.specs.values()) * torch.float32.itemsize
         walltime = Walltime(

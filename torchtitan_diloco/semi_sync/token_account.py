@@ -282,9 +282,8 @@ class TokenAccount:
         Without its file, the account continues from the checkpoint. With an older checkpoint, it begins there.
         Raises ValueError.
         """
-        if (
-            not state
-        ):  # the checkpoint predates accounts; these totals give all fragments the same trained tokens
+        if not state:
+            # The checkpoint predates accounts. These totals give all fragments the same trained tokens.
             state = [[0, "", max(held) - tokens] for tokens in held]
         saved = msgspec.convert(state, list[MergeTotal])
         is_outdated = generation < (self._stored.generation or 0)  # its later merges were rolled back

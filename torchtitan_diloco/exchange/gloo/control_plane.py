@@ -289,9 +289,8 @@ class Outbox:
     def flush(self, timeout_s: float) -> bool:
         """Wait until everything was sent or dropped; False if that took longer than ``timeout_s``."""
         deadline = time.monotonic() + timeout_s
-        while any(
-            q.unfinished_tasks for q in list(self._queues.values())
-        ):  # ``send`` may add a peer meanwhile
+        # The list is a copy, because ``send`` may add a peer meanwhile.
+        while any(q.unfinished_tasks for q in list(self._queues.values())):
             if time.monotonic() > deadline:
                 return False
             time.sleep(0.01)

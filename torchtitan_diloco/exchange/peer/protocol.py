@@ -51,9 +51,8 @@ class SlotProtocol:
         self.committed: dict[int, tuple[str, str]] = {}  # slot -> (epoch, digest)
         self.failed: set[int] = set()
         self.behind: set[int] = set()  # slots to be offered again, unless healing takes this island past them
-        self.void: set[tuple[int, str]] = (
-            set()
-        )  # attempts that this island has left, or promised not to confirm
+        # Attempts that this island has left, or promised not to confirm.
+        self.void: set[tuple[int, str]] = set()
         self.headers: dict[tuple[int, str], dict[Member, Announce]] = {}  # by attempt, even before its offer
 
     # ---- events ----------------------------------------------------------------------------------------------------

@@ -29,9 +29,8 @@ def count_merged(account: TokenAccount, island: int, contents: Contents, cause: 
     """Count the island's tokens in ``contents`` as merged. The others are lost to ``cause``, or else stay pending."""
     merged = sum(tokens for name, tokens in contents.items() if name.startswith(f"{island}/"))
     fragment = account.fragments[0]
-    fragment.merged = min(
-        fragment.merged, merged
-    )  # a peer's anchor may hold less than the one that it replaced
+    # A peer's anchor may hold less than the one that it replaced.
+    fragment.merged = min(fragment.merged, merged)
     account.send(0, 0, merged - fragment.merged)
     account.settle(0, 0, merged=True, version=0)  # also takes back tokens that were counted as lost
     if cause is not None:
