@@ -91,9 +91,9 @@ def test_a_sweep_reports_a_collapsed_model_as_diverged_with_and_without_the_guar
 def test_an_island_with_two_gateways_is_rejected_and_reset(runs):  # noqa: F811
     islands = (1, 1, ""), (1, 1, ""), (2, 2, FAULT)
     runs.add("gloo", "gloo", f"{STREAMING} {FEEDBACK}", *islands)
-    runs.add(
-        "hub", "hub", f"{STREAMING} --semi_sync.method decoupled --semi_sync.decoupled.quorum 3", *islands
-    )
+    # Without a pace, the others can finish their eight steps during the faulty island's first.
+    decoupled = "--semi_sync.method decoupled --semi_sync.decoupled.quorum 3 --debug.pace_step_seconds 1"
+    runs.add("hub", "hub", f"{STREAMING} {decoupled}", *islands)
     runs.train()
     for name in ("gloo", "hub"):
         rounds = [events(runs.island(name, island), "round") for island in range(3)]
