@@ -15,6 +15,7 @@ from tests.helpers import islands, tiny
 from torchtitan_diloco.assets import resolve
 from torchtitan_diloco.checkpoint import saving
 from torchtitan_diloco.config.schema.diloco import DataSource
+from torchtitan_diloco.observe.events import TOGETHER
 from torchtitan_diloco.titan.checkpoint_manager import IslandCheckpointManager
 from torchtitan_diloco.titan.dataloader import CorpusDataLoader
 from torchtitan_diloco.trainer import DiLoCoTrainer
@@ -49,6 +50,7 @@ def several(
     mine = int(os.environ["RANK"])
     island = next(i for i in range(len(ranks)) if mine < sum(ranks[: i + 1]))
     os.environ.update(tiny.rank_environment(mine - sum(ranks[:island]), ranks[island], ports[island]))
+    os.environ[TOGETHER] = "1"  # as under `run`, or the members would resume without a new island
     tokenizer = resolve("bundled:bpe2048")
     loader = CorpusDataLoader.Config(
         sources=[DataSource(path=corpus)], island_id=island, num_islands=len(ranks)
