@@ -188,6 +188,30 @@ def test_a_delta_is_merged_once_if_the_hub_loses_its_slot(
     assert [state.tokens for state in islands[0].method.outer.states] == [trained, trained]
 
 
+def test_a_restored_hub_does_not_presume_a_merge_in_a_slot_that_it_has_skipped(
+    start: Start, tmp_path: Path, monkeypatch: Any
+) -> None:
+    with serving(tmp_path / "hub") as hub:
+        islands = start(config_of(1), ENDLESS, hub.url)
+        (island,) = islands
+        train(islands, lambda: island.merges_with(0) >= 2)
+    outage_end = island.step + 40
+    train(islands, lambda: island.step >= outage_end)
+    slots = island.method.gateway.transport._slots
+    with serving(tmp_path / "empty", hub.port) as hub:
+        run = hub._hub.run
+        until(lambda: len(getattr(hub._hub.rounds, "announced", ())) == 2)
+        late = hub._hub.rounds.announced[1].slot % 2
+        # Both deltas have the same samples, and the second arrives after the first has committed them.
+        monkeypatch.setattr(
+            slots, "_would_overtake", lambda offer: offer.header.fragment == late and not run.records
+        )
+        merges = island.merges_with(0)
+        train(islands, lambda: island.merges_with(0) >= merges + 4)
+        finish(islands)
+    assert [state.tokens for state in island.method.outer.states] == [10 * island.toy.trained] * 2
+
+
 def test_an_island_beyond_the_log_loads_the_state_while_training(start: Start, tmp_path: Path) -> None:
     with serving(tmp_path / "hub") as hub:
         islands = fast, cut_off = start(config_of(2), ENDLESS, hub.url, hub.url)

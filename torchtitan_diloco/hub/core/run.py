@@ -25,7 +25,7 @@ from torchtitan_diloco.outer.lineage import have_diverged
 from torchtitan_diloco.outer.outcome import NOT_FINITE
 from torchtitan_diloco.outer.quorum import Header
 from torchtitan_diloco.outer.receipts import Receipts
-from torchtitan_diloco.outer.slots import SlotClock
+from torchtitan_diloco.outer.slots import ENDLESS, SlotClock
 from torchtitan_diloco.outer.state import OuterState, OuterStepResult
 
 REMEMBERED = 256  # slot outcomes retained for late requests
@@ -63,6 +63,7 @@ class HubRun:
         self._offloader = Offloader(store.offload)
         self._now = now
         self._saved_key = ""
+        self._adopted_at = ENDLESS  # the slot of the latest state that came without its records
         self._saved_at = now()
         self._paused_until = float("-inf")
 
@@ -148,6 +149,7 @@ class HubRun:
         assert self.spec is not None
         if self.state is None:
             self.configure(self.spec)
+            self._adopted_at = state.slot
         rolled_back = self.state is not None and state.generation != self.state.generation
         previous = self.state or self.spec.blank()
         for i, (new, old) in enumerate(zip(state.states, previous.states, strict=True)):
@@ -155,6 +157,7 @@ class HubRun:
                 self._merger.reset(i)
         if rolled_back or (self.state is not None and not self._has_records_up_to(state)):
             # With a gap, a missing receipt would no longer prove that a delta was not merged.
+            self._adopted_at = state.slot
             self.records = {}
             self.receipts = ReceiptLog()
         if rolled_back:  # the next slot would adopt them again
@@ -188,7 +191,8 @@ class HubRun:
     def receipts_of(self, island: int) -> Receipts:
         """Return the slots that consumed an island's latest deltas, and the first slot for which the hub can tell."""
         assert self.state is not None
-        since = min([self.state.slot, *self.records, *self.receipts.records()])
+        # The hub may have skipped the first slots after an adopted state. They have no records, and merged nothing.
+        since = min([self.state.slot, self._adopted_at, *self.records, *self.receipts.records()])
         return Receipts(since, self.receipts.of(island))
 
     # ---- slots -----------------------------------------------------------------------------------------------------
