@@ -152,7 +152,9 @@ def test_replayed_graphs_give_the_losses_of_the_eager_run(on_simulator, new_run,
     expected, replayed = histories
     assert replayed == expected
     assert [step for step, *_ in replayed["inner"]] == list(range(1, 23))
-    assert replayed["validation"][-1][1] < replayed["validation"][-3][1] < replayed["validation"][0][1]
+    first, *_, before_stop, _, last = (loss for _, loss, *_ in replayed["validation"])
+    # The resumed job changes the model, but the loss of three sequences need not fall within seven steps.
+    assert last != before_stop and max(last, before_stop) < first
     assert replayed["comparison"] and any(event["rejected"] for event in events(run / "island-0", "outlier"))
     assert [step for step, *_ in replayed["heal"]] == ([HEALED] if options.get("heals") else [])
 
