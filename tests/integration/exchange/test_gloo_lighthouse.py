@@ -94,21 +94,24 @@ def test_a_lighthouse_killed_in_the_middle_of_a_quorum_splits_nobody(tmp_path: P
             check_one_history(both)
 
 
-def test_an_island_frozen_while_the_lighthouse_comes_back_is_gone_without_and_joins_again(
-    tmp_path: Path,
-) -> None:
+def test_an_island_frozen_while_the_lighthouse_comes_back_is_awaited(tmp_path: Path) -> None:
+    """Its peer cannot know whether it has reached the Lighthouse meanwhile, and trained on alone."""
     with LighthouseProcess(tmp_path) as lighthouse:
         settings = lighthouse.settings()
         with gateways([GatewayProcess(order(tmp_path, i, settings)) for i in range(2)]) as both:
             slots(both, 2)
             both[1].signal(signal.SIGSTOP)
             lighthouse.kill()
-            time.sleep(1.0)
+            time.sleep(AWAY_S)  # long enough for an eviction
             lighthouse.start()
-            slots(both[:1], 2)
+            until(
+                lambda: "may have trained on" in str(both[0].events("waiting")),
+                "a wait for the frozen island",
+            )
+            check_one_history(both)
             both[1].signal(signal.SIGCONT)
-            until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back", 40)
             slots(both, 2)
+            until(lambda: both[0].rounds()[-1]["participants"] == [0, 1], "the other is back", 40)
             check_one_history(both, alone=1000)
 
 
