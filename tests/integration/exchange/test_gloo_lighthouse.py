@@ -137,13 +137,15 @@ def test_without_a_lighthouse_islands_end_after_their_timeout_resumable_and_resu
                 assert f"lighthouse.address = {lighthouse.address}" in state["reason"], state
                 assert "lighthouse.patience_s" in state["reason"]
                 assert patience_s - 1.0 < state["t"] - killed < patience_s + 15.0
+            check_one_history(both, alone=int(peer_dies))
             versions = [max(e["version"] for e in g.rounds()) for g in ended]
             steps = [g.state()["step"] for g in ended]
             lighthouse.start()
             start([g for g in both if g.process is None or g.process.poll() is not None])
             slots(both, 2)
-            # The one that died has not saved, heals, and may have nothing to give to the first slot.
-            check_one_history(both, alone=int(peer_dies))
+            # The island that left last resumes without waiting for the other.
+            until(lambda: all(g.rounds()[-1]["participants"] == [0, 1] for g in both), "both are back", 40)
+            check_one_history(both, alone=1000)
             for gateway, version, step in zip(ended, versions, steps, strict=True):
                 assert gateway.rounds()[-2]["version"] > version
                 assert gateway.events("inner")[-1]["step"] >= step - 1
