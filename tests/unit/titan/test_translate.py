@@ -84,8 +84,15 @@ OURS = (
 )
 """Read by our own code."""
 UNUSED = {"job.description"}
-ELSEWHERE = ("job.base", "model.freeze", "model.converters", "quantize.", "parallelism.enable_fsdp_symm_mem")
-"""Tested on their own below, or in test_config_base.py and test_frozen.py: they need more than a value."""
+ELSEWHERE = (
+    "job.callbacks",
+    "job.base",
+    "model.freeze",
+    "model.converters",
+    "quantize.",
+    "parallelism.enable_fsdp_symm_mem",
+)
+"""Tested on their own below, or in test_callbacks.py, test_config_base.py and test_frozen.py: they need more than a value."""
 CONTEXT: dict[str, dict[str, Any]] = {
     "checkpoint.initial_load_model_only": {"checkpoint.initial_load_path": "/seed"},
     "checkpoint.initial_load_in_hf_quantized": {

@@ -29,7 +29,10 @@ def test_a_limit_is_named(tmp_path: Path, text: str, count: int, message: str) -
 def test_a_repeated_list_option_is_noted(tmp_path: Path) -> None:
     (tmp_path / "a.toml").touch()
     loaded = load_config(tmp_path / "a.toml", ["--compile.components=model", "--compile.components=loss"])
-    assert "--compile.components is repeated; only the last list is used" in loaded.notes
+    assert (
+        "--compile.components is repeated; only the last list is used; give all items in one list"
+        in loaded.notes
+    )
 
 
 @pytest.mark.parametrize("key, code", [("description", 0), ("dump_folder", 2)])

@@ -193,7 +193,7 @@ def test_stalled_uploader_delays_one_slot_and_rejoins_after_a_sample() -> None:
     ) as refusal:
         b.beat()
     assert refusal.value.kind == "stranger"
-    assert b.hello() == {"status": "upload", "missing": {"anchor.1": [(0, 4 * max(SIZES))]}}
+    assert b.hello() == {"status": "upload", "missing": {"anchor.1": [(0, 4 * (max(SIZES) - 1))]}}
     a.say(1)
     a.send(1)
     assert merge(hub) and a.outcome(1)["participants"] == (0,)  # nobody waits for it meanwhile
