@@ -86,6 +86,8 @@ class SlotClock:
 
     def progress(self, step: int) -> int:
         """Convert an island step to run progress."""
+        if self.own is None:  # the usual case needs no interpolation, and this runs after every step
+            return min(step, self.steps)
         return self._between(step, (self._own, self.last_step), (self.sync_every, self.steps))
 
     def own_step(self, progress: int) -> int:
