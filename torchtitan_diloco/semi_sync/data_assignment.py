@@ -42,6 +42,7 @@ class DataMove(Enum):
     """Its share, from the run's committed positions. The uncommitted samples are read again, as their progress is gone.
 
     With leases, the island gives up those that are about to expire or that a delta in flight may still commit.
+    The samples that it has skipped in its leases stay skipped.
     """
     SKIP_COMMITTED = auto()
     """With permanent shards: in each stream, the samples after its own position or the committed one, whichever is later."""

@@ -176,6 +176,8 @@ class Entry:
         An island that has not passed the target keeps its inner optimizer's state, apart from loading the run's averaged
         moments. It keeps its weights and landed syncs only if ``RollbackRequests.accept_in_place`` accepts its checkpoint.
         Otherwise, and always under "decoupled", it restarts from the anchors.
+
+        A hub also drops its pending deltas, and makes its islands join again.
         """
         loop = self._loop
         setup = loop.setup
