@@ -42,7 +42,7 @@ class DataMove(Enum):
     """Its share, from the run's committed positions. The uncommitted samples are read again, as their progress is gone.
 
     With leases, the island gives up those that are about to expire or that a delta in flight may still commit.
-    The samples that it has skipped in its leases stay skipped.
+    The samples that it has skipped in its leases stay skipped, unless a rollback has undone that.
     """
     SKIP_COMMITTED = auto()
     """With permanent shards: in each stream, the samples after its own position or the committed one, whichever is later."""
@@ -179,6 +179,10 @@ class DataAssignment:
         if self._ledger is not None:
             for rollback in rollbacks:
                 self._ledger.roll_back(rollback)
+
+    def forget_skipped(self) -> None:
+        """Read the skipped samples again, because a rollback has discarded the steps that skipped them."""
+        self._skipped = {}
 
     def redistribute(self) -> None:
         self.redistributed = True

@@ -199,6 +199,7 @@ class Entry:
             loop.moments.drop()
             loop.loss_guard.restart()
             loop.rewarm.start(setup.rollback_rewarm_steps)
+            loop.data.forget_skipped()
         for index, tokens in enumerate(loop.counters.tokens):
             held = min(tokens, loop.unmerged_tokens(index))  # the counters still include a landed delta
             loop.token_account.retain(index, 0 if index in change.changed else held, "rollback")

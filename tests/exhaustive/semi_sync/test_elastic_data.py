@@ -13,6 +13,7 @@ from torchtitan_diloco.data.auditing.leased import committed_positions
 from torchtitan_diloco.data.auditing.ledger import LEDGER, read_ledger
 from torchtitan_diloco.data.auditing.run_audit import audit_run
 from torchtitan_diloco.errors import UserError
+from torchtitan_diloco.island.fault_injection import poison
 from torchtitan_diloco.outer.description import leases_of
 from torchtitan_diloco.outer.leases import run_positions
 from torchtitan_diloco.outer.rollback import rollbacks_of, rolled_back
@@ -213,11 +214,8 @@ def test_one_ledger_is_enough_after_its_island_has_missed_whole_leases(fleet_of,
     assert alone.epochs[0].consumed == both[0].consumed
 
 
-@pytest.mark.parametrize("skip", [pytest.param(False, marks=pytest.mark.slow), True])
-@shapes("decoupled", "streaming", "rebase")
-def test_a_rollback_rereads_or_skips_the_leased_samples(fleet_of, shape, skip):
-    fleet = small_fleet(fleet_of, 80, shape)
-    fleet.add(0, 1, [source(samples=200)]), fleet.add(1, 1, [source(samples=200)])
+def schedule_rollback(fleet, skip):
+    """Roll back from 40 s to 18 s. The result will hold the samples that the rollback has ``discarded``."""
     network, kept = fleet.network, {}
 
     def roll_back():
@@ -237,6 +235,26 @@ def test_a_rollback_rereads_or_skips_the_leased_samples(fleet_of, shape, skip):
 
     fleet.clock.at(18.1, lambda: kept.update(state=network.hub.run.state.copy(), merged=fleet.merged.copy()))
     fleet.clock.at(40.1, roll_back)
+    return kept
+
+
+def test_a_rollback_rereads_the_samples_that_a_fault_had_skipped(fleet_of):
+    fleet = small_fleet(fleet_of, 80, {"options": {"max_staleness": 32}, "overlap": 0})
+    faulty = fleet.add(0, 1, [source(samples=2000, shards=2)])
+    fleet.add(1, 1, [source(samples=2000, shards=2)])
+    fleet.clock.at(30.5, lambda: poison(faulty.method.setup.replica.tensors(moments=False)))
+    schedule_rollback(fleet, skip=False)
+    fleet.run()
+    assert "non_finite" in fleet.lost()
+    assert fleet.check()[0].lost == 0
+
+
+@pytest.mark.parametrize("skip", [pytest.param(False, marks=pytest.mark.slow), True])
+@shapes("decoupled", "streaming", "rebase")
+def test_a_rollback_rereads_or_skips_the_leased_samples(fleet_of, shape, skip):
+    fleet = small_fleet(fleet_of, 80, shape)
+    fleet.add(0, 1, [source(samples=200)]), fleet.add(1, 1, [source(samples=200)])
+    kept = schedule_rollback(fleet, skip)
     fleet.run()
     first = fleet.check()[0]
     reread = (fleet.merged.any(axis=0) & kept["discarded"].all(axis=0)).sum()
